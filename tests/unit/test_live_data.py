@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 
 import pytest
 import torch
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from seamark.live.data import Batches, Position
 
@@ -80,3 +80,36 @@ def test_the_random_numbers_of_a_step_do_not_depend_on_the_begin_of_an_epoch() -
 def test_a_loader_without_batches_is_named() -> None:
     with pytest.raises(ValueError, match=r"\[\] gives no batches"):
         next(batches(list))
+
+
+class Epochs(list):
+    def set_epoch(self, epoch: int) -> None:
+        self.epoch = epoch
+
+
+def test_the_data_set_and_a_sampler_in_a_batch_sampler_are_told_the_epoch() -> None:
+    samples, sampler = Epochs(SAMPLES), DistributedSampler(SAMPLES, 2, 1)
+    taken(batches(lambda: DataLoader(samples, batch_sampler=BatchSampler(sampler, 5, False))), 3)
+    assert (samples.epoch, sampler.epoch) == (2, 2)
+
+
+class Augmented(list):
+    def __getitem__(self, index: int) -> torch.Tensor:
+        return index + torch.rand(())
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("kind", [DataLoader, StatefulDataLoader])
+def test_a_fault_does_not_change_random_augmentations(kind: type[DataLoader]) -> None:
+    def steps(faults: bool) -> list[object]:
+        one, found = None, []
+        for step in range(9):
+            if faults or one is None:
+                torch.manual_seed(0)
+                position = one.position() if one else Position()
+                one = batches(lambda: kind(Augmented(SAMPLES), batch_size=3, shuffle=True), position)
+            torch.manual_seed(step)
+            found += taken(one, 1)
+        return found
+
+    assert steps(faults=True) == steps(faults=False)

@@ -90,7 +90,8 @@ class Batches(Generic[Batch]):
 
     def _begin_epoch(self) -> Batch:
         epoch = self._position.epoch
-        for one in (self._loader, getattr(self._loader, "sampler", None)):
+        parts = [getattr(self._loader, name, None) for name in ("dataset", "sampler", "batch_sampler")]
+        for one in (self._loader, *parts, getattr(parts[-1], "sampler", None)):
             set_epoch = getattr(one, "set_epoch", None)
             if set_epoch is not None:
                 set_epoch(epoch)
@@ -102,7 +103,10 @@ class Batches(Generic[Batch]):
                     # Not mixed with the rank: some samplers need the same order on all ranks.
                     self._generator.manual_seed(mixed_seed(self._position.generator or 0, epoch, 0))
             self._batches = iter(self._loader)
-            return next(self._batches)
+            if not self._position.taken:
+                return next(self._batches)
+        # The loader continues within an epoch, where a data set draws the random numbers of the step.
+        return next(self._batches)
 
 
 def _has_state(loader: object) -> bool:
