@@ -14,7 +14,7 @@ settings.load_profile("seamark")
 # A shell starts commands in the background with SIGINT ignored, and so would be the programs that the tests interrupt.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-pytest_plugins = ("postgres_server", "coordinator_stores", "device_mesh")
+pytest_plugins = ("postgres_server", "coordinator_stores", "one_rank")
 
 LONG_FORMS = (
     "PROOFS", "KILLS", "DAEMON_KILLS", "HEAD_LOSSES", "LEDGER_KILLS", "POWER_CUTS", "REPLICA_KILLS", "REMOVALS",

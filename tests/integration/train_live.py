@@ -44,14 +44,19 @@ SAMPLES = torch.randn(100, 32, generator=torch.Generator().manual_seed(0))
 
 
 class Statistics(nn.Module):
-    """Changes a buffer in each forward pass, as BatchNorm does."""
+    """Changes a buffer in each forward pass, as BatchNorm does, and another one on some ranks only."""
 
     def __init__(self) -> None:
         super().__init__()
         self.register_buffer("mean", torch.zeros(32))
+        self.register_buffer("peaks", torch.zeros(1))
 
     def forward(self, values: torch.Tensor) -> torch.Tensor:
         self.mean.mul_(0.9).add_(values.detach().mean(0), alpha=0.1)
+        if values[0, 0] > values[1:4, 0].max():
+            # The buffer gets another size, or only other values.
+            size = 2 if values[0, 1] > values[1, 1] else 3
+            self.peaks = self.peaks.mean() + values.detach()[0, :size]
         return values + 0.01 * self.mean
 
 

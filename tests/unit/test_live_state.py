@@ -5,10 +5,8 @@ from __future__ import annotations
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import nullcontext
+from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -20,21 +18,6 @@ from torch.optim import lr_scheduler as schedules
 from seamark.live.live import Live
 from seamark.live.plan import Phase
 from seamark.live.random_numbers import set_random_numbers
-
-
-@pytest.fixture
-def call(tmp_path: Path) -> Iterator[Any]:
-    """A process group of one rank, and the call of a wrapped function."""
-    dist.init_process_group("gloo", init_method=f"file://{tmp_path}/group", rank=0, world_size=1)
-    yield SimpleNamespace(
-        iteration=0,
-        kept_live=None,
-        stamp=lambda name: None,
-        atomic=nullcontext,
-        saving=nullcontext,
-        committed=lambda step: None,
-    )
-    dist.destroy_process_group()
 
 
 def build() -> dict[str, Any]:

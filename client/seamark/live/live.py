@@ -2,31 +2,29 @@
 
 from __future__ import annotations
 
-import dis
 import logging
 import os
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
-from types import FunctionType
 from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
-from torch.optim.lr_scheduler import LRScheduler
 
+from seamark.checkpoints import CheckpointError
 from seamark.environment import NODE
 from seamark.inprocess.exceptions import RestartInterrupt
 from seamark.live.building import build_to_load
 from seamark.live.data import Batch, Batches
+from seamark.live.misuse import OtherObjects, check_owners, check_parameters, check_settings
 from seamark.live.plan import Phase, Plan, Report, decide, parts_of
 from seamark.live.positions import Positions
 from seamark.live.random_numbers import BEFORE_STEPS, set_random_numbers
-from seamark.live.saved import SavedStates, Shard, committed_steps, gather, host_memory
+from seamark.live.saved import SavedStates, Shard, committed_steps, host_memory
 from seamark.live.state import TrainingState, local
-from seamark.live.transfer import Arrival, broadcast, device_of_messages, send_state, uses_nccl
+from seamark.live.transfer import Arrival, device_of_messages, gather, send_state, uses_nccl
 from seamark.preemption import EXIT_CODE, end_at_sigterm, preempted
 from seamark.replicas.state_format import pack
 
@@ -66,9 +64,13 @@ class Live:
         self.step = 0
         """The next step to compute."""
         self._open_step = -1
+        self._votes = 0
+        self._others: OtherObjects | None = None
+        self._directory = directory
         self._ends = False
         """This process ends, because it got SIGTERM and its state is saved."""
         rank = dist.get_rank()
+        self._is_first: bool = rank == 0
         kept = call.kept_live
         self._is_plain: bool = kept is not None and kept._is_plain
         """Whether the state can be sent and saved: it consists of tensors and plain data."""
@@ -111,6 +113,7 @@ class Live:
                 # The process that was here before has passed the checks of its first commit.
                 self._is_plain = plan.step != 0
         self.state.undo_forward()
+        self.state.settings.unfreeze()
         self._begin(plan)
         if seed is not None:
             # What the function draws before its first step, such as a split of the data, is the same after a restart.
@@ -149,13 +152,16 @@ class Live:
         Raises:
             RuntimeError: a step ended without ``commit``, or parameters, hyperparameters or a schedule were changed
                 after it.
+            CheckpointError: the last step can't be saved in the directory.
         """
+        self.state.settings.freeze_again()
         try:
             while self.step < until:
                 step = self.step
                 if self._seed is not None:
                     set_random_numbers(self._seed, step, dist.get_rank())
                 self.state.begin_step()
+                self._others = None if self._is_plain else OtherObjects(self.state)
                 self._open_step = step
                 yield step
                 if self.step == step:
@@ -163,15 +169,12 @@ class Live:
                         f"step {step} ended without live.commit(): end each step with the functions that change the "
                         "state, as in live.commit(live.optimizer.step, live.optimizer.zero_grad)"
                     )
-                self._check_parameters()
-                if changed := self.state.settings.changed():
-                    raise RuntimeError(
-                        f"{changed} was changed after live.commit(), at step {step}, which a fault would undo: pass "
-                        "the function that changes it to commit, such as live.schedule.step"
-                    )
-            if self.step % self._every:
-                self._save()
-            self._saved.wait()
+                check_parameters(self.state, step)
+                check_settings(self.state, step)
+                if self._others:
+                    self._others.warn_of_changes()
+            if self.step == until:
+                self._save_last_step()
         finally:
             # Also if a fault ends the loop: then the other ranks have the state.
             if not self._ends:
@@ -213,27 +216,28 @@ class Live:
         if not all(map(callable, updates)):
             raise TypeError("live.commit() takes functions: pass live.optimizer.step, not live.optimizer.step()")
         if not self._is_plain:
-            self._check_owners(updates)
+            check_owners(self.state, updates)
         if not updates and self.state.has_gradients():
             raise RuntimeError(
                 f"live.commit() got no functions, but step {self.step} has gradients, which a fault would delete: to "
                 "add up gradients, call backward() several times in one step"
             )
-        self._check_parameters()
-        buffers = self.state.changed_buffers()
-        if buffers:
-            # The forward pass has changed them, as BatchNorm does. DDP shares those of rank 0 only at the next forward
-            # pass, which is too late if rank 0 dies.
-            broadcast(buffers, 0)
+        check_parameters(self.state, self.step)
+        if self._others:
+            self._others.warn_of_changes()
         self._positions.keep(self.step + 1)
         self._updates = updates
-        self._phase = Phase.READY
-        host_goes_away = self._vote()
+        all_ready, host_goes_away = self._vote(ready=self.state.buffers.share())
+        if not all_ready:
+            self._phase = Phase.WHOLE
+            self.state.buffers.share_new_changes()
+            _, host_goes_away = self._vote(ready=True)
         with self._call.atomic():
             self.update()
         if not self._is_plain:
             # Raises a TypeError that names the value. Without this check, the first fault or restart would show it.
             pack({**self.state.packed(), POSITIONS: self._positions.plain(self.step)})
+            self._others = OtherObjects(self.state)
             self._is_plain = True
         self._saved.note(self.step)
         if host_goes_away or self.step % self._every == 0:
@@ -266,54 +270,54 @@ class Live:
                 "repeated after a fault: call it before commit"
             )
         self._updates = ()
-        self.state.keep_buffers()
+        self.state.buffers.keep()
         self.state.settings.keep()
         self.state.begin_step()
         self.step += 1
         self._phase = Phase.WHOLE
 
-    def _check_owners(self, updates: Iterable[Callable[[], object]]) -> None:
-        """Raises a RuntimeError if a function changes an object whose state would be lost after a fault."""
-        for owner in (owner for update in updates for owner in owners(update)):
-            if not self.state.has(owner):
-                kind = type(owner).__name__
-                article = "an" if kind[0] in "AEIOU" else "a"
-                raise RuntimeError(
-                    f"live.commit() changes {article} {kind} that build() does not return: after a fault its state "
-                    f"would be lost. Make the {kind} in build(), and return it with the others"
-                )
+    def _vote(self, *, ready: bool) -> tuple[bool, bool]:
+        """Waits until all ranks have complete gradients.
 
-    def _check_parameters(self) -> None:
-        changed = self.state.changed_parameter()
-        if changed:
-            raise RuntimeError(
-                f"{changed} was changed outside of live.commit(), at step {self.step}: pass the function that changes "
-                "it to commit"
-            )
+        Args:
+            ready: whether this rank has the buffers of rank 0, as far as it can tell.
 
-    def _vote(self) -> bool:
-        """Waits until all ranks have complete gradients. Returns whether one of them has to end (SIGTERM)."""
+        Returns:
+            Whether all ranks are ready, and whether one of them has to end (SIGTERM).
+        """
+        if ready:
+            self._phase = Phase.READY
         if uses_nccl():
             # The collectives of the gradients must have ended before this rank votes, and not by an abort.
             torch.cuda.synchronize()
             if self._call.is_given_up:
                 raise RestartInterrupt
         # Each vote has a number of its own: an aborted NCCL collective may deliver the bytes of an earlier one.
-        ticket = (self._call.iteration + 1) << 32 | self.step + 1
+        self._votes += 1
+        ticket = (self._call.iteration + 1) << 32 | self._votes
         # Signals arrive in the main thread, and only there a handler can be installed.
         ends = threading.current_thread() is threading.main_thread() and preempted()
-        votes = torch.tensor([ticket, int(ends)], device=device_of_messages())
+        votes = torch.tensor([ticket, int(not ready), int(ends)], device=device_of_messages())
         dist.all_reduce(votes)
-        total, ending = votes.tolist()
+        total, not_ready, ending = votes.tolist()
         if total != ticket * dist.get_world_size():
             raise RuntimeError("the vote on this step returned with other bytes: a collective was aborted")
-        return bool(ending)
+        return not not_ready, bool(ending)
 
     def _save(self) -> None:
         positions = self._positions.save(self.step)
         # Not interrupted: starting a thread takes locks of Python's own, which an interrupt would leave locked.
         with self._call.atomic(), self._call.saving():
             self._saved.save(self.step, {**self.state.packed(), POSITIONS: positions})
+
+    def _save_last_step(self) -> None:
+        """Saves the result of the training, also if a fault has interrupted the save of its commit."""
+        if not self._directory and self.step % self._every:
+            self._save()
+        if self.step and self._saved.why_missing(self.step):
+            self._save()
+            if why := self._saved.why_missing(self.step):
+                raise CheckpointError(f"step {self.step}, the last one, is not saved: {why}")
 
     # --- after a fault -------------------------------------------------------------------------------------
 
@@ -325,8 +329,9 @@ class Live:
             steps.
         """
         report: tuple[Phase, int, Shard, list[Shard]] = (Phase.EMPTY, 0, (), []) if kept is None else kept.report()
-        answers = gather((report, max(report[1], noted), os.environ.get(NODE, ""), os.getpid()))
-        told, steps, hosts, processes = (list(column) for column in zip(*answers, strict=True))
+        was_first = kept is not None and kept._is_first
+        answers = gather((report, max(report[1], noted), os.environ.get(NODE, ""), os.getpid(), was_first))
+        told, steps, hosts, processes, were_first = (list(column) for column in zip(*answers, strict=True))
         before: list[Shard] = next((parts for *_, parts in told if parts), [])
         wanted = parts_of(before, len(told))
         if wanted is None:
@@ -337,7 +342,9 @@ class Live:
             Report(phase, step, numbers[shard], numbers[wanted[rank]])
             for rank, (phase, step, shard, _) in enumerate(told)
         ]
-        return decide(reports, gradients_are_certain=not uses_nccl()), wanted, hosts, processes, max(steps)
+        # Only rank 0 of the interrupted step knows whether it has sent all buffers that it has changed.
+        certain = not uses_nccl() and any(were_first)
+        return decide(reports, gradients_are_certain=certain), wanted, hosts, processes, max(steps)
 
     def report(self) -> tuple[Phase, int, Shard, list[Shard]]:
         """What this rank has in memory: phase, step and part of the model, and the parts of all ranks."""
@@ -376,19 +383,6 @@ def _kept_state(kept: Live, updates: bool, build: Callable[[], Mapping[str, Any]
         return kept.state
     # Sharded objects refer to the process groups of the last iteration, which are gone.
     return TrainingState(build())
-
-
-def owners(update: Callable[[], object]) -> Iterator[object]:
-    """The objects with a state that a function changes: its own, or those that a function of the script uses."""
-    if hasattr(owner := getattr(update, "__self__", None), "state_dict"):
-        yield owner
-    if owner is None and isinstance(update, FunctionType):
-        names = {one.argval for one in dis.get_instructions(update) if one.opname == "LOAD_GLOBAL"}
-        used = [update.__globals__.get(name) for name in names]
-        for cell in update.__closure__ or ():
-            with suppress(ValueError):  # the variable has no value yet
-                used.append(cell.cell_contents)
-        yield from (one for one in used if isinstance(one, torch.optim.Optimizer | LRScheduler | torch.nn.Module))
 
 
 def _collectives_begun() -> int:

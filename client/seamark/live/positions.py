@@ -16,7 +16,7 @@ from typing import Any
 import torch.distributed as dist
 
 from seamark.live.data import Batch, Batches, Position
-from seamark.live.saved import gather
+from seamark.live.transfer import gather
 
 log = logging.getLogger("seamark.live")
 
@@ -57,6 +57,8 @@ class Positions:
             older = Position(*ranks[self._rank % len(ranks)][number]) if ranks else Position()
             batches = Batches(loader, older, seed, self._rank)
             batches.skip(max(totals) - older.total)
+            # The state may be saved before the next commit.
+            self._known.setdefault(step, []).append(batches.position())
         self._loaders.append(batches)
         return batches
 

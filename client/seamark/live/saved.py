@@ -23,7 +23,7 @@ from seamark.checkpointing.files import names_in, path_of, steps
 from seamark.checkpointing.reading import examine
 from seamark.environment import SNAPSHOT_DIR
 from seamark.live.resharding import NewPart
-from seamark.live.transfer import Arrival, send_state
+from seamark.live.transfer import Arrival, gather, send_state
 
 log = logging.getLogger("seamark.live")
 
@@ -35,6 +35,9 @@ PARTS = " parts"
 
 COMMITTED = "committed"
 """The file in a host's memory with the number of committed steps."""
+
+WRITER = "seamark-live"
+"""The name of the thread that saves a state."""
 
 Shard = tuple[int, ...]
 """A part of the model: the place of a rank among those that share one; empty for a whole model."""
@@ -57,7 +60,8 @@ class SavedStates:
         self._copies = copies(parts, hosts)
         self._disk = Path(directory) if directory else None
         self._memory = memory
-        self._writer: threading.Thread | None = None
+        self._errors: dict[Path, str] = {}
+        """By directory: why the last save has failed there."""
 
     def note(self, step: int) -> None:
         """Notes in the host's memory how many steps are committed, also for the case that all ranks are lost."""
@@ -88,13 +92,34 @@ class SavedStates:
         if jobs:
             # Training waits if the disk is slower than the steps between two saves.
             self.wait()
-            self._writer = threading.Thread(target=_write, args=(step, jobs), name="seamark-live")
-            self._writer.start()
+            threading.Thread(target=self._write, args=(step, jobs), name=WRITER).start()
+
+    def _write(self, step: int, jobs: list[tuple[Path, Any]]) -> None:
+        self._errors.clear()
+        for place, state in jobs:
+            try:
+                checkpoints.save(place, step, state, keep=KEPT)
+            except (checkpoints.CheckpointError, OSError) as error:
+                log.error("the state of step %d is not saved: %s", step, error)
+                self._errors[place] = str(error)
 
     def wait(self) -> None:
-        """Waits until the last state is saved."""
-        if self._writer is not None:
-            self._writer.join()
+        """Waits until the last state is saved, also one from before a restart."""
+        for thread in threading.enumerate():
+            if thread.name == WRITER:
+                thread.join()
+
+    def why_missing(self, step: int) -> str:
+        """Why a part of this step is not on the disk; empty if all are. All ranks call this together."""
+        self.wait()
+        part, why = self._parts[self._rank], ""
+        if self._disk and self._parts.index(part) == self._rank:
+            place = _part_of(self._disk, part)
+            try:
+                examine(path_of(place, step))
+            except checkpoints.CheckpointError as error:
+                why = self._errors.get(place, str(error))
+        return next(filter(None, gather(why)), "")
 
     def read_newest(self, wanted: Mapping[str, Any]) -> tuple[int, Any] | None:
         """The newest step that is complete, and this rank's packed state; None: no step is.
@@ -212,13 +237,6 @@ def copies(parts: Sequence[Shard], hosts: Sequence[str]) -> dict[int, int]:
     return found
 
 
-def gather(value: Any) -> list[Any]:
-    """The value of each rank, by rank."""
-    found: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(found, value)
-    return found
-
-
 def _reader(part: Shard, sees: list[bool], parts: Sequence[Shard]) -> int | None:
     """The rank that reads a part: one that needs it, if possible."""
     ranks = [rank for rank, yes in enumerate(sees) if yes]
@@ -235,14 +253,6 @@ def _parts_in(place: Path) -> Iterator[Shard]:
 
 def _part_of(place: Path, part: Shard) -> Path:
     return place / "-".join(["shard", *map(str, part)]) if part else place
-
-
-def _write(step: int, jobs: list[tuple[Path, Any]]) -> None:
-    for place, state in jobs:
-        try:
-            checkpoints.save(place, step, state, keep=KEPT)
-        except (checkpoints.CheckpointError, OSError) as error:
-            log.error("the state of step %d is not saved: %s", step, error)
 
 
 def _copied(state: Any) -> Any:

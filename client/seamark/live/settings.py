@@ -1,4 +1,4 @@
-"""What a script may change in a step beside weights: hyperparameters, schedules, and whether modules train or evaluate.
+"""What a script may change in a step beside weights: hyperparameters, schedules, ``eval()`` and ``requires_grad``.
 
 An interrupted step begins again, so that a change would be made twice, or on some ranks only. After a fault, everything
 is put back to the last committed step.
@@ -24,24 +24,53 @@ class Settings:
     def __init__(self, objects: Mapping[str, Any]) -> None:
         self._optimizers = {name: one for name, one in objects.items() if isinstance(one, torch.optim.Optimizer)}
         self._schedules = {name: one for name, one in objects.items() if isinstance(one, LRScheduler)}
-        self._modules = [module for one in objects.values() if isinstance(one, nn.Module) for module in one.modules()]
+        models = {name: one for name, one in objects.items() if isinstance(one, nn.Module)}
+        self._flags: dict[str, tuple[Any, str]] = {
+            f"{path}.{flag}": (owner, flag)
+            for name, model in models.items()
+            for flag, owners in (("training", model.named_modules), ("requires_grad", model.named_parameters))
+            for path, owner in owners(prefix=name)
+        }
+        """By its full name, each flag's module or parameter, and its attribute."""
+        self._unfrozen: list[str] = []
         self.keep()
+        self._built = self._committed
 
     def keep(self) -> None:
         """Remembers the present settings: the step is committed."""
-        self._modes = [module.training for module in self._modules]
+        self._committed: dict[str, bool] = {name: getattr(*flag) for name, flag in self._flags.items()}
         self._hyperparameters = {name: _hyperparameters(one) for name, one in self._optimizers.items()}
         self._states = {name: copy.deepcopy(one.state_dict()) for name, one in self._schedules.items()}
 
     def put_back(self) -> None:
         """Undoes the changes since the last committed step."""
-        for module, training in zip(self._modules, self._modes, strict=True):
-            module.training = training
+        self.set_flags(self._committed)
         for name, schedule in self._schedules.items():
             schedule.load_state_dict(copy.deepcopy(self._states[name]))
         for name, optimizer in self._optimizers.items():
             for group, kept in zip(optimizer.param_groups, self._hyperparameters[name], strict=False):
                 group.update(copy.deepcopy(kept))
+
+    def changed_flags(self) -> dict[str, bool]:
+        """The committed flags that differ from those which ``build`` has set."""
+        return {name: value for name, value in self._committed.items() if value != self._built[name]}
+
+    def set_flags(self, flags: Mapping[str, bool]) -> None:
+        """Sets flags by their full names."""
+        for name, value in flags.items():
+            if name in self._flags and getattr(*self._flags[name]) != value:
+                setattr(*self._flags[name], value)
+
+    def unfreeze(self) -> None:
+        """Unfreezes the parameters that the script has frozen: a new DDP would never reduce their gradients."""
+        changed = self.changed_flags()
+        self._unfrozen = [name for name in changed if name.endswith(".requires_grad") and not changed[name]]
+        self.set_flags(dict.fromkeys(self._unfrozen, True))
+
+    def freeze_again(self) -> None:
+        """Undoes `unfreeze`: the loop goes on."""
+        self.set_flags(dict.fromkeys(self._unfrozen, False))
+        self._unfrozen = []
 
     def changed(self) -> str:
         """A schedule or optimizer with other settings than at the last committed step; empty if there is none."""

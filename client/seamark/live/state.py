@@ -7,20 +7,25 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
 from torch.utils._pytree import tree_leaves
 
+from seamark.live.buffers import Buffers
 from seamark.live.resharding import OFFSETS, OPTIMIZED, offsets
 from seamark.live.settings import Settings
 
 BUFFERS = " buffers"
 """Behind the name of a model, in a packed state."""
 
+WITHOUT_MODEL = " without a model"
+"""Behind the name of an optimizer: its parameters that no model has."""
+
+FLAGS = " flags"
+"""In a packed state: where the script has changed ``training`` or ``requires_grad``."""
+
 
 class TrainingState:
-    """The objects that ``build`` has returned, by name.
-
-    A forward pass may change buffers, such as the statistics of BatchNorm. So the buffers of the last committed step
-    are kept beside the models, and put back after a fault."""
+    """The objects that ``build`` has returned, by name."""
 
     def __init__(self, objects: Mapping[str, Any]) -> None:
         _check(objects)
@@ -28,18 +33,21 @@ class TrainingState:
         self.settings = Settings(self.objects)
         # Kept here because FSDP2 puts other parameters into its modules during a forward pass.
         self.parameters = {name: dict(model.named_parameters()) for name, model in self.models()}
+        for name, one in self.objects.items():
+            if isinstance(one, torch.optim.Optimizer):
+                known = {id(parameter) for _, _, parameter in self._all_parameters()}
+                if others := [parameter for parameter in _optimized(one) if id(parameter) not in known]:
+                    self.parameters[name + WITHOUT_MODEL] = {str(index): one for index, one in enumerate(others)}
         self.shard = self._find_shard()
         """This rank's place among the ranks that share a model; empty if it has the whole one."""
-        self._with_buffers = [
-            (name, f"{prefix}." if prefix else "", module)
+        self.buffers = Buffers(dict(self.models()))
+        self._with_extra_state = {
+            f"{path}._extra_state": module
             for name, model in self.models()
-            for prefix, module in model.named_modules()
-            if any(buffer is not None for buffer in module._buffers.values())
-        ]
-        self._buffers: dict[tuple[str, str], tuple[int, torch.Tensor]] = {}
-        """By model and name: the version of each buffer, and its value at the last committed step."""
+            for path, module in model.named_modules(prefix=name)
+            if type(module).get_extra_state is not nn.Module.get_extra_state
+        }
         self._versions: dict[tuple[str, str], int] = {}
-        self.keep_buffers()
         for _, _, parameter in self._all_parameters():
             if parameter.requires_grad:
                 parameter.register_post_accumulate_grad_hook(_let_signals_in)
@@ -64,39 +72,14 @@ class TrainingState:
                         found[names[dimension]] = mesh.get_local_rank(dimension)
         return tuple(found[name] for name in sorted(found))
 
-    # --- buffers -------------------------------------------------------------------------------------------
-
-    def changed_buffers(self) -> list[torch.Tensor]:
-        """The buffers that may have changed since the last committed step."""
-        return [buffer for _, buffer in self._changed()]
-
-    def keep_buffers(self) -> None:
-        """Keeps a copy of the buffers that have changed: the step is committed."""
-        for key, buffer in self._changed():
-            self._buffers[key] = (buffer._version, buffer.detach().clone())
-
     def undo_forward(self) -> None:
         """Removes what an interrupted step has left: gradients, changed buffers, and the stages of a GradScaler."""
-        for _, model in self.models():
-            model.zero_grad(set_to_none=True)
-        with torch.no_grad():
-            for key, buffer in self._changed():
-                value = self._buffers[key][1]
-                buffer.copy_(value)
-                self._buffers[key] = (buffer._version, value)
+        for _, _, parameter in self._all_parameters():
+            parameter.grad = None
+        self.buffers.put_back()
         for one in self.objects.values():
-            if isinstance(one, torch.amp.GradScaler):
+            if isinstance(one, torch.amp.GradScaler) and one.is_enabled():
                 one._per_optimizer_states.clear()
-
-    def _changed(self) -> list[tuple[tuple[str, str], torch.Tensor]]:
-        """The kernels of BatchNorm don't raise the version of the statistics, so a module's buffers count together."""
-        found = []
-        for name, prefix, module in self._with_buffers:
-            own = [((name, prefix + key), buffer) for key, buffer in module._buffers.items() if buffer is not None]
-            normalizes = module.training and isinstance(module, nn.modules.batchnorm._NormBase)
-            if normalizes or any(self._buffers.get(key, (-1,))[0] != buffer._version for key, buffer in own):
-                found += own
-        return found
 
     # --- changes at the wrong place ------------------------------------------------------------------------
 
@@ -140,21 +123,25 @@ class TrainingState:
 
     def packed(self) -> dict[str, Any]:
         """The state as tensors and plain data. The tensors are not copied."""
-        state: dict[str, Any] = dict(self.memory())
+        state: dict[str, Any] = {**self.memory(), **self.other_states(), FLAGS: self.settings.changed_flags()}
+        for name, parameters in self.parameters.items():
+            state[name + OFFSETS] = offsets(parameters)
         for name, one in self.objects.items():
             if isinstance(one, nn.Module):
-                state[name + OFFSETS] = offsets(self.parameters[name])
-                state[name + BUFFERS] = {
-                    key: kept for (model, key), (_, kept) in self._buffers.items() if model == name
-                }
-            else:
+                state[name + BUFFERS] = self.buffers.packed(name)
+            elif name not in state:
                 state[name] = _without_meshes(one.state_dict())
             if isinstance(one, torch.optim.Optimizer):
                 names = {id(parameter): [model, key] for model, key, parameter in self._all_parameters()}
-                state[name + OPTIMIZED] = [
-                    names.get(id(parameter), ["", ""]) for group in one.param_groups for parameter in group["params"]
-                ]
+                state[name + OPTIMIZED] = [names.get(id(parameter), ["", ""]) for parameter in _optimized(one)]
         return state
+
+    def other_states(self) -> dict[str, Any]:
+        """The packed states of all objects but models, optimizers and schedules, and the extra states of modules."""
+        known = nn.Module | torch.optim.Optimizer | LRScheduler
+        states = {name: one.state_dict() for name, one in self.objects.items() if not isinstance(one, known)}
+        states |= {name: module.get_extra_state() for name, module in self._with_extra_state.items()}
+        return {name: _without_meshes(state) for name, state in states.items()}
 
     def memory(self) -> dict[str, dict[str, torch.Tensor]]:
         """The memory of the parameters, by their keys in a packed state."""
@@ -166,18 +153,22 @@ class TrainingState:
     def load(self, state: Mapping[str, Any]) -> None:
         """Takes over a packed state. Parameters may have arrived in their own `memory`."""
         with torch.no_grad():
-            for name, model in self.models():
-                for key, parameter in self.parameters[name].items():
-                    if state[name][key].data_ptr() != local(parameter).data_ptr():
-                        local(parameter).copy_(state[name][key])
-                for key, buffer in model.named_buffers():
-                    buffer.copy_(state[name + BUFFERS][key])
+            for name, key, parameter in self._all_parameters():
+                if name.endswith(WITHOUT_MODEL) and FLAGS not in state:
+                    continue  # An earlier Seamark has saved neither these, nor flags and extra states.
+                if state[name][key].data_ptr() != local(parameter).data_ptr():
+                    local(parameter).copy_(state[name][key])
         for name, one in self.objects.items():
-            if isinstance(one, torch.optim.Optimizer):
-                one.load_state_dict(_with_meshes(state[name], one))
-            elif not isinstance(one, nn.Module):
-                one.load_state_dict(state[name])
-        self.keep_buffers()
+            if isinstance(one, nn.Module):
+                self.buffers.load(name, state[name + BUFFERS])
+            elif isinstance(one, torch.optim.Optimizer):
+                one.load_state_dict(_optimizer_with_meshes(state[name], one))
+            else:
+                one.load_state_dict(_with_meshes(state[name], one.state_dict()) if self.is_sharded else state[name])
+        if FLAGS in state:
+            self.settings.set_flags(state[FLAGS])
+            for name, module in self._with_extra_state.items():
+                module.set_extra_state(state[name])
         self.settings.keep()
 
 
@@ -221,26 +212,42 @@ def _without_meshes(state: Any) -> Any:
     if isinstance(state, dict):
         return {key: _without_meshes(value) for key, value in state.items()}
     if isinstance(state, list | tuple):
-        return [_without_meshes(value) for value in state]
+        return (list if isinstance(state, list) else tuple)(map(_without_meshes, state))
     return state._local_tensor if _is_sharded(state) else state
 
 
-def _with_meshes(state: Any, optimizer: torch.optim.Optimizer) -> Any:
-    """An optimizer's state whose tensors are sharded as its parameters are."""
-    parameters = [one for group in optimizer.param_groups for one in group["params"]]
-    if not any(_is_sharded(one) for one in parameters):
+def _with_meshes(state: Any, like: Any) -> Any:
+    """The same state with sharded tensors where the state of the new object has them."""
+    if isinstance(state, dict) and isinstance(like, dict):
+        return {key: _with_meshes(value, like.get(key)) for key, value in state.items()}
+    if isinstance(state, list | tuple) and isinstance(like, list | tuple) and len(state) == len(like):
+        return type(state)(map(_with_meshes, state, like))
+    if not _is_sharded(like) or not isinstance(state, torch.Tensor):
         return state
+    if state.shape != local(like).shape:
+        raise ValueError("only modules and optimizers can continue with another number of shards")
     from torch.distributed.tensor import DTensor
 
+    mesh, placements = like.device_mesh, like.placements
+    return DTensor.from_local(state, mesh, placements, run_check=False, shape=like.shape, stride=like.stride())
+
+
+def _optimizer_with_meshes(state: Any, optimizer: torch.optim.Optimizer) -> Any:
+    """An optimizer's state whose tensors are sharded as its parameters are."""
+    parameters = _optimized(optimizer)
+    if not any(map(_is_sharded, parameters)):
+        return state
+
     def sharded(value: Any, like: Any) -> Any:
-        if not isinstance(value, torch.Tensor) or not value.dim() or value.shape != like._local_tensor.shape:
-            return value
-        return DTensor.from_local(
-            value, like.device_mesh, like.placements, run_check=False, shape=like.shape, stride=like.stride()
-        )
+        fits = isinstance(value, torch.Tensor) and value.dim() and value.shape == local(like).shape
+        return _with_meshes(value, like) if fits else value
 
     entries = {
         index: {key: sharded(value, parameters[index]) for key, value in entry.items()}
         for index, entry in state["state"].items()
     }
     return {**state, "state": entries}
+
+
+def _optimized(optimizer: torch.optim.Optimizer) -> list[nn.Parameter]:
+    return [one for group in optimizer.param_groups for one in group["params"]]

@@ -159,6 +159,19 @@ def broadcast(tensors: list[torch.Tensor], source: int) -> None:
         tensor.copy_(received.clone().view(tensor.dtype).view(tensor.shape))
 
 
+def gather(value: Any) -> list[Any]:
+    """The value of each rank, by rank."""
+    found: list[Any] = [None] * dist.get_world_size()
+    dist.all_gather_object(found, value)
+    return found
+
+
+def fingerprint(state: object) -> object:
+    """A small value that is equal for equal states."""
+    skeleton, tensors = pack(state)
+    return skeleton, [_checksum(_bytes_of(tensor)) for tensor in tensors if tensor.numel()]
+
+
 def uses_nccl() -> bool:
     """Whether the process group has NCCL for tensors on a GPU."""
     return "nccl" in dist.get_backend_config()

@@ -1,0 +1,84 @@
+"""Finds changes of the state that a fault would lose or repeat, and names them."""
+
+from __future__ import annotations
+
+import dis
+import logging
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from types import FunctionType
+
+import torch
+from torch.optim.lr_scheduler import LRScheduler
+
+from seamark.live.state import TrainingState
+from seamark.live.transfer import fingerprint
+
+log = logging.getLogger("seamark.live")
+
+
+def check_parameters(state: TrainingState, step: int) -> None:
+    """Raises a RuntimeError if a parameter was changed since the step began, or since its commit."""
+    if changed := state.changed_parameter():
+        raise RuntimeError(
+            f"{changed} was changed outside of live.commit(), at step {step}: pass the function that changes it to "
+            "commit"
+        )
+
+
+def check_settings(state: TrainingState, step: int) -> None:
+    """Raises a RuntimeError if a schedule or a hyperparameter was changed since the commit."""
+    if changed := state.settings.changed():
+        raise RuntimeError(
+            f"{changed} was changed after live.commit(), at step {step}, which a fault would undo: pass the function "
+            "that changes it to commit, such as live.schedule.step"
+        )
+
+
+def check_owners(state: TrainingState, updates: Iterable[Callable[[], object]]) -> None:
+    """Raises a RuntimeError if a function changes an object whose state would be lost after a fault."""
+    for owner in (owner for update in updates for owner in _owners(update)):
+        if not state.has(owner):
+            kind = type(owner).__name__
+            article = "an" if kind[0] in "AEIOU" else "a"
+            raise RuntimeError(
+                f"live.commit() changes {article} {kind} that build() does not return: after a fault its state would "
+                f"be lost. Make the {kind} in build(), and return it with the others"
+            )
+
+
+class OtherObjects:
+    """The present states of the objects that a fault does not put back, such as a counter or a GradScaler.
+
+    Reading them may take long, so only the first step of a training is checked.
+    """
+
+    def __init__(self, state: TrainingState) -> None:
+        self._state = state
+        self._before = self._fingerprints()
+
+    def warn_of_changes(self) -> None:
+        """Names those that have changed since. It is no error: the object may only count for a log."""
+        for name, now in self._fingerprints().items():
+            if now != self._before[name]:
+                log.warning(
+                    "%s was changed outside of live.commit(), which a fault may repeat or leave out: pass the "
+                    "function that changes it to commit",
+                    name,
+                )
+
+    def _fingerprints(self) -> dict[str, object]:
+        return {name: fingerprint({name: state}) for name, state in self._state.other_states().items()}
+
+
+def _owners(update: Callable[[], object]) -> Iterator[object]:
+    """The objects with a state that a function changes: its own, or those that a function of the script uses."""
+    if hasattr(owner := getattr(update, "__self__", None), "state_dict"):
+        yield owner
+    if owner is None and isinstance(update, FunctionType):
+        names = {one.argval for one in dis.get_instructions(update) if one.opname == "LOAD_GLOBAL"}
+        used = [update.__globals__.get(name) for name in names]
+        for cell in update.__closure__ or ():
+            with suppress(ValueError):  # the variable has no value yet
+                used.append(cell.cell_contents)
+        yield from (one for one in used if isinstance(one, torch.optim.Optimizer | LRScheduler | torch.nn.Module))

@@ -1,0 +1,255 @@
+"""Models as people write them: after a fault, the process that lives and a new one both get the undisturbed result."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+from torch.utils._pytree import tree_map_only
+
+from seamark.checkpoints import CheckpointError
+from seamark.live.live import Live
+
+
+class Plain(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layers = nn.Sequential(nn.Linear(4, 4), nn.Dropout(), nn.Linear(4, 4))
+        self.register_buffer("mean", torch.zeros(4))
+
+    def forward(self, values, step):
+        self.observe(values, step)
+        return self.layers(values) + self.mean.sum()
+
+    def observe(self, values, step):
+        """Runs in the forward pass."""
+
+    def update(self):
+        """Runs in the commit."""
+
+
+class AssignsBuffer(Plain):
+    def observe(self, values, step):
+        self.mean = 0.9 * self.mean + values.mean(0)
+
+
+class WritesToData(Plain):
+    def observe(self, values, step):
+        self.mean.data.add_(values.mean(0))
+
+
+class WritesToDataInCommit(Plain):
+    def update(self):
+        self.mean.data.add_(1)
+
+
+class GrowsBuffer(Plain):
+    def observe(self, values, step):
+        self.mean = torch.cat([self.mean, values[0]])
+
+
+class FillsBuffersLate(Plain):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("early", None)
+        self.register_buffer("late", None)
+
+    def observe(self, values, step):
+        self.early = values[0] if self.early is None else self.early + 1
+        if step >= 2:
+            self.late = values[1] if self.late is None else self.late + 1
+
+
+class GrowsCache(Plain):
+    """As a rotary embedding does."""
+
+    def __init__(self):
+        super().__init__()
+        self.length = 1
+        self.register_buffer("table", torch.arange(1.0), persistent=False)
+
+    def observe(self, values, step):
+        if step >= self.length:
+            self.length = step + 1
+            self.register_buffer("table", torch.arange(step + 1.0), persistent=False)
+        self.mean.add_(self.table[step])
+
+
+class HasExtraState(Plain):
+    updates = 0
+
+    def update(self):
+        self.updates += 1
+
+    def get_extra_state(self):
+        return self.updates
+
+    def set_extra_state(self, state):
+        self.updates = state
+
+
+class FreezesOnce(Plain):
+    def observe(self, values, step):
+        if step == 1:
+            self.layers[0].requires_grad_(False)
+
+
+class EndsDropoutOnce(Plain):
+    def observe(self, values, step):
+        if step == 1:
+            self.layers[1].eval()
+
+
+class HidesParameter(Plain):
+    """Only the optimizer knows it."""
+
+    def __init__(self):
+        super().__init__()
+        self.hidden = [nn.Parameter(torch.ones(1))]
+
+    def forward(self, values, step):
+        return self.layers(values) * self.hidden[0]
+
+
+def objects_of(kind):
+    torch.manual_seed(0)
+    model = kind()
+    parameters = [*model.parameters(), *getattr(model, "hidden", ())]
+    return {"model": model, "optimizer": torch.optim.SGD(parameters, lr=0.01, momentum=0.9)}
+
+
+def train(call, build, directory, *, until=4, fault_at=-1, update=lambda live: live.model.update()):
+    live = Live(call, build, str(directory), every=2, seed=0)
+    for step in live.steps(until):
+        live.model(torch.randn(8, 4), step).square().mean().backward()
+        if step == fault_at:
+            live._saved.wait()
+            break
+        live.commit(live.optimizer.step, lambda: update(live), live.optimizer.zero_grad)
+    return live
+
+
+def values_of(one):
+    return tree_map_only(torch.Tensor, torch.Tensor.tolist, one.state_dict())
+
+
+@pytest.mark.parametrize("process", ["same", "new"])
+@pytest.mark.parametrize("kind", Plain.__subclasses__())
+def test_a_fault_changes_no_result(call, tmp_path: Path, kind, process) -> None:
+    undisturbed = values_of(train(call, lambda: objects_of(kind), "").model)
+    call.kept_live = None
+    train(call, lambda: objects_of(kind), tmp_path, fault_at=2)
+    if process == "new":
+        call.kept_live = None
+    assert values_of(train(call, lambda: objects_of(kind), tmp_path).model) == undisturbed
+
+
+def test_ddp_can_wrap_a_model_that_the_loop_has_frozen(call) -> None:
+    """As the discriminator of a GAN is at the end of each step."""
+    train(call, lambda: objects_of(Plain), "", until=1, update=lambda live: live.model.requires_grad_(False))
+    live = Live(call, dict, "", every=2, seed=0)
+    nn.parallel.DistributedDataParallel(live.model)
+    assert next(live.steps(2)) == 1
+    assert not live.model.layers[0].weight.requires_grad
+
+
+def test_a_scaler_may_be_disabled(call) -> None:
+    live = train(call, lambda: {**objects_of(Plain), "scaler": torch.amp.GradScaler("cpu", enabled=False)}, "")
+    assert live.step == 4
+
+
+class Chance(random.Random):
+    """Its state has to be a tuple."""
+
+    def state_dict(self):
+        return {"state": self.getstate()}
+
+    def load_state_dict(self, state):
+        self.setstate(state["state"])
+
+
+def test_an_object_gets_its_tuples_back(call, tmp_path: Path) -> None:
+    first = train(call, lambda: {**objects_of(Plain), "chance": Chance(1)}, tmp_path)
+    call.kept_live = None
+    again = train(call, lambda: {**objects_of(Plain), "chance": Chance(2)}, tmp_path)
+    assert again.chance.random() == first.chance.random()
+
+
+class Average:
+    def __init__(self, model):
+        self._parameters = list(model.parameters())
+        self.weights = [one.detach().clone() for one in self._parameters]
+
+    def update(self):
+        for average, parameter in zip(self.weights, self._parameters, strict=True):
+            average.lerp_(parameter.detach(), 0.5)
+
+    def state_dict(self):
+        return {"weights": self.weights}
+
+    def load_state_dict(self, state):
+        self.weights = state["weights"]
+
+
+def test_an_average_of_a_partly_sharded_model_stays_sharded(call) -> None:
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    def build():
+        torch.manual_seed(0)
+        model = Plain()
+        fully_shard(model.layers[0], mesh=init_device_mesh("cpu", (1,)))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+        return {"model": model, "optimizer": optimizer, "average": Average(model)}
+
+    def average(**more):
+        live = train(call, build, "", update=lambda live: live.average.update(), **more)
+        return live.average.weights[0].full_tensor().tolist()
+
+    undisturbed = average()
+    call.kept_live = None
+    assert average(fault_at=2) != undisturbed
+    assert average() == undisturbed
+
+
+@pytest.mark.parametrize("when", ["before", "in", "after"])
+def test_an_object_that_changes_outside_of_the_commit_is_named(call, caplog, when) -> None:
+    live = Live(call, lambda: {"chance": Chance(1)}, "", every=9, seed=0)
+    changes = {"before": int, "in": int, "after": int, when: live.chance.random}
+    for _ in live.steps(2):
+        changes["before"]()
+        live.commit(changes["in"])
+        changes["after"]()
+    assert caplog.text.count("chance was changed outside of live.commit()") == (when != "in")
+
+
+def test_the_last_step_is_saved_although_its_writer_was_killed(call, tmp_path: Path) -> None:
+    train(call, lambda: objects_of(Plain), tmp_path)
+    for path in tmp_path.glob("step_00000004.*"):
+        path.unlink()
+    live = train(call, lambda: objects_of(Plain), tmp_path)
+    saved = torch.load(tmp_path / "step_00000004.pt")
+    assert torch.equal(saved["model"]["layers.0.weight"], live.model.layers[0].weight)
+
+
+def test_a_training_whose_result_is_not_saved_does_not_succeed(call, tmp_path: Path) -> None:
+    (tmp_path / "step_00000004.pt").write_text("of another program")
+    with pytest.raises(CheckpointError, match=r"step 4, the last one, is not saved: .*step_00000004.pt is in the way"):
+        train(call, lambda: objects_of(Plain), tmp_path)
+    assert (tmp_path / "step_00000004.pt").read_text() == "of another program"
+
+
+def test_a_finished_training_can_run_again_and_go_on(call, tmp_path: Path, caplog) -> None:
+    taken = []
+    for until in (3, 3, 5):
+        call.kept_live = None
+        live = Live(call, lambda: objects_of(Plain), str(tmp_path), every=2, seed=0)
+        batches = live.data(range(9))
+        for _ in live.steps(until):
+            taken.append(next(batches))
+            live.commit()
+    assert taken == [0, 1, 2, 3, 4]
+    assert "not saved" not in caplog.text
