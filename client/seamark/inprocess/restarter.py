@@ -1,7 +1,7 @@
 """One call of a wrapped function, with all its restarts.
 
 It combines the parts: the quorum says which ranks take part (``session``), a fault interrupts the function
-(``interrupt``, ``abort``), its remains are cleaned up (``cleanup``), and the function runs again with the store prefix
+(``interrupt``, ``abort``), its remains are closed (``left_open``), and the function runs again with the store prefix
 of the next iteration. The rules of membership and the numbers of iterations are the lighthouse's.
 """
 

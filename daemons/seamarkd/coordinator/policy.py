@@ -8,11 +8,11 @@ policy. ``decide`` is not asked about a worker that its agent has replaced, as u
 ====================  =================  ==============================  ==============================================
 event                 any-failed         min-healthy                     replace
 ====================  =================  ==============================  ==============================================
-a worker failed       restart all        go on with MIN healthy groups,  restart all
+a worker failed       restart all        go on with MIN healthy groups,  its agent could not replace it: restart all
                                          else restart all
-a node is lost        restart all        the same                        fill its slots; restart all if no rank runs
+a node is lost        restart all        as for a failed worker          fill its slots; restart all if no rank runs
                                                                          in the wrapper
-the rank assignment   go on; fail if     the same                        go on; fail if too few are left
+the rank assignment   go on; fail if     as for a failed worker          go on; fail if too few are left
 discarded a rank      too few are left
 a node is new         below MAX: grow    go on                           below MAX: fill its slots
 no worker runs        succeed            succeed if MIN groups finished  succeed; wait for a node if slots below MIN
@@ -22,7 +22,7 @@ no worker runs        succeed            succeed if MIN groups finished  succeed
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Literal, assert_never
 
 from msgspec import Struct
 
@@ -50,32 +50,40 @@ class JobHealth(Struct, frozen=True):
 
 def decide(event: PolicyEvent, health: JobHealth) -> Verdict:
     """The policy's verdict on an event."""
-    if health.policy == "min-healthy":
-        return _min_healthy(event, health)
+    match health.policy:
+        case "any-failed":
+            return _any_failed(event, health)
+        case "min-healthy":
+            return _min_healthy(event, health)
+        case "replace":
+            return _replace(event, health)
+    assert_never(health.policy)
+
+
+def _any_failed(event: PolicyEvent, health: JobHealth) -> Verdict:
+    if event in ("worker-failed", "node-lost"):
+        return "restart"
+    if event == "node-new":
+        # A new node near the end of the job does not restart ranks that have finished.
+        return "grow" if health.slots_missing and not health.groups_finished else "go-on"
+    if event == "worker-discarded" and health.groups_healthy < health.groups_needed:
+        return "fail"
+    return "go-on" if health.workers_running else "succeed"
+
+
+def _replace(event: PolicyEvent, health: JobHealth) -> Verdict:
+    too_few = health.groups_healthy < health.groups_needed
     if event == "worker-failed":
         return "restart"
     if event == "node-lost":
-        survivors = health.policy == "replace" and health.wrapped and health.workers_running > 0
-        return "fill" if survivors else "restart"
+        return "fill" if health.wrapped and health.workers_running else "restart"
     if event == "node-new":
-        return _new_node(health)
-    if event == "worker-discarded" and health.groups_healthy < health.groups_needed:
+        needed = too_few or not health.groups_finished
+        return "fill" if health.slots_missing and health.wrapped and needed else "go-on"
+    if event == "worker-discarded" and too_few:
         return "fail"
-    if event in ("worker-discarded", "worker-finished") and not health.workers_running:
-        # Ranks that were lost with their node and have no slot yet have not finished.
-        waits = health.policy == "replace" and health.slots_missing > 0 and health.groups_healthy < health.groups_needed
-        return "go-on" if waits else "succeed"
-    return "go-on"
-
-
-def _new_node(health: JobHealth) -> Verdict:
-    if not health.slots_missing:
-        return "go-on"
-    if health.policy == "any-failed":
-        # A new node near the end of the job does not restart ranks that have finished.
-        return "go-on" if health.groups_finished else "grow"
-    enough = health.groups_finished and health.groups_healthy >= health.groups_needed
-    return "fill" if health.wrapped and not enough else "go-on"
+    # Ranks that were lost with their node and have no slot yet have not finished.
+    return "go-on" if health.workers_running or (health.slots_missing and too_few) else "succeed"
 
 
 def _min_healthy(event: PolicyEvent, health: JobHealth) -> Verdict:
