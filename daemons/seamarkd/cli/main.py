@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 from importlib import import_module
 
@@ -85,6 +86,7 @@ def cli() -> None:
 def main() -> None:
     """Runs the command line, and exits with its exit code."""
     fork_below_init()
+    _import_command(sys.argv[1:2])
     try:
         code = cli.main(standalone_mode=False)
     except click.UsageError as error:
@@ -101,6 +103,15 @@ def main() -> None:
             sys.exit(error.code)
         sys.exit(UNREACHABLE if isinstance(error, ProtocolError) else CONFIGURATION)
     sys.exit(code if isinstance(code, int) else 0)
+
+
+def _import_command(names: list[str]) -> None:
+    """Imports a sub-command without the garbage collector, which would search all modules, and again at the exit."""
+    gc.disable()
+    for name in COMMANDS.keys() & names:
+        import_module(f"seamarkd.cli.{COMMANDS[name]}")
+    gc.freeze()
+    gc.enable()
 
 
 def _printable_lines(text: str) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import gc
 import logging
 import os
 import signal
@@ -132,6 +133,8 @@ def _supervised() -> bool:
 def main(command: click.Command) -> NoReturn:
     """Runs a daemon's command line; an error becomes a message and an exit code."""
     fork_below_init()
+    # The imported modules stay, so the garbage collector need not search them.
+    gc.freeze()
     try:
         command.main(standalone_mode=False)
     except click.UsageError as error:
