@@ -3,9 +3,12 @@
 import gc
 import os
 import signal
+from contextlib import ExitStack
 
 import pytest
 from hypothesis import settings
+
+import shared_imports
 
 # How long an example takes says something about the machine, not about the code.
 settings.register_profile("seamark", deadline=None)
@@ -14,6 +17,9 @@ settings.load_profile("seamark")
 # A shell starts commands in the background with SIGINT ignored, and so would be the programs that the tests interrupt.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# The agents of a test share one machine. Threads of OpenMP would spin while they wait for each other.
+os.environ.setdefault("OMP_NUM_THREADS", "1")
+
 pytest_plugins = ("postgres_server", "coordinator_stores", "one_rank")
 
 LONG_FORMS = (
@@ -21,10 +27,25 @@ LONG_FORMS = (
     "SIZES", "SOAK", "SOAK_SECONDS",
 )  # fmt: skip
 """Variables behind ``SEAMARK_`` that ask for a long form: docs/development.md has the commands."""
+PROVES = any(os.environ.get(f"SEAMARK_{name}") for name in LONG_FORMS)
 
 
 # Loading the tests leaves hardly any garbage, and looking for it takes a fifth of the time.
 gc.disable()
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """The processes of pytest-xdist use the templates of the first process."""
+    if not (PROVES or os.environ.get("SEAMARK_OWN_KEEPERS") or hasattr(config, "workerinput")):
+        running = ExitStack()
+        running.enter_context(shared_imports.templates())
+        config.add_cleanup(running.close)
+
+
+@pytest.fixture
+def own_keepers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each keeper of this test is a child of its agent, and imports its modules itself."""
+    monkeypatch.delenv(shared_imports.DIRECTORY, raising=False)
 
 
 def pytest_collection_finish() -> None:
@@ -35,7 +56,7 @@ def pytest_collection_finish() -> None:
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Proofs run by their own command."""
-    if not any(os.environ.get(f"SEAMARK_{name}") for name in LONG_FORMS):
+    if not PROVES:
         for item in items:
             if item.get_closest_marker("proof"):
                 item.add_marker(pytest.mark.skip(reason="a long proof: SEAMARK_PROOFS=1 runs it"))

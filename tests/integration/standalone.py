@@ -17,10 +17,12 @@ from typing import Any, TypeVar
 
 import psutil
 
+from shared_imports import MODULES, python_option
+
 T = TypeVar("T")
 HERE = Path(__file__).parent
 TRAINING = HERE / "train_small.py"
-TORCH = ("--preload", "numpy,torch,torch.distributed,seamark.inprocess.wrapper")
+TORCH = ("--preload", MODULES["torch"])
 """Enough for a script without an optimizer: the default imports torch._dynamo too, which takes 2 s in each keeper."""
 DEADLINE = 90.0
 STEPS = 120
@@ -69,6 +71,8 @@ class Run:
         if script == TRAINING:
             options = options if "--ddp" in arguments else (*TORCH, *options)
             arguments = ("--out", str(self.out), *arguments)
+        if not prefix:
+            options = (*python_option(options, env), *options)
         command = [*prefix, sys.executable, "-m", "seamarkd.cli", "run", "--name", self.name, *options, str(script)]
         self._read: dict[int, tuple[int, list[dict[str, Any]]]] = {}
         self.output = (home / "output").open("w+")

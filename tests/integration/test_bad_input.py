@@ -183,6 +183,7 @@ def wait_for_collectives(tmp_path: Path) -> list[int]:
 @pytest.mark.parametrize(
     ("signum", "code"), [pytest.param(signal.SIGINT, 130, marks=pytest.mark.proof), (signal.SIGTERM, 143)]
 )
+@pytest.mark.usefixtures("own_keepers")
 def test_stopping_leaves_nothing_behind(tmp_path: Path, signum: int, code: int) -> None:
     with standalone(tmp_path, *TORCH, "--nproc-per-node", "2", script=script(tmp_path, ENDLESS)) as run:
         wait_for_collectives(tmp_path)
@@ -190,6 +191,7 @@ def test_stopping_leaves_nothing_behind(tmp_path: Path, signum: int, code: int) 
         assert run.finish() == code, run.text()
 
 
+@pytest.mark.usefixtures("own_keepers")
 def test_stopping_while_the_keeper_still_imports_leaves_nothing_behind(tmp_path: Path) -> None:
     with standalone(tmp_path, script=script(tmp_path, "print('never')")) as run:
         wait_for("the keeper", lambda: "starts the keepers" in run.text())
@@ -199,6 +201,7 @@ def test_stopping_while_the_keeper_still_imports_leaves_nothing_behind(tmp_path:
         assert "lost the keeper" not in run.text()
 
 
+@pytest.mark.usefixtures("own_keepers")
 def test_a_killed_run_takes_its_workers_with_it(tmp_path: Path) -> None:
     run = Standalone(tmp_path, *TORCH, "--nproc-per-node", "2", script=script(tmp_path, ENDLESS))
     try:

@@ -25,7 +25,7 @@ from suite import Suite, suite, watches
 from harness import results
 from seamarkd.common.worker_exits import NOT_STARTED, UNKNOWN_STATUS
 
-pytestmark = pytest.mark.suite
+pytestmark = [pytest.mark.suite, pytest.mark.usefixtures("own_keepers")]
 
 LONG = "SEAMARK_SOAK" in os.environ
 SECONDS = float(os.environ.get("SEAMARK_SOAK", "6"))

@@ -7,11 +7,13 @@ from pathlib import Path
 import pytest
 from standalone import HERE, standalone
 
+from shared_imports import MODULES
+
 pytestmark = pytest.mark.inprocess
 
 STEPS = {"transformers": 30, "Lightning": 32, "Accelerate": 30}
 EXAMPLES = tuple(STEPS)
-PRELOAD = ("--preload", "numpy,torch,torch._dynamo,seamark.integrations.transformers,seamark.integrations.lightning")
+PRELOAD = ("--preload", MODULES["frameworks"])
 """Importing the frameworks takes seconds."""
 ANY_FAILED = ("--restart-policy", "any-failed")
 

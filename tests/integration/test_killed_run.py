@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from standalone import Standalone, standalone, wait_for
 
-pytestmark = [pytest.mark.integration]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("own_keepers")]
 
 SHARDS = 4
 SCRIPT = """

@@ -13,7 +13,7 @@ import psutil
 import pytest
 from standalone import standalone, wait_for
 
-pytestmark = [pytest.mark.integration]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("own_keepers")]
 
 SCRIPT = """
 import os, pathlib, time

@@ -19,7 +19,7 @@ from job_specs import job_spec
 from seamarkd.agent.host.state_directory import JobRecord, JobRecords
 from seamarkd.agent.rules.state import Job
 
-pytestmark = pytest.mark.suite
+pytestmark = [pytest.mark.suite, pytest.mark.usefixtures("own_keepers")]
 
 SCRIPT = """
 import os, pathlib, sys, time

@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from standalone import Standalone, standalone, wait_for
+from standalone import TORCH, Standalone, standalone, wait_for
 
 import seamark
 from seamark.sharded.result_files import records
@@ -26,7 +26,7 @@ def infer(home: Path, name: str, inputs: Path) -> set[str]:
     """The files that a run of this name has found out about."""
     out = home / "results"
     arguments = ("--inputs", str(inputs), "--out", str(out), "--shard-size", "2", "--batch-size", "1")
-    options = ("--independent", "--preload", "none")
+    options = ("--independent", *TORCH)
     with standalone(home, *options, name=name, script=EXAMPLE, arguments=arguments) as run:
         assert run.finish() == 0, run.text() + run.logs()
     return set(json.loads((out / "all.json").read_text()))

@@ -15,7 +15,7 @@ from standalone import Run, Standalone, standalone, wait_for
 
 from seamarkd.coordinator.database_reader import open_read_only
 
-pytestmark = [pytest.mark.integration]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("own_keepers")]
 
 SCRIPT = """
 import json, os, pathlib, sys, time

@@ -72,10 +72,11 @@ class Inference(Run):
         script = home / "held.py" if held else EXAMPLE
         if held:
             script.write_text(HELD)
+            shutil.copy(EXAMPLE, home)
         super().__init__(
             home,
             *("--independent", *TORCH, "--nnodes", "2", "--nproc-per-node", "2"),
-            env=made.env | {"PYTHONPATH": str(EXAMPLE.parent)},
+            env=made.env,
             name=name,
             script=script,
             arguments=("--inputs", str(inputs), "--out", str(self.results), *sizes, *arguments),
