@@ -4,6 +4,7 @@ import gc
 import os
 import signal
 from contextlib import ExitStack
+from unittest import mock
 
 import pytest
 from hypothesis import settings
@@ -46,6 +47,13 @@ def pytest_configure(config: pytest.Config) -> None:
 def own_keepers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each keeper of this test is a child of its agent, and imports its modules itself."""
     monkeypatch.delenv(shared_imports.DIRECTORY, raising=False)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Frameworks set variables when they are imported. The jobs of other tests must not inherit these."""
+    with mock.patch.dict(os.environ):
+        return (yield)
 
 
 def pytest_collection_finish() -> None:
