@@ -5,12 +5,15 @@ from __future__ import annotations
 import random
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.optim import lr_scheduler as schedules
 from torch.utils._pytree import tree_map_only
 
 from seamark.checkpoints import CheckpointError
+from seamark.inprocess.exceptions import RestartAbort
 from seamark.live.live import Live
 
 
@@ -253,3 +256,62 @@ def test_a_finished_training_can_run_again_and_go_on(call, tmp_path: Path, caplo
             live.commit()
     assert taken == [0, 1, 2, 3, 4]
     assert "not saved" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    "schedule",
+    [
+        lambda one: schedules.SequentialLR(one, [schedules.LinearLR(one), schedules.MultiStepLR(one, [1])], [3]),
+        lambda one: schedules.LambdaLR(one, lambda step: np.cos(step / 9)),
+    ],
+    ids=["a Counter", "numbers of numpy"],
+)
+def test_a_new_process_continues_a_schedule_with(call, tmp_path: Path, schedule) -> None:
+    def build():
+        objects = objects_of(Plain)
+        return {**objects, "schedule": schedule(objects["optimizer"])}
+
+    def rate(directory, until):
+        call.kept_live = None
+        return train(
+            call, build, directory, until=until, update=lambda live: live.schedule.step()
+        ).schedule.get_last_lr()
+
+    assert rate(tmp_path, 2) != rate(tmp_path, 5) == rate("", 5)
+
+
+def test_a_new_process_gets_the_groups_that_an_optimizer_has_gained(call, tmp_path: Path) -> None:
+    def build():
+        model = objects_of(Plain)["model"]
+        return {"model": model, "optimizer": torch.optim.Adam(model.layers[2].parameters())}
+
+    def update(live):
+        live.model.zero_grad()
+        if live.step == 0:
+            live.optimizer.add_param_group({"params": live.model.layers[0].parameters(), "lr": 0.5})
+
+    def weights(directory, until):
+        call.kept_live = None
+        return values_of(train(call, build, directory, until=until, update=update).model)
+
+    assert weights(tmp_path, 2) != weights(tmp_path, 4) == weights("", 4)
+
+
+def test_a_change_after_the_commit_ends_the_job(call) -> None:
+    """After a restart the change would be gone, and the training would go on."""
+    live = Live(call, lambda: objects_of(Plain), "", every=9, seed=0)
+    with pytest.raises(RestartAbort, match="a hyperparameter of optimizer"):
+        for _ in live.steps(2):
+            live.commit()
+            live.optimizer.param_groups[0]["lr"] /= 2
+
+
+@pytest.mark.parametrize("adds_up", [True, False])
+def test_gradients_that_add_up_over_steps_are_named(call, caplog, adds_up) -> None:
+    live = Live(call, lambda: objects_of(Plain), "", every=9, seed=0)
+    for step in live.steps(4):
+        if not (adds_up and step % 2):
+            live.optimizer.zero_grad()
+        live.model(torch.ones(1, 4), step).sum().backward()
+        live.commit(live.optimizer.step if step % 2 else live.model.update)
+    assert caplog.text.count("adds to gradients of the step before") == adds_up

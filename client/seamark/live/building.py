@@ -17,7 +17,8 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from seamark.live.state import TrainingState, local
+from seamark.live.plain import local
+from seamark.live.state import TrainingState
 
 log = logging.getLogger("seamark.live")
 

@@ -18,12 +18,13 @@ from seamark.environment import NODE
 from seamark.inprocess.exceptions import RestartInterrupt
 from seamark.live.building import build_to_load
 from seamark.live.data import Batch, Batches
-from seamark.live.misuse import OtherObjects, check_owners, check_parameters, check_settings
+from seamark.live.misuse import LeftGradients, OtherObjects, check_owners, check_parameters, check_settings
+from seamark.live.plain import local
 from seamark.live.plan import Phase, Plan, Report, decide, parts_of
 from seamark.live.positions import Positions
 from seamark.live.random_numbers import BEFORE_STEPS, set_random_numbers
 from seamark.live.saved import SavedStates, Shard, committed_steps, host_memory
-from seamark.live.state import TrainingState, local
+from seamark.live.state import TrainingState
 from seamark.live.transfer import Arrival, device_of_messages, gather, send_state, uses_nccl
 from seamark.preemption import EXIT_CODE, end_at_sigterm, preempted
 from seamark.replicas.state_format import pack
@@ -114,6 +115,7 @@ class Live:
                 self._is_plain = plan.step != 0
         self.state.undo_forward()
         self.state.settings.unfreeze()
+        self._left_gradients = LeftGradients(self.state)
         self._begin(plan)
         if seed is not None:
             # What the function draws before its first step, such as a split of the data, is the same after a restart.
@@ -151,7 +153,7 @@ class Live:
 
         Raises:
             RuntimeError: a step ended without ``commit``, or parameters, hyperparameters or a schedule were changed
-                after it.
+                after it. Such a change ends the job, as `RestartAbort` does.
             CheckpointError: the last step can't be saved in the directory.
         """
         self.state.settings.freeze_again()
@@ -212,12 +214,14 @@ class Live:
                 ``commit`` of a step of ``live.steps``.
         """
         if not self.is_in_step:
-            raise RuntimeError("call live.commit() once in each step of live.steps()")
+            raise RuntimeError(
+                "call live.commit() once in each step of live.steps(): give a second update its own step"
+            )
         if not all(map(callable, updates)):
             raise TypeError("live.commit() takes functions: pass live.optimizer.step, not live.optimizer.step()")
         if not self._is_plain:
             check_owners(self.state, updates)
-        if not updates and self.state.has_gradients():
+        if not updates and self.state.gradients():
             raise RuntimeError(
                 f"live.commit() got no functions, but step {self.step} has gradients, which a fault would delete: to "
                 "add up gradients, call backward() several times in one step"
@@ -225,6 +229,7 @@ class Live:
         check_parameters(self.state, self.step)
         if self._others:
             self._others.warn_of_changes()
+        self._left_gradients.before_commit(self.step)
         self._positions.keep(self.step + 1)
         self._updates = updates
         all_ready, host_goes_away = self._vote(ready=self.state.buffers.share())
@@ -234,6 +239,7 @@ class Live:
             _, host_goes_away = self._vote(ready=True)
         with self._call.atomic():
             self.update()
+        self._left_gradients.after_commit()
         if not self._is_plain:
             # Raises a TypeError that names the value. Without this check, the first fault or restart would show it.
             pack({**self.state.packed(), POSITIONS: self._positions.plain(self.step)})

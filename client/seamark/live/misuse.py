@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dis
 import logging
+import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from types import FunctionType
@@ -11,25 +12,30 @@ from types import FunctionType
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
+from seamark.inprocess.exceptions import RestartAbort
 from seamark.live.state import TrainingState
 from seamark.live.transfer import fingerprint
 
 log = logging.getLogger("seamark.live")
 
 
+class ChangeOutsideCommit(RestartAbort, RuntimeError):
+    """Ends the job. A restart would undo or repeat the change, and the job would succeed with a wrong result."""
+
+
 def check_parameters(state: TrainingState, step: int) -> None:
-    """Raises a RuntimeError if a parameter was changed since the step began, or since its commit."""
+    """Ends the job if a parameter was changed since the step began, or since its commit."""
     if changed := state.changed_parameter():
-        raise RuntimeError(
+        raise ChangeOutsideCommit(
             f"{changed} was changed outside of live.commit(), at step {step}: pass the function that changes it to "
             "commit"
         )
 
 
 def check_settings(state: TrainingState, step: int) -> None:
-    """Raises a RuntimeError if a schedule or a hyperparameter was changed since the commit."""
+    """Ends the job if a schedule or a hyperparameter was changed since the commit."""
     if changed := state.settings.changed():
-        raise RuntimeError(
+        raise ChangeOutsideCommit(
             f"{changed} was changed after live.commit(), at step {step}, which a fault would undo: pass the function "
             "that changes it to commit, such as live.schedule.step"
         )
@@ -69,6 +75,32 @@ class OtherObjects:
 
     def _fingerprints(self) -> dict[str, object]:
         return {name: fingerprint({name: state}) for name, state in self._state.other_states().items()}
+
+
+class LeftGradients:
+    """Warns once of gradients that add up over several steps. A fault deletes them."""
+
+    def __init__(self, state: TrainingState) -> None:
+        self._state = state
+        self._optimizer_steps = state.optimizer_steps
+        self._left: weakref.ref[torch.Tensor] | None = None
+        self._has_warned = False
+
+    def after_commit(self) -> None:
+        """Remembers a gradient that no optimizer has used."""
+        unused = self._state.optimizer_steps == self._optimizer_steps and not self._has_warned
+        self._optimizer_steps = self._state.optimizer_steps
+        self._left = next(map(weakref.ref, self._state.gradients()), None) if unused else None
+
+    def before_commit(self, step: int) -> None:
+        """Warns if that gradient is still there. It is no error: the script may have filled it with zeros."""
+        if self._left and any(one is self._left() for one in self._state.gradients()):
+            self._has_warned = True
+            log.warning(
+                "step %d adds to gradients of the step before, which a fault would delete: call backward() several "
+                "times in one step, and step the optimizer in each commit",
+                step,
+            )
 
 
 def _owners(update: Callable[[], object]) -> Iterator[object]:

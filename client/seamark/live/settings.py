@@ -48,6 +48,7 @@ class Settings:
         for name, schedule in self._schedules.items():
             schedule.load_state_dict(copy.deepcopy(self._states[name]))
         for name, optimizer in self._optimizers.items():
+            del optimizer.param_groups[len(self._hyperparameters[name]) :]
             for group, kept in zip(optimizer.param_groups, self._hyperparameters[name], strict=False):
                 group.update(copy.deepcopy(kept))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -11,6 +12,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils._pytree import tree_leaves
 
 from seamark.live.buffers import Buffers
+from seamark.live.plain import for_optimizer, from_plain, is_sharded, local, parameters_of, to_plain
 from seamark.live.resharding import OFFSETS, OPTIMIZED, offsets
 from seamark.live.settings import Settings
 
@@ -33,10 +35,13 @@ class TrainingState:
         self.settings = Settings(self.objects)
         # Kept here because FSDP2 puts other parameters into its modules during a forward pass.
         self.parameters = {name: dict(model.named_parameters()) for name, model in self.models()}
+        # The hooks must not refer to this object: its memory has to be free as soon as a new state replaces it.
+        self._steps = steps = Counter[str]()
         for name, one in self.objects.items():
             if isinstance(one, torch.optim.Optimizer):
+                one.register_step_post_hook(lambda *_, name=name: steps.update([name]))
                 known = {id(parameter) for _, _, parameter in self._all_parameters()}
-                if others := [parameter for parameter in _optimized(one) if id(parameter) not in known]:
+                if others := [parameter for parameter in parameters_of(one) if id(parameter) not in known]:
                     self.parameters[name + WITHOUT_MODEL] = {str(index): one for index, one in enumerate(others)}
         self.shard = self._find_shard()
         """This rank's place among the ranks that share a model; empty if it has the whole one."""
@@ -59,12 +64,12 @@ class TrainingState:
     @property
     def is_sharded(self) -> bool:
         """Whether parameters are sharded: then the objects refer to process groups, and don't outlive these."""
-        return any(_is_sharded(one) for _, _, one in self._all_parameters())
+        return any(is_sharded(one) for _, _, one in self._all_parameters())
 
     def _find_shard(self) -> tuple[int, ...]:
         found: dict[str, int] = {}
         for _, _, parameter in self._all_parameters():
-            if _is_sharded(parameter):
+            if is_sharded(parameter):
                 mesh, placements = parameter.device_mesh, parameter.placements
                 names = mesh.mesh_dim_names or tuple(map(str, range(mesh.ndim)))
                 for dimension, placement in enumerate(placements):
@@ -95,9 +100,14 @@ class TrainingState:
                 return f"{name}.{key}"
         return ""
 
-    def has_gradients(self) -> bool:
-        """Whether a backward pass has left gradients."""
-        return any(one.grad is not None for _, _, one in self._all_parameters())
+    def gradients(self) -> list[torch.Tensor]:
+        """The gradients that backward passes have left."""
+        return [one.grad for _, _, one in self._all_parameters() if one.grad is not None]
+
+    @property
+    def optimizer_steps(self) -> int:
+        """How many steps all optimizers have made in this process."""
+        return self._steps.total()
 
     def has(self, one: object) -> bool:
         """Whether the state of this object is a part of this one. DDP has the model as its module."""
@@ -130,10 +140,10 @@ class TrainingState:
             if isinstance(one, nn.Module):
                 state[name + BUFFERS] = self.buffers.packed(name)
             elif name not in state:
-                state[name] = _without_meshes(one.state_dict())
+                state[name] = to_plain(one.state_dict())
             if isinstance(one, torch.optim.Optimizer):
                 names = {id(parameter): [model, key] for model, key, parameter in self._all_parameters()}
-                state[name + OPTIMIZED] = [names.get(id(parameter), ["", ""]) for parameter in _optimized(one)]
+                state[name + OPTIMIZED] = [names.get(id(parameter), ["", ""]) for parameter in parameters_of(one)]
         return state
 
     def other_states(self) -> dict[str, Any]:
@@ -141,7 +151,7 @@ class TrainingState:
         known = nn.Module | torch.optim.Optimizer | LRScheduler
         states = {name: one.state_dict() for name, one in self.objects.items() if not isinstance(one, known)}
         states |= {name: module.get_extra_state() for name, module in self._with_extra_state.items()}
-        return {name: _without_meshes(state) for name, state in states.items()}
+        return {name: to_plain(state) for name, state in states.items()}
 
     def memory(self) -> dict[str, dict[str, torch.Tensor]]:
         """The memory of the parameters, by their keys in a packed state."""
@@ -162,9 +172,13 @@ class TrainingState:
             if isinstance(one, nn.Module):
                 self.buffers.load(name, state[name + BUFFERS])
             elif isinstance(one, torch.optim.Optimizer):
-                one.load_state_dict(_optimizer_with_meshes(state[name], one))
+                # The script may have added groups during the training.
+                for group in state[name]["param_groups"][len(one.param_groups) :]:
+                    names = [state[name + OPTIMIZED][index] for index in group["params"]]
+                    one.add_param_group({"params": [self.parameters[model][key] for model, key in names]})
+                one.load_state_dict(for_optimizer(state[name], one))
             else:
-                one.load_state_dict(_with_meshes(state[name], one.state_dict()) if self.is_sharded else state[name])
+                one.load_state_dict(from_plain(state[name], one.state_dict()))
         if FLAGS in state:
             self.settings.set_flags(state[FLAGS])
             for name, module in self._with_extra_state.items():
@@ -185,8 +199,8 @@ def _check(objects: object) -> None:
             )
         if not hasattr(one, "state_dict"):
             raise TypeError(
-                f"build() returned {name!r}, a {type(one).__name__} without state_dict(): return each object under a "
-                "name of its own"
+                f"build() returned {name!r}, a {type(one).__name__} without state_dict(): return each model or "
+                "optimizer under its own name, and put a tensor or a number into a model, as a parameter or a buffer"
             )
 
 
@@ -195,59 +209,3 @@ def _let_signals_in(_: torch.Tensor) -> None:
 
     The backward pass has none. With a large model it would go on for seconds, while the other ranks wait.
     """
-
-
-def local(tensor: Any) -> torch.Tensor:
-    """The memory of a parameter on this rank: its shard, if it is sharded."""
-    found: torch.Tensor = tensor._local_tensor if _is_sharded(tensor) else tensor.data
-    return found
-
-
-def _is_sharded(value: object) -> bool:
-    return hasattr(value, "_local_tensor")
-
-
-def _without_meshes(state: Any) -> Any:
-    """The same state with local tensors in place of sharded ones."""
-    if isinstance(state, dict):
-        return {key: _without_meshes(value) for key, value in state.items()}
-    if isinstance(state, list | tuple):
-        return (list if isinstance(state, list) else tuple)(map(_without_meshes, state))
-    return state._local_tensor if _is_sharded(state) else state
-
-
-def _with_meshes(state: Any, like: Any) -> Any:
-    """The same state with sharded tensors where the state of the new object has them."""
-    if isinstance(state, dict) and isinstance(like, dict):
-        return {key: _with_meshes(value, like.get(key)) for key, value in state.items()}
-    if isinstance(state, list | tuple) and isinstance(like, list | tuple) and len(state) == len(like):
-        return type(state)(map(_with_meshes, state, like))
-    if not _is_sharded(like) or not isinstance(state, torch.Tensor):
-        return state
-    if state.shape != local(like).shape:
-        raise ValueError("only modules and optimizers can continue with another number of shards")
-    from torch.distributed.tensor import DTensor
-
-    mesh, placements = like.device_mesh, like.placements
-    return DTensor.from_local(state, mesh, placements, run_check=False, shape=like.shape, stride=like.stride())
-
-
-def _optimizer_with_meshes(state: Any, optimizer: torch.optim.Optimizer) -> Any:
-    """An optimizer's state whose tensors are sharded as its parameters are."""
-    parameters = _optimized(optimizer)
-    if not any(map(_is_sharded, parameters)):
-        return state
-
-    def sharded(value: Any, like: Any) -> Any:
-        fits = isinstance(value, torch.Tensor) and value.dim() and value.shape == local(like).shape
-        return _with_meshes(value, like) if fits else value
-
-    entries = {
-        index: {key: sharded(value, parameters[index]) for key, value in entry.items()}
-        for index, entry in state["state"].items()
-    }
-    return {**state, "state": entries}
-
-
-def _optimized(optimizer: torch.optim.Optimizer) -> list[nn.Parameter]:
-    return [one for group in optimizer.param_groups for one in group["params"]]

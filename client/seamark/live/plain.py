@@ -1,0 +1,73 @@
+"""Turns a ``state_dict`` into local tensors and plain data, which can be sent and saved, and back."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+
+def local(tensor: Any) -> torch.Tensor:
+    """The memory of a parameter on this rank: its shard, if it is sharded."""
+    found: torch.Tensor = tensor._local_tensor if is_sharded(tensor) else tensor.data
+    return found
+
+
+def is_sharded(value: object) -> bool:
+    """Whether it is a DTensor."""
+    return hasattr(value, "_local_tensor")
+
+
+def to_plain(state: Any) -> Any:
+    """The same state with local tensors in place of sharded ones, and with the numbers and dicts of Python."""
+    if isinstance(state, dict):
+        return {key: to_plain(value) for key, value in state.items()}
+    if isinstance(state, list | tuple):
+        return (list if isinstance(state, list) else tuple)(map(to_plain, state))
+    if isinstance(state, np.generic):
+        return state.item()
+    return state._local_tensor if is_sharded(state) else state
+
+
+def from_plain(state: Any, like: Any) -> Any:
+    """The same state with sharded tensors and special dicts where ``like``, the state of a new object, has them."""
+    if isinstance(state, dict) and isinstance(like, dict):
+        entries = {key: from_plain(value, like.get(key)) for key, value in state.items()}
+        if isinstance(like, defaultdict):
+            return defaultdict(like.default_factory, entries)
+        return Counter(entries) if isinstance(like, Counter) else entries
+    if isinstance(state, list | tuple) and isinstance(like, list | tuple) and len(state) == len(like):
+        return type(state)(map(from_plain, state, like))
+    if not is_sharded(like) or not isinstance(state, torch.Tensor):
+        return state
+    if state.shape != local(like).shape:
+        raise ValueError("only modules and optimizers can continue with another number of shards")
+    from torch.distributed.tensor import DTensor
+
+    mesh, placements = like.device_mesh, like.placements
+    return DTensor.from_local(state, mesh, placements, run_check=False, shape=like.shape, stride=like.stride())
+
+
+def for_optimizer(state: Any, optimizer: torch.optim.Optimizer) -> Any:
+    """An optimizer's state whose tensors are sharded as its parameters are."""
+    parameters = parameters_of(optimizer)
+    if not any(map(is_sharded, parameters)):
+        return state
+
+    def sharded(value: Any, like: Any) -> Any:
+        fits = isinstance(value, torch.Tensor) and value.dim() and value.shape == local(like).shape
+        return from_plain(value, like) if fits else value
+
+    entries = {
+        index: {key: sharded(value, parameters[index]) for key, value in entry.items()}
+        for index, entry in state["state"].items()
+    }
+    return {**state, "state": entries}
+
+
+def parameters_of(optimizer: torch.optim.Optimizer) -> list[nn.Parameter]:
+    """The parameters of all groups, in the order of the ``state_dict``."""
+    return [one for group in optimizer.param_groups for one in group["params"]]
