@@ -1,17 +1,15 @@
 #!/usr/bin/env bash
 # Runs the checks: style, types and tests. Further arguments go to pytest.
 #
-#   scripts/test.sh                                style, types, and all tests but the long ones
-#   scripts/test.sh --all                          with the long tests, as CI does
+#   scripts/test.sh                                style, types, and all tests
 #   scripts/test.sh -m suite                       the tests of one part: integration, inprocess, suite, replicas
 #   scripts/test.sh --repeat 10 -m integration     the same tests ten times, with the number of failures
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 repeat=1
-short=" and not long"
+# --all changes nothing; scripts may still give it.
 if [[ ${1:-} == --all ]]; then
-    short=
     shift
 fi
 if [[ ${1:-} == --repeat ]]; then
@@ -34,7 +32,7 @@ wait_for_mypy() {
     [[ -n $typed ]] || { wait "$mypy" && typed=yes || typed=no; }
 }
 # pytest compiles the tests: otherwise each of its processes would do it. What is wrong with them is said when they run.
-if (($# == 0)); then
+if (($# == 0)) && [[ ! -d tests/simulation/__pycache__ ]]; then
     pytest --collect-only -qq >/dev/null 2>&1 || true
 fi
 
@@ -42,11 +40,9 @@ fi
 # the order of their folders, so that the long tests come first and all processes end at about the same time.
 tests() {
     local marker=
-    if (($# == 0)); then
-        marker=$short
-    elif (($# == 2)) && [[ $1 == -m && $2 != proof ]]; then
+    if (($# == 2)) && [[ $1 == -m && $2 != proof ]]; then
         marker=" and ($2)"
-    else
+    elif (($#)); then
         pytest "$@"
         return
     fi

@@ -25,7 +25,7 @@ pytest_plugins = ("postgres_server", "coordinator_stores", "one_rank")
 
 LONG_FORMS = (
     "PROOFS", "KILLS", "DAEMON_KILLS", "HEAD_LOSSES", "LEDGER_KILLS", "POWER_CUTS", "REPLICA_KILLS", "REMOVALS",
-    "SIZES", "SOAK", "SOAK_SECONDS",
+    "FAULTS", "SIZES", "SOAK", "SOAK_SECONDS",
 )  # fmt: skip
 """Variables behind ``SEAMARK_`` that ask for a long form: docs/development.md has the commands."""
 PROVES = any(os.environ.get(f"SEAMARK_{name}") for name in LONG_FORMS)
@@ -54,6 +54,13 @@ def pytest_collection():
     """Frameworks set variables when they are imported. The jobs of other tests must not inherit these."""
     with mock.patch.dict(os.environ):
         return (yield)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _restored_environment():
+    """The same for variables that are set while the tests of a file run."""
+    with mock.patch.dict(os.environ):
+        yield
 
 
 def pytest_collection_finish() -> None:

@@ -383,7 +383,6 @@ def test_a_taken_port_is_named(tmp_path: Path) -> None:
         assert "choose another MASTER_PORT" in second.stderr
 
 
-@pytest.mark.long
 def test_restarts_of_both_kinds_number_iterations_as_the_diagrams_do_whatever_the_clocks_say(tmp_path: Path) -> None:
     with launched(tmp_path, TRAIN + BOTH_KINDS, ranks=2, ahead=(1,)) as job:
         assert job.finish() == [0, 0], job.text()
@@ -399,7 +398,6 @@ def test_restarts_of_both_kinds_number_iterations_as_the_diagrams_do_whatever_th
             assert other["clock"] - one["clock"] > 50.0, "a minute ahead"
 
 
-@pytest.mark.long
 def test_a_job_goes_on_through_the_loss_of_every_part_and_ends_as_asked(tmp_path: Path) -> None:
     with launched(tmp_path, TRAIN + UNTIL_TOLD, ranks=2) as job:
 
@@ -466,7 +464,6 @@ def test_the_others_go_on_without_a_rank_that_is_not_started_again_and_rank_0_le
         assert len({one["pid"] for one in job.said(0)[1:]} | {job.said(1)[0]["pid"]}) == 1
 
 
-@pytest.mark.long
 def test_under_torchrun(tmp_path: Path) -> None:
     torchrun = (sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2", "--max-restarts", "0")
     text = TRAIN + (

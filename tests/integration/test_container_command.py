@@ -54,7 +54,6 @@ def container(data: Path) -> Iterator[Container]:
     made.close()
 
 
-@pytest.mark.long
 def test_a_job_is_the_command_of_a_container(container: Container, data: Path) -> None:
     def steps() -> int:
         return len(list(data.glob("step-*")))

@@ -131,7 +131,6 @@ def start(two: Suite, tmp_path: Path) -> Iterator[Any]:
         job.close()
 
 
-@pytest.mark.long
 def test_drain_and_undrain_by_hand(two: Suite, start: Any) -> None:
     job = start(SCRIPT, *TORCH, "--nnodes", "1:2")
     before = job.wait_world(2, 2)

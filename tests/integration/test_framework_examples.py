@@ -39,13 +39,11 @@ def calm(tmp_path_factory: pytest.TempPathFactory) -> dict[str, set[str]]:
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.long
 def test_a_fault_in_each_example_changes_no_parameter(tmp_path: Path, calm: dict[str, set[str]]) -> None:
     assert trained(tmp_path, "transformers:kill", "Lightning:raise", "Accelerate:kill") == calm
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.long
 def test_a_rank_saves_its_last_step_before_its_host_goes_away(tmp_path: Path, calm: dict[str, set[str]]) -> None:
     found = trained(tmp_path, "transformers:term", "Lightning:term", repeated=0)
     assert found == {**calm, "Accelerate": set()}

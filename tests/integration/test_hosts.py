@@ -48,7 +48,6 @@ def killed(marker: str) -> list[psutil.Process]:
 @pytest.mark.parametrize(
     "keyed", [pytest.param(False, marks=pytest.mark.proof, id="in the clear"), pytest.param(True, id="with keys")]
 )
-@pytest.mark.long
 def test_two_hosts_up_a_job_across_both_and_down(tmp_path_factory: pytest.TempPathFactory, keyed: bool) -> None:
     home = tmp_path_factory.mktemp("h")
     # The daemons' ports are the usual ones, so the addresses have to be nobody else's.

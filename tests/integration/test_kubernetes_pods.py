@@ -116,7 +116,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
                 pod.container.close()
 
 
-@pytest.mark.long
 def test_the_pods_train_save_and_come_back(cluster: Cluster) -> None:
     for name, pod in cluster.pods.items():
         wait_for(f"{name} to be ready", pod.ready)
@@ -151,7 +150,6 @@ def test_the_pods_train_save_and_come_back(cluster: Cluster) -> None:
     assert run.wait() == 0, run.said()
 
 
-@pytest.mark.long
 def test_replica_groups_in_pods_find_each_other(cluster: Cluster) -> None:
     script = str(CHECKOUT / "examples/train_replicas.py")
 

@@ -43,7 +43,6 @@ def test_no_step_is_lost_and_the_result_is_the_same(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(300 + 20 * FAULTS)
-@pytest.mark.long
 def test_a_sharded_model_outlives_even_the_loss_of_all_ranks(tmp_path: Path) -> None:
     loss = STEPS // 2 + 5
     undisturbed, _ = trained(tmp_path / "a", "--shards")
@@ -68,7 +67,6 @@ def test_a_job_that_is_told_to_end_saves_its_last_step(tmp_path: Path) -> None:
     assert max(steps(names_in(tmp_path / "out/ckpt"), ".done")) == last + 2
 
 
-@pytest.mark.long
 def test_a_model_continues_with_another_number_of_shards(tmp_path: Path) -> None:
     digests = []
     for ranks, replicas in ((4, 1), (3, 1), (4, 2)):
@@ -84,7 +82,6 @@ def test_a_model_continues_with_another_number_of_shards(tmp_path: Path) -> None
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.long
 def test_lost_hosts_take_their_memory_with_them(tmp_path: Path) -> None:
     """Each part of the model is on one rank alone: first a copy on the other host is left, then only the disk."""
     digests = []

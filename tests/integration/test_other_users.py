@@ -28,7 +28,6 @@ def machine() -> Iterator[Host]:
 
 
 @pytest.mark.parametrize(("owner", "run_directory"), [(0, "/run/seamark"), (ALICE, f"/tmp/seamark-{ALICE}")])
-@pytest.mark.long
 def test_a_default_suite_serves_its_user_alone(machine: Host, owner: int, run_directory: str) -> None:
     try:
         up = machine.seamark(owner, "up")
@@ -52,7 +51,6 @@ def test_a_default_suite_serves_its_user_alone(machine: Host, owner: int, run_di
         machine.seamark(owner, "down")
 
 
-@pytest.mark.long
 def test_each_user_has_a_suite(machine: Host) -> None:
     try:
         for user in (ALICE, BOB):

@@ -104,7 +104,6 @@ def pids(lines: list[dict[str, Any]]) -> list[int]:
     return [line["pid"] for line in lines]
 
 
-@pytest.mark.long
 def test_min_healthy_with_restarts_in_process_node_by_node(start: Callable[..., Job]) -> None:
     job = start("nodes", "--nnodes", "1:2", "--nproc-per-node", "2", "--restart-policy", "min-healthy")
     before = job.wait_world(4, 4, iteration=0)

@@ -123,7 +123,7 @@ def test_groups_that_seamark_run_starts_meet_at_the_lighthouse_of_torchft(tmp_pa
         groups = [
             runs.enter_context(
                 standalone(
-                    *(tmp_path / str(group), *TORCH, "--env", torchft, "--env", f"LAST={last}"),
+                    *(tmp_path / str(group), "--env", torchft, "--env", f"LAST={last}"),
                     *("--env", f"REPLICA_GROUP_ID={group}"),
                     script=script,
                 )

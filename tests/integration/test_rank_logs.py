@@ -52,7 +52,6 @@ def numbers(text: str) -> list[int]:
     return [int(line.split()[3]) for line in text.splitlines() if line.startswith("[rank 0] line ")]
 
 
-@pytest.mark.long
 def test_ten_thousand_lines_a_second_stay_below_the_limit_and_can_be_followed(one: Suite, tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(FLOOD)
     run = one.run(tmp_path, *PLAIN, name="flood", script=tmp_path / "script.py")

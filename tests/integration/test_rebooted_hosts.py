@@ -81,7 +81,6 @@ class Job:
         (self.home / "finish").touch()
 
 
-@pytest.mark.long
 def test_each_host_comes_back_by_itself(cluster: BootingHosts) -> None:
     for rebooted in (*((name,) for name in NAMES), NAMES):
         cluster.reboot(*rebooted)
@@ -91,7 +90,6 @@ def test_each_host_comes_back_by_itself(cluster: BootingHosts) -> None:
     assert "job" in cluster.run("ssh", NAMES[-1], "seamark why job")
 
 
-@pytest.mark.long
 def test_a_shutdown_lets_ranks_save_and_their_job_goes_on_after_the_boot(cluster: BootingHosts) -> None:
     job = Job(cluster, "saved")
     for name in reversed(NAMES):
@@ -114,7 +112,6 @@ def test_running_hosts_follow_a_new_head_and_their_workers_live_on(cluster: Boot
     assert job.written("ended") == job.began
 
 
-@pytest.mark.long
 def test_no_settings_are_left_on_hosts_that_are_taken_down(cluster: BootingHosts) -> None:
     cluster.run(str(SCRIPTS / "cluster-down.sh"), str(cluster.home / "hostfile"))
     left = [path for name in NAMES for path in (cluster.home / name).rglob("*.toml")]

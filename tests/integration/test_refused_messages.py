@@ -157,7 +157,6 @@ def total(cluster: Suite, daemon: str, *reasons: str) -> int:
     return sum(refused.get(reason, 0) for reason in reasons)
 
 
-@pytest.mark.long
 def test_what_a_key_may_not_send_is_refused_and_counted_and_changes_nothing(cluster: Suite, tmp_path: Path) -> None:
     until = tmp_path / "until"
     arguments = ("--steps", "1000000", "--until", str(until), "--every", str(EVERY), "--pause", "0.2")

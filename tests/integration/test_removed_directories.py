@@ -77,7 +77,6 @@ def test_ranks_without_any_record_are_ended_before_others_start(
             assert finish(run, census, cluster) == {undisturbed}
 
 
-@pytest.mark.long
 def test_down_stops_ranks_that_no_daemon_knows(tmp_path: Path) -> None:
     with suite(tmp_path / "s") as lost, contextlib.closing(lost.run(tmp_path / "r", *TWO_BY_TWO, name="left")) as run:
         for rank in range(4):

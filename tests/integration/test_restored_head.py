@@ -50,7 +50,6 @@ def jobs_of(head: Suite) -> dict[str, Any]:
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.long
 def test_jobs_go_on_under_a_new_head_from_a_copy_that_is_older_than_their_starts_and_ends(tmp_path: Path) -> None:
     old, new, nodes = hosts(tmp_path)
     share = tmp_path / "share"

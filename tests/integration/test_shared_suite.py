@@ -60,7 +60,6 @@ def machine() -> Iterator[Host]:
         yield made
 
 
-@pytest.mark.long
 def test_each_job_runs_as_the_user_who_submitted_it(machine: Host) -> None:
     root, alice, bob, carol = (
         Member(machine, 0),

@@ -93,7 +93,6 @@ def training(home: Path, database: str) -> Iterator[tuple[Suite, Suite, Suite, R
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.long
 def test_the_standby_takes_over_and_no_worker_restarts(tmp_path: Path, postgres_url: str) -> None:
     with training(tmp_path, postgres_url) as (first, second, nodes, run):
         processes = [run.pid(rank) for rank in range(2)]

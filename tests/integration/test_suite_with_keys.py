@@ -110,7 +110,6 @@ def logged_once(cluster: Suite, daemon: str, pattern: str) -> None:
     assert len(found()) == 1
 
 
-@pytest.mark.long
 def test_a_job_runs_and_ends_beside_all_who_may_not(cluster: Suite, tmp_path: Path) -> None:
     """Rank 1 is killed after all that: events still reach agents and coordinator, and it is replaced."""
     until = tmp_path / "until"

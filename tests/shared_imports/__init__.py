@@ -31,6 +31,8 @@ MODULES = {
     "frameworks": "numpy,torch,torch._dynamo,seamark.integrations.transformers,seamark.integrations.lightning",
 }
 """The values of ``--preload`` that have a template."""
+AT_START = dict(os.environ)
+"""The environment in which the templates import them."""
 
 
 @contextmanager
@@ -63,14 +65,8 @@ def templates() -> Iterator[None]:
 
 def python_option(options: Sequence[str], env: Mapping[str, str]) -> tuple[str, ...]:
     """The option of ``seamark run`` with which a job uses a template; none if there is no template for it."""
-    if (
-        DIRECTORY not in os.environ
-        or {"--env", "--python"} & set(options)
-        or why_environment_needs_exec(env, _AT_START)
-    ):
+    added = dict(value.partition("=")[::2] for name, value in pairwise(options) if name == "--env")
+    if DIRECTORY not in os.environ or "PYTHON_EXEC" in env or why_environment_needs_exec({**env, **added}, AT_START):
         return ()
     wanted = dict(pairwise(options)).get("--preload", MODULES["default"])
     return tuple(f"--python={os.environ[DIRECTORY]}/{name}" for name, modules in MODULES.items() if modules == wanted)
-
-
-_AT_START = dict(os.environ)
