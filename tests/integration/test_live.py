@@ -17,8 +17,8 @@ from seamark.checkpointing.files import names_in, steps
 
 pytestmark = pytest.mark.inprocess
 
-FAULTS = int(os.environ.get("SEAMARK_FAULTS", "15"))
-"""In each of two trainings."""
+FAULTS = int(os.environ.get("SEAMARK_FAULTS", "18"))
+"""In each of two trainings. 18 kill more than 30 processes in both."""
 STEPS = max(60, 3 * FAULTS)
 EVERY = 10
 
@@ -38,6 +38,7 @@ def test_no_step_is_lost_and_the_result_is_the_same(tmp_path: Path) -> None:
     disturbed, done = trained(tmp_path / "b", "--faults", str(FAULTS), "--seed", "1")
     assert disturbed == undisturbed
     assert len(disturbed) == 1
+    assert (tmp_path / "b/out/source_killed").exists()
     # Rank 0 may have been killed between the commit of a step and its report.
     assert done == sorted(set(done)), "a committed step was repeated"
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import atexit
+import contextlib
 import functools
 import hashlib
 import json
@@ -26,6 +27,7 @@ from torch.utils.data import DataLoader
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import seamark
+from seamark.live import transfer
 
 parser = argparse.ArgumentParser()
 parser.add_argument("out", type=Path)
@@ -40,6 +42,7 @@ parser.add_argument("--device", default="cpu", help="cpu or cuda")
 parser.add_argument("--backend", default="gloo")
 options = parser.parse_args()
 torch.set_num_threads(1)
+send = transfer._send
 SAMPLES = torch.randn(100, 32, generator=torch.Generator().manual_seed(0))
 
 
@@ -120,12 +123,23 @@ class Faults:
             os.kill(os.getpid(), signal.SIGSTOP if moment == "stop" else signal.SIGKILL)
 
     def during_restart(self, call: seamark.CallWrapper) -> None:
-        """Kills a rank in each seventh restart, while the ranks exchange their states."""
+        """Kills a rank in each seventh restart, while the ranks exchange their states, and once a source."""
+        source_dies = options.faults and not options.shards and call.iteration % 7 >= 5
+        transfer._send = send_and_die if source_dies else send
         if not options.faults or call.iteration % 7 != 3:
             return
         # Each part of a sharded model is on two ranks: the one that still has it must live, or steps are repeated.
         if call.kept_live is None if options.shards else dist.get_rank() == call.iteration % 4:
             kill_soon(0.1)
+
+
+def send_and_die(tensor: torch.Tensor, to: int) -> None:
+    """Once in a training, a source dies between the header of its state and the tensors."""
+    send(tensor, to)
+    if tensor.dtype == torch.uint8:
+        with contextlib.suppress(FileExistsError):
+            (options.out / "source_killed").touch(exist_ok=False)
+            os.kill(os.getpid(), signal.SIGKILL)
 
 
 def kill_soon(most: float) -> None:

@@ -12,7 +12,7 @@ from torch import nn
 from torch.optim import lr_scheduler as schedules
 from torch.utils._pytree import tree_map_only
 
-from seamark.checkpoints import CheckpointError
+from seamark.checkpoints import CheckpointError, save
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.live.live import Live
 
@@ -64,6 +64,16 @@ class FillsBuffersLate(Plain):
         self.early = values[0] if self.early is None else self.early + 1
         if step >= 2:
             self.late = values[1] if self.late is None else self.late + 1
+
+
+class DropsBuffer(Plain):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("first", torch.ones(1))
+
+    def observe(self, values, step):
+        if step == 1:
+            self.first = None
 
 
 class GrowsCache(Plain):
@@ -315,3 +325,14 @@ def test_gradients_that_add_up_over_steps_are_named(call, caplog, adds_up) -> No
         live.model(torch.ones(1, 4), step).sum().backward()
         live.commit(live.optimizer.step if step % 2 else live.model.update)
     assert caplog.text.count("adds to gradients of the step before") == adds_up
+
+
+@pytest.mark.parametrize("kind", [HasExtraState, HidesParameter])
+def test_a_state_of_an_earlier_version_opens(call, tmp_path: Path, kind) -> None:
+    first = train(call, lambda: objects_of(kind), tmp_path / "new")
+    state = torch.load(tmp_path / "new/step_00000004.pt")
+    keys = ("model", "model offsets", "model buffers", "optimizer", "optimizer parameters", " positions", " parts")
+    save(tmp_path / "old", 4, {key: state[key] for key in keys})
+    call.kept_live = None
+    again = Live(call, lambda: objects_of(kind), str(tmp_path / "old"), every=2, seed=0)
+    assert (again.step, values_of(again.model.layers)) == (4, values_of(first.model.layers))

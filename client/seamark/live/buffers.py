@@ -60,6 +60,9 @@ class Buffers:
 
     def load(self, model: str, packed: Mapping[str, torch.Tensor]) -> None:
         """Takes over the buffers of a model."""
+        for name in self.packed(model).keys() - packed.keys():
+            if self._is_persistent((model, name)):
+                self._set((model, name), None)
         for name, value in packed.items():
             if not self._is_cache((model, name), value):
                 self._set((model, name), value)
