@@ -4,9 +4,13 @@ Beside this file's copy: ``finish`` ends the job well, ``raise-RANK`` has that r
 all save, and those that got it exit with 143.
 """
 
+import gc
+
 from seamark.autorestart import fork_and_monitor
 
 fork_and_monitor(restart_delay=0.1)
+# The collector would take a quarter of the time of the imports.
+gc.disable()
 
 import json  # noqa: E402  (the fork comes before all imports)
 import os  # noqa: E402
@@ -20,6 +24,8 @@ import torch.distributed as dist  # noqa: E402
 
 import seamark  # noqa: E402
 
+gc.freeze()
+gc.enable()
 HERE = Path(__file__).parent
 SLOT = os.environ["SEAMARK_MEMBER"].rpartition("/")[2]
 
