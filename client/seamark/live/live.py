@@ -293,22 +293,25 @@ class Live:
         """
         if ready:
             self._phase = Phase.READY
+        tickets = []
         if uses_nccl():
             # The collectives of the gradients must have ended before this rank votes, and not by an abort.
             torch.cuda.synchronize()
             if self._call.is_given_up:
                 raise RestartInterrupt
-        # Each vote has a number of its own: an aborted NCCL collective may deliver the bytes of an earlier one.
-        self._votes += 1
-        ticket = (self._call.iteration + 1) << 32 | self._votes
+            # Each vote has a number of its own: an aborted NCCL collective may deliver the bytes of an earlier one.
+            self._votes += 1
+            tickets.append((self._call.iteration + 1) << 32 | self._votes)
         # Signals arrive in the main thread, and only there a handler can be installed.
         ends = threading.current_thread() is threading.main_thread() and preempted()
-        votes = torch.tensor([ticket, int(not ready), int(ends)], device=device_of_messages())
+        # Both counts are in one number, because Gloo sends messages for each element.
+        votes = torch.tensor([int(ends) << 32 | int(not ready), *tickets], device=device_of_messages())
         dist.all_reduce(votes)
-        total, not_ready, ending = votes.tolist()
-        if total != ticket * dist.get_world_size():
+        counts, *total = votes.tolist()
+        if total != [ticket * dist.get_world_size() for ticket in tickets]:
             raise RuntimeError("the vote on this step returned with other bytes: a collective was aborted")
-        return not not_ready, bool(ending)
+        ending, not_ready = divmod(counts, 1 << 32)
+        return not_ready == 0, ending > 0
 
     def _save(self) -> None:
         positions = self._positions.save(self.step)
