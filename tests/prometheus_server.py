@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import socket
 import subprocess
 import urllib.error
 import urllib.parse
@@ -15,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from suite import free_ports
 
 MISSING = "Prometheus is not installed: put `prometheus` and `promtool` on PATH (Debian's package prometheus has both)"
 
@@ -56,9 +56,7 @@ class Prometheus:
 def prometheus(home: Path, configuration: Path) -> Iterator[Prometheus]:
     """Runs Prometheus with this configuration."""
     home.mkdir()
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = int(probe.getsockname()[1])
+    (port,) = free_ports(1)
     log = home / "log"
     arguments = {
         "config.file": configuration,

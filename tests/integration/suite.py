@@ -188,6 +188,15 @@ class Suite:
         self._wait_replaced(programs, names)
         self.wait_healthy()
 
+    @contextmanager
+    def drained(self, node: str) -> Iterator[None]:
+        """The node drains until the block ends, also by an error: later tests of this suite need its slots."""
+        self.command("drain", node, "--reason", "a drill")
+        try:
+            yield
+        finally:
+            self.command("undrain", node)
+
     def problems(self) -> str:
         """What ``seamark status`` finds wrong, a line for each; its exit code has to agree."""
         status = self.status()

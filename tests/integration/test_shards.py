@@ -112,6 +112,10 @@ class Inference(Run):
         status = self.status()
         return {one.rank: one for one in status.members.get(self.name, []) if one.alive} if status else {}
 
+    def nodes(self) -> set[str]:
+        """The nodes with a living rank."""
+        return {one.node for one in self.ranks().values()}
+
     def kill(self, rank: int, signum: int = signal.SIGKILL) -> None:
         """A signal, to a rank that is there."""
         pid = wait_for(f"rank {rank}", lambda: self.ranks().get(rank)).pid
@@ -151,11 +155,12 @@ def test_kills_poison_oom_a_drained_node_and_a_coordinator_change_nothing_in_the
         run.done(4)
         two.kill("coordinator")
         run.done(6)
-        node = run.ranks()[3].node
-        two.command("drain", node, "--reason", "a drill")
-        run.done(8)
-        assert node not in {one.node for one in run.ranks().values()}
-        two.command("undrain", node)
+        node = wait_for("rank 3", lambda: run.ranks().get(3)).node
+        with two.drained(node):
+            # The command does not wait for the ranks, and the eighth shard may be done before they have left.
+            wait_for("ranks on the other node alone", lambda: run.nodes() == {"host", "host-1"} - {node})
+            run.done(8)
+            assert node not in run.nodes()
         run.release()
         assert run.finish() == 0, run.text() + two.logs()
         assert run.merged() == undisturbed

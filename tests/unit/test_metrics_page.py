@@ -16,6 +16,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
+from suite import free_ports
 
 from seamarkd.metrics import page as page_module
 from seamarkd.metrics.exposition import ACCEPT_PAUSE, MOST_REQUESTS, MetricsServer
@@ -23,12 +24,6 @@ from seamarkd.metrics.page import MetricsPage
 from seamarkd.metrics.reading import Finish, Histogram, Reading
 
 NAME = 'a"b\\c\nd{}'
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 @contextmanager
@@ -46,7 +41,7 @@ def event_loop() -> Iterator[asyncio.AbstractEventLoop]:
 
 @contextmanager
 def served(role: str = "coordinator", *, port: int = 0, host: str = "127.0.0.1") -> Iterator[tuple[MetricsPage, str]]:
-    port = port or free_port()
+    port = port or free_ports(1)[0]
     with event_loop() as loop:
 
         async def make() -> MetricsPage:

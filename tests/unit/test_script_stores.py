@@ -3,15 +3,23 @@
 from __future__ import annotations
 
 import socket
+from itertools import pairwise
 
 import pytest
 import torch.distributed as dist
+from suite import free_ports
 
 import seamark
 from seamark import inprocess
 from seamark.inprocess import script_stores
 
 HOST = "127.0.0.1"
+
+
+def job_store() -> dist.TCPStore:
+    """A store with a free port below its own. Below a port that the kernel has chosen, any client may have its own."""
+    port = next(port for below, port in pairwise(free_ports(20)) if below == port - 1)
+    return dist.TCPStore(HOST, port, is_master=True, wait_for_workers=False)
 
 
 def test_a_plain_script_gets_torch_as_it_is() -> None:
@@ -21,7 +29,7 @@ def test_a_plain_script_gets_torch_as_it_is() -> None:
 
 
 def test_a_script_for_nvrx_may_make_its_store_before_the_wrapper(monkeypatch: pytest.MonkeyPatch) -> None:
-    job = dist.TCPStore(HOST, 0, is_master=True, wait_for_workers=False)
+    job = job_store()
     job.set("whose", "the job's")
     monkeypatch.setenv("SEAMARK_STORE", f"{HOST}:{job.port}")
     monkeypatch.setattr(dist.TCPStore, "__init__", vars(dist.TCPStore)["__init__"])  # restored afterwards
@@ -34,7 +42,7 @@ def test_a_script_for_nvrx_may_make_its_store_before_the_wrapper(monkeypatch: py
 
 
 def test_a_script_for_nvrx_shares_only_the_store_of_its_job(monkeypatch: pytest.MonkeyPatch) -> None:
-    job = dist.TCPStore(HOST, 0, is_master=True, wait_for_workers=False)
+    job = job_store()
     job.set("whose", "the job's")
     monkeypatch.setenv("SEAMARK_STORE", f"{HOST}:{job.port}")
     monkeypatch.setattr(dist.TCPStore, "__init__", vars(dist.TCPStore)["__init__"])  # restored afterwards
