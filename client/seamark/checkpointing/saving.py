@@ -83,6 +83,13 @@ def save(directory: str | os.PathLike[str], step: int, payload: object, *, keep:
     return path
 
 
+def remove(folder: Path, step: int) -> None:
+    """Remove the checkpoint of a step, if Seamark has written it."""
+    path = path_of(folder, step)
+    if _state_of_own(path) is not None:
+        _remove(folder, [path])
+
+
 def _save(folder: Path, path: Path, payload: object) -> None:
     try:
         make_directory(folder)

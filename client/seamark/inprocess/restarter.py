@@ -175,6 +175,9 @@ class Restarter:
                     self._enter(quorum)
                     result = self._interrupter.run(quorum.iteration, lambda: self._call(function))
                     self._report_timeline()
+                else:
+                    # The other ranks train on without this one. Its state and gradients must not count later.
+                    self.call.kept_live = None
                 self._page.enter(Phase.WAITING)
                 if self._session.complete(quorum.iteration):
                     self._leave()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import secrets
 import sys
 import threading
 import time
@@ -16,14 +17,16 @@ import torch.distributed as dist
 from seamark.checkpoints import CheckpointError
 from seamark.environment import NODE
 from seamark.inprocess.exceptions import RestartInterrupt
+from seamark.live.agreement import InMemory, Introduction, Shard, agree
 from seamark.live.building import build_to_load
 from seamark.live.data import Batch, Batches
 from seamark.live.misuse import LeftGradients, OtherObjects, check_owners, check_parameters, check_settings
 from seamark.live.plain import local
-from seamark.live.plan import Phase, Plan, Report, decide, parts_of
+from seamark.live.plan import Phase, Plan
 from seamark.live.positions import Positions
 from seamark.live.random_numbers import BEFORE_STEPS, set_random_numbers
-from seamark.live.saved import SavedStates, Shard, committed_steps, host_memory
+from seamark.live.restoring import StateReader
+from seamark.live.saved import ATTEMPT, SavedStates, committed_steps, host_memory
 from seamark.live.state import TrainingState
 from seamark.live.transfer import Arrival, device_of_messages, gather, send_state, uses_nccl
 from seamark.preemption import EXIT_CODE, end_at_sigterm, preempted
@@ -78,7 +81,14 @@ class Live:
         restarted = kept is not None
         memory = host_memory()
         self._positions: Positions = Positions(memory, kept._positions if kept else None)
-        plan, parts, hosts, processes, committed = self._agree(kept, committed_steps(memory))
+        own = Introduction(
+            memory=kept.report() if kept else InMemory(),
+            committed=committed_steps(memory),
+            host=os.environ.get(NODE, ""),
+            pid=os.getpid(),
+            random_id=secrets.token_hex(8),
+        )
+        plan, parts, hosts, pids, committed, self._attempt = agree(gather(own), uses_nccl=uses_nccl())
         call.stamp("state_agreed")
         if plan.step is None or rank in plan.sources:
             # This rank gets a new state: first free the memory of the old one.
@@ -92,6 +102,8 @@ class Live:
             self.state = _kept_state(kept, rank in plan.updating, build)
         else:
             self.state = build_to_load(build) if gets_whole_model else TrainingState(build())
+        self._computed_in: str | None = kept._computed_in if kept else None
+        """The attempt that has computed the last step of the state."""
         if plan.step is not None and parts[rank] and not all(gather(self._has_part(kept, parts[rank]))):
             # All ranks continue from the saved state, which can be divided in any way.
             plan = Plan(None, why="the model is divided in another way than before")
@@ -105,12 +117,12 @@ class Live:
             # Before the transfers, so that another fault finds this state.
             self._begin(plan)
         if plan.step is None:
-            plan = self._restore(plan)
+            plan = self._restore(plan, StateReader(directory, memory, self._parts))
         for to, source in plan.sources.items():
             if rank == source:
-                send_state(self.state.packed(), to, reader=processes[to] if hosts[to] == hosts[rank] else 0)
+                send_state(self._packed(), to, reader=pids[to] if hosts[to] == hosts[rank] else 0)
             elif rank == to:
-                self.state.load((arrival or Arrival(source, self.state.memory())).state())
+                self._load((arrival or Arrival(source, self.state.memory())).state())
                 # The process that was here before has passed the checks of its first commit.
                 self._is_plain = plan.step != 0
         self.state.undo_forward()
@@ -138,6 +150,13 @@ class Live:
         if state is None or name not in state.objects:
             raise AttributeError(f"build() returned no {name!r}")
         return state.objects[name]
+
+    def _packed(self) -> dict[str, Any]:
+        return {**self.state.packed(), ATTEMPT: self._computed_in}
+
+    def _load(self, state: Mapping[str, Any]) -> None:
+        self.state.load(state)
+        self._computed_in = state.get(ATTEMPT)
 
     def _begin(self, plan: Plan) -> None:
         self.step, self._phase = plan.step or 0, Phase.WHOLE
@@ -279,6 +298,7 @@ class Live:
         self.state.buffers.keep()
         self.state.settings.keep()
         self.state.begin_step()
+        self._computed_in = self._attempt
         self.step += 1
         self._phase = Phase.WHOLE
 
@@ -317,55 +337,31 @@ class Live:
         positions = self._positions.save(self.step)
         # Not interrupted: starting a thread takes locks of Python's own, which an interrupt would leave locked.
         with self._call.atomic(), self._call.saving():
-            self._saved.save(self.step, {**self.state.packed(), POSITIONS: positions})
+            self._saved.save(self.step, {**self._packed(), POSITIONS: positions})
 
     def _save_last_step(self) -> None:
         """Saves the result of the training, also if a fault has interrupted the save of its commit."""
         if not self._directory and self.step % self._every:
             self._save()
-        if self.step and self._saved.why_missing(self.step):
+        if self.step and self._saved.why_missing(self.step, self._computed_in):
             self._save()
-            if why := self._saved.why_missing(self.step):
+            if why := self._saved.why_missing(self.step, self._computed_in):
                 raise CheckpointError(f"step {self.step}, the last one, is not saved: {why}")
 
     # --- after a fault -------------------------------------------------------------------------------------
 
-    def _agree(self, kept: Live | None, noted: int) -> tuple[Plan, list[Shard], list[str], list[int], int]:
-        """Tells the other ranks what this one has in memory.
+    def report(self) -> InMemory:
+        """What this rank has in memory."""
+        return InMemory(self._phase, self.step, self.state.shard, self._parts, was_rank_0=self._is_first)
 
-        Returns:
-            The common plan; by rank, the part of the model that it needs, its host and its process; and the committed
-            steps.
-        """
-        report: tuple[Phase, int, Shard, list[Shard]] = (Phase.EMPTY, 0, (), []) if kept is None else kept.report()
-        was_first = kept is not None and kept._is_first
-        answers = gather((report, max(report[1], noted), os.environ.get(NODE, ""), os.getpid(), was_first))
-        told, steps, hosts, processes, were_first = (list(column) for column in zip(*answers, strict=True))
-        before: list[Shard] = next((parts for *_, parts in told if parts), [])
-        wanted = parts_of(before, len(told))
-        if wanted is None:
-            why = "the number of ranks has changed" if before else "no rank has a state in memory"
-            return Plan(None, why=why), [], hosts, processes, max(steps)
-        numbers = {shard: number for number, shard in enumerate(sorted({*wanted, *(shard for _, _, shard, _ in told)}))}
-        reports = [
-            Report(phase, step, numbers[shard], numbers[wanted[rank]])
-            for rank, (phase, step, shard, _) in enumerate(told)
-        ]
-        # Only rank 0 of the interrupted step knows whether it has sent all buffers that it has changed.
-        certain = not uses_nccl() and any(were_first)
-        return decide(reports, gradients_are_certain=certain), wanted, hosts, processes, max(steps)
-
-    def report(self) -> tuple[Phase, int, Shard, list[Shard]]:
-        """What this rank has in memory: phase, step and part of the model, and the parts of all ranks."""
-        return self._phase, self.step, self.state.shard, self._parts
-
-    def _restore(self, lost: Plan) -> Plan:
+    def _restore(self, lost: Plan, reader: StateReader) -> Plan:
         """Reads the newest saved state. Without one, all ranks begin with the new state of the first rank."""
-        found = self._saved.read_newest(self.state.packed())
+        found = reader.read_newest(self.state.packed())
         step, state = found if found is not None else (0, None)
+        self._computed_in = None
         if state is not None:
             try:
-                self.state.load(state)
+                self._load(state)
             except (KeyError, RuntimeError, ValueError) as error:
                 raise RuntimeError(
                     f"the saved state of step {step} does not fit what build() returns ({type(error).__name__}: "

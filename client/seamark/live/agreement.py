@@ -1,0 +1,72 @@
+"""What each rank tells the others at the begin of an iteration, and what all ranks conclude from it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from seamark.live.plan import Phase, Plan, Report, decide, parts_of
+
+Shard = tuple[int, ...]
+"""A part of the model: the place of a rank among those that share one; empty for a whole model."""
+
+
+class InMemory(NamedTuple):
+    """The state that a process has kept through a fault."""
+
+    phase: Phase = Phase.EMPTY
+    step: int = 0
+    part: Shard = ()
+    parts: Sequence[Shard] = ()
+    """By rank: the part that it had before the fault."""
+    was_rank_0: bool = False
+
+
+class Introduction(NamedTuple):
+    """One rank's message to all others."""
+
+    memory: InMemory
+    committed: int
+    """The committed steps as its host has noted them."""
+    host: str
+    pid: int
+    random_id: str
+
+
+class Agreement(NamedTuple):
+    """How the ranks go on. The lists have an entry for each rank."""
+
+    plan: Plan
+    parts: list[Shard]
+    """The part that each rank needs; empty if the ranks have to find it out from their new objects."""
+    hosts: list[str]
+    pids: list[int]
+    committed: int
+    """The most steps that were committed before the fault."""
+    attempt: str
+    """The id of this iteration. No other iteration has it, also not in another job."""
+
+
+def agree(ranks: Sequence[Introduction], *, uses_nccl: bool) -> Agreement:
+    """The agreement, which each rank computes from the same messages."""
+    memories = [rank.memory for rank in ranks]
+    before = next((one.parts for one in memories if one.parts), ())
+    wanted = parts_of(before, len(ranks))
+    if wanted is None:
+        plan = Plan(None, why="the number of ranks has changed" if before else "no rank has a state in memory")
+    else:
+        numbers = {part: number for number, part in enumerate(sorted({*wanted, *(one.part for one in memories)}))}
+        reports = [
+            Report(one.phase, one.step, numbers[one.part], numbers[part])
+            for one, part in zip(memories, wanted, strict=True)
+        ]
+        # Only rank 0 of the interrupted step knows whether it has sent all buffers that it has changed.
+        plan = decide(reports, gradients_are_certain=not uses_nccl and any(one.was_rank_0 for one in memories))
+    return Agreement(
+        plan=plan,
+        parts=wanted or [],
+        hosts=[rank.host for rank in ranks],
+        pids=[rank.pid for rank in ranks],
+        committed=max(max(rank.memory.step, rank.committed) for rank in ranks),
+        attempt=ranks[0].random_id,
+    )

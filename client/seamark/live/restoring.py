@@ -1,0 +1,189 @@
+"""Reads the newest saved step that is complete: all its parts are there, and one attempt has computed them."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch.distributed as dist
+
+from seamark import checkpoints
+from seamark.checkpointing.files import make_directory, names_in, path_of, steps
+from seamark.checkpointing.reading import examine
+from seamark.inprocess.exceptions import RestartAbort
+from seamark.live.agreement import Shard
+from seamark.live.resharding import NewPart
+from seamark.live.saved import ATTEMPT, PARTS, directory_of
+from seamark.live.transfer import Arrival, gather, send_state
+
+log = logging.getLogger("seamark.live")
+
+
+class MissingPart(RestartAbort):
+    """Ends the job. It would otherwise begin with step 0, and replace the parts that are left."""
+
+
+class Origin(NamedTuple):
+    """What all saved parts of a step have in common."""
+
+    attempt: str | None
+    parts: list[Shard]
+
+
+class StateReader:
+    """Reads saved states together with the other ranks.
+
+    Args:
+        directory: the checkpoints on disk; empty if there are none.
+        memory: the job's directory in this host's memory; None if there is none.
+        parts: by rank, the part of the model that it needs.
+    """
+
+    def __init__(self, directory: str, memory: Path | None, parts: list[Shard]) -> None:
+        self._rank = dist.get_rank()
+        self._parts = parts
+        self._disk = Path(directory) if directory else None
+        self._memory = memory
+
+    def read_newest(self, wanted: Mapping[str, Any]) -> tuple[int, Any] | None:
+        """The newest step that is complete, and this rank's packed state; None: no step is.
+
+        All ranks call this together. The state is None for a rank that has to get it from another one.
+
+        Args:
+            wanted: the packed state of the new objects, for the case that the number of shards has changed.
+
+        Raises:
+            MissingPart: no step is complete, because the directory of a part is missing.
+        """
+        parts = {*self._parts, *(part for place in (self._memory, self._disk) if place for part in _parts_in(place))}
+        seen: list[dict[Shard, set[int]]] = gather({part: self._steps(part) for part in parts})
+        begun: tuple[int, list[Shard]] | None = None
+        for step in sorted(set().union(*(found for rank in seen for found in rank.values())), reverse=True):
+            now = [{part for part, found in rank.items() if step in found} for rank in seen]
+            first = next(rank for rank, found in enumerate(now) if found)
+            states = {part: self._read(part, step) for part in sorted(now[first])[:1] if first == self._rank}
+            origin: Origin | None = gather(next(map(_origin, states.values()), None))[first]
+            saved_parts = origin.parts if origin and origin.parts else self._parts
+            if set(saved_parts) == set(self._parts):
+                found, state = self._read_own(step, now, states, origin)
+            else:
+                found, state = self._read_other_parts(step, now, sorted(set(saved_parts)), wanted, origin)
+            if found:
+                return step, state
+            if self._rank == 0 and any(saved_parts):
+                log.warning("the saved step %d is left out: a part is missing, damaged, or of another attempt", step)
+            begun = begun or (step, saved_parts)
+        if self._disk:
+            self._begin_directories(self._disk, begun)
+        return None
+
+    def _begin_directories(self, disk: Path, begun: tuple[int, list[Shard]] | None) -> None:
+        """Makes the directories of all parts before the first save. So a missing one is lost, not merely late.
+
+        Args:
+            disk: where they are.
+            begun: the newest step of which a part is saved, and the parts that the model had then.
+        """
+        if begun is not None:
+            step, needed = begun
+            told = gather({part: bool(names_in(directory_of(disk, part))) for part in _parts_in(disk) if part})
+            missing = sorted({part for part in needed if part}.difference(*told))
+            if missing and any(any(has_files.values()) for has_files in told):
+                names = ", ".join(directory_of(disk, part).name for part in missing)
+                raise MissingPart(
+                    f"{disk} has parts of step {step}, but no rank finds {names} in it: make all its directories "
+                    "available to the hosts of the job, or name another directory in call.live() to begin with step 0"
+                )
+        part = self._parts[self._rank]
+        if part and self._parts.index(part) == self._rank:
+            with contextlib.suppress(OSError):  # the first save reports it
+                make_directory(directory_of(disk, part))
+
+    def _read_own(
+        self, step: int, seen: list[set[Shard]], states: dict[Shard, Any], origin: Origin | None
+    ) -> tuple[bool, Any]:
+        """Whether all parts are there, and this rank's; None if it has to get it from another rank."""
+        readers = {part: _reader(part, [part in rank for rank in seen], self._parts) for part in self._parts}
+        own = {part for part, reader in readers.items() if reader == self._rank}
+        states = {part: states.get(part) or self._read(part, step, origin) for part in own}
+        if None in readers.values():
+            return False, None
+        origins = [one for told in gather([_origin(state) for state in states.values()]) for one in told]
+        if any(one is None or one != origins[0] for one in origins):
+            return False, None
+        state = states.get(self._parts[self._rank])
+        for part, reader in sorted(readers.items()):
+            # After the loss of a host, only a rank with another part may see the copy.
+            first = self._parts.index(part)
+            if reader is not None and self._parts[reader] != part:
+                if self._rank == reader:
+                    send_state(states[part], first)
+                elif self._rank == first:
+                    state = Arrival(reader).state()
+        return True, state
+
+    def _read_other_parts(
+        self, step: int, seen: list[set[Shard]], parts: list[Shard], wanted: Mapping[str, Any], origin: Origin | None
+    ) -> tuple[bool, Any]:
+        """Whether all parts of another division are there, and what this rank needs of them."""
+        if not all(any(part in rank for rank in seen) for part in parts):
+            return False, None
+        new, complete = NewPart(wanted), True
+        for part in parts:
+            sees = [part in rank for rank in seen]
+            state = self._read(part, step, origin) if sees[self._rank] else None
+            for rank in (rank for rank, yes in enumerate(sees) if not yes):
+                if self._rank == sees.index(True):
+                    send_state(state, rank)
+                elif self._rank == rank:
+                    state = Arrival(sees.index(True)).state()
+            if state is None:
+                complete = False
+            else:
+                new.add(state)
+        return (True, new.state()) if all(gather(complete)) else (False, None)
+
+    def _steps(self, part: Shard) -> set[int]:
+        found: set[int] = set()
+        for place in (self._memory, self._disk):
+            names = names_in(directory_of(place, part)) if place else []
+            found |= steps(names, ".pt") & steps(names, ".done")
+        return found
+
+    def _read(self, part: Shard, step: int, origin: Origin | None = None) -> Any:
+        """A saved part, of this origin if one is given; None if there is none."""
+        for place in (self._memory, self._disk):
+            path = path_of(directory_of(place, part), step) if place else None
+            if path is not None and path.exists():
+                try:
+                    state = checkpoints.load(examine(path))
+                except checkpoints.CheckpointError as error:
+                    log.warning("%s", error)
+                else:
+                    if origin in (None, _origin(state)):
+                        return state
+        return None
+
+
+def _origin(state: Any) -> Origin | None:
+    if state is None:
+        return None
+    return Origin(state.get(ATTEMPT), state.get(PARTS, [])) if isinstance(state, dict) else Origin(None, [])
+
+
+def _reader(part: Shard, sees: list[bool], parts: Sequence[Shard]) -> int | None:
+    """The rank that reads a part: one that needs it, if possible."""
+    ranks = [rank for rank, yes in enumerate(sees) if yes]
+    return min(ranks, key=lambda rank: (parts[rank] != part, rank), default=None)
+
+
+def _parts_in(place: Path) -> Iterator[Shard]:
+    yield ()
+    for one in place.glob("shard-*"):
+        numbers = one.name.split("-")[1:]
+        if all(map(str.isdecimal, numbers)):
+            yield tuple(map(int, numbers))
