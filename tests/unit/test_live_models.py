@@ -316,6 +316,28 @@ def test_a_change_after_the_commit_ends_the_job(call) -> None:
             live.optimizer.param_groups[0]["lr"] /= 2
 
 
+@pytest.mark.parametrize("kind", ["sharded", "fused"])
+@pytest.mark.parametrize("when", ["before", "after"])
+def test_a_step_of_an_optimizer_outside_of_the_commit_ends_the_job(call, kind, when) -> None:
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    def build():
+        model = nn.Linear(4, 4)
+        if kind == "sharded":
+            fully_shard(model, mesh=init_device_mesh("cpu", (1,)))
+        return {"model": model, "optimizer": torch.optim.AdamW(model.parameters(), fused=kind == "fused")}
+
+    live = Live(call, build, "", every=9, seed=0)
+    with pytest.raises(RestartAbort, match=r"was changed outside of live.commit\(\), at step 0"):
+        for _ in live.steps(1):
+            live.model(torch.ones(1, 4)).sum().backward()
+            if when == "before":
+                live.optimizer.step()
+            live.commit(lambda: None)
+            live.optimizer.step()
+
+
 @pytest.mark.parametrize("adds_up", [True, False])
 def test_gradients_that_add_up_over_steps_are_named(call, caplog, adds_up) -> None:
     live = Live(call, lambda: objects_of(Plain), "", every=9, seed=0)

@@ -53,6 +53,7 @@ class TrainingState:
             if type(module).get_extra_state is not nn.Module.get_extra_state
         }
         self._versions: dict[tuple[str, str], int] = {}
+        self._committed_steps: Counter[str] | None = None
         for _, _, parameter in self._all_parameters():
             if parameter.requires_grad:
                 parameter.register_post_accumulate_grad_hook(_let_signals_in)
@@ -90,14 +91,18 @@ class TrainingState:
 
     def begin_step(self) -> None:
         """From now on, parameters may change only by a commit."""
+        self._committed_steps = self._steps.copy()
         if not self.is_sharded:
             self._versions = {(name, key): one._version for name, key, one in self._all_parameters()}
 
     def changed_parameter(self) -> str:
-        """A parameter that was changed since the step began; empty if there is none."""
+        """A parameter that was changed since the step began, or an optimizer that has made a step; empty if none."""
         for name, key, one in self._all_parameters() if self._versions else ():
             if self._versions.get((name, key)) != one._version:
                 return f"{name}.{key}"
+        # The versions tell nothing about sharded parameters, or about a fused optimizer.
+        if self._committed_steps is not None and self._steps != self._committed_steps:
+            return next(iter(self._steps - self._committed_steps))
         return ""
 
     def gradients(self) -> list[torch.Tensor]:
