@@ -25,9 +25,9 @@ def install(place: Path) -> Path:
     return place
 
 
-LATE_REPORT = "JobProgress: Object contains unknown field `saving`"
-"""An agent sent it to a coordinator of this release, which was then replaced by one of the first release. The next
-report follows a second later."""
+LATE_REPORT = "JobProgress: Object contains unknown field"
+"""An agent sent a newer field to a coordinator of this release, which was then replaced by one of the first release.
+The next report follows a second later."""
 
 
 class Mixed(Suite):

@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 from standalone import HERE, Run, standalone, wait_for
-from suite import suite
+from suite import Suite, suite
 
 from seamark.checkpointing.files import names_in, steps
 
@@ -95,7 +95,7 @@ def test_lost_hosts_take_their_memory_with_them(tmp_path: Path) -> None:
             run = made.run(home, *options, name=name, script=HERE / "train_live.py", arguments=arguments)
             try:
                 for step, ranks in zip(holds, ([2, 3], [0, 1, 2, 3]), strict=False):
-                    lose(run, step, ranks)
+                    lose(made, run, step, ranks)
                 assert run.finish() == 0, run.text() + run.logs()
                 repeated = [
                     max(stamps["repeated_steps"] for stamps in incident["stamps"].values())
@@ -111,7 +111,7 @@ def test_lost_hosts_take_their_memory_with_them(tmp_path: Path) -> None:
     assert repeated == [5, -1], "the second time, no rank and no host could know it"
 
 
-def lose(run: Run, step: int, ranks: list[int]) -> None:
+def lose(made: Suite, run: Run, step: int, ranks: list[int]) -> None:
     """Kills ranks in this step, with all that they have saved in the memory of their host; then the others go on."""
 
     def held() -> bool:
@@ -119,6 +119,7 @@ def lose(run: Run, step: int, ranks: list[int]) -> None:
         return all((run.latest(rank, "step") or {"step": 0})["step"] == step - 1 for rank in range(4))
 
     wait_for(f"all ranks in step {step}", held)
+    wait_for("this step in the status", lambda: step in [job["step"] for job in made.status()["coordinator"]["jobs"]])
     victims = [psutil.Process(run.pid(rank)) for rank in ranks]
     memory = {(run.latest(rank, "entered") or {})["memory"] for rank in ranks}
     every_part = [Path(place, f"shard-{part}") for place in (*memory, run.out / "ckpt") for part in range(4)]

@@ -265,6 +265,12 @@ def test_a_job_whose_ranks_only_restart_or_wait_makes_no_progress() -> None:
     assert status(bench.job, bench.now).sentence.startswith(f"{NO_PROGRESS}: 3 restarts without a step")
     bench.send(JobProgress("job", {"job/0": 2}, {}))
     assert status(bench.job, bench.now).sentence == "runs"
+    for number in (7, 8, 9):
+        restart(number)
+        bench.now -= 9.7
+    assert status(bench.job, bench.now).sentence == "runs", "steps between fast restarts are not reported yet"
+    bench.send(JobProgress("job", {"job/0": 3}, {}, committed={"job/0": 503}))
+    assert status(bench.job, bench.now).step == 503, "the step of a live state is not that of the process"
     for _ in range(12):
         bench.now += 1.0
         bench.core.from_lighthouse(bench.now, EventBeat(1, {"job": 7}, {"job": "waits for a rank"}))

@@ -43,7 +43,7 @@ NEW = {
     *("LeaseShard.exact", "CompleteShard.exact", "CheckpointShard.samples", "ShardLease.samples"),
     *("ShardLease.left_out", "FailShard.start", "FailShard.stop"),
     *("ReportFailure.start", "ReportFailure.stop", "LeftOut"),
-    *("JobProgress.checkpointed_ago", "JobProgress.saving"),
+    *("JobProgress.checkpointed_ago", "JobProgress.saving", "JobProgress.committed"),
     *("ReportRequest", "Report", "JobTime", "FaultCost"),
     *("CoordinatorStatus.heads", "HeadStatus"),
     *("SubmitJob.resume", "SubmitJob.books", "SubmitJob.host", "OpenShards.inputs"),

@@ -69,6 +69,7 @@ class CallWrapper:
 
     def committed(self, step: int) -> None:
         """Counts a committed step as progress, as a checkpoint does."""
+        self._page.step = step
         self.ping()
         self.saved(step)
 

@@ -39,6 +39,8 @@ FRUITLESS_SHOWN = 3
 """Restarts without a step in between after which the sentence says so."""
 FRUITLESS_WINDOW = 300.0
 """Seconds within which these restarts happen."""
+STEP_REPORTED = 2.0
+"""Seconds within which the agents report a step. A restart that is more recent may have followed one."""
 WAITING_LONG = 10.0
 """Seconds after which the sentence says that the ranks wait."""
 ENDED: frozenset[str] = frozenset({"SUCCEEDED", "FAILED", "ABORTED", "CANCELLED"})
@@ -191,7 +193,10 @@ class Job(Struct):
     """Starts in a row that ended soon and without a step."""
     restart_at: float = 0.0
     """When the pause between such starts ends."""
+    pings: dict[str, int] = field(default_factory=dict)
+    """By member: how often its process has called ``ping()``."""
     step: dict[str, int] = field(default_factory=dict)
+    """By member: its committed steps if it has told them, otherwise its pings."""
     checkpoint: int = 0
     wrapped: bool = False
     state_version: int = 0
@@ -353,9 +358,10 @@ def _sentence(job: Job, now: float) -> str:
     if job.hung_again and now < job.past_hang_at:
         return f"{NO_PROGRESS}: it hangs again and again at the same place: {job.hung_again}"
     restarts = [at for at in job.restarts_without_step.spent if now - at < FRUITLESS_WINDOW]
-    if len(restarts) >= FRUITLESS_SHOWN and job.last_step_at > 0.0:
+    fruitless = sum(now - at >= STEP_REPORTED for at in restarts) >= FRUITLESS_SHOWN
+    if fruitless and job.last_step_at > 0.0:
         return f"{NO_PROGRESS}: {len(restarts)} restarts without a step: {job.sentence}"
-    if len(restarts) >= FRUITLESS_SHOWN:
+    if fruitless:
         return f"{len(restarts)} restarts; its steps are not known, because it has not called ping(): {job.sentence}"
     return job.sentence
 

@@ -166,7 +166,7 @@ class Lifecycle:
             job.iteration = max(job.iteration, 0)
         job.generation += 1
         self._cluster.counts.process_restarts += job.generation > 0
-        for members in (job.processes, job.finished, job.discarded, job.failed, job.step):
+        for members in (job.processes, job.finished, job.discarded, job.failed, job.pings, job.step):
             members.clear()
         job.completed = job.wrapped = False
         job.waiting_since = -1.0

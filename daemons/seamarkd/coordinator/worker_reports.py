@@ -144,12 +144,13 @@ class WorkerReports:
 
     def progressed(self, now: float, job: Job, report: JobProgress) -> list[Effect]:
         """Steps and checkpoints. A new checkpoint resets the job's restart budget."""
-        if any(step and step != job.step.get(member) for member, step in report.step.items()):
+        if any(pings and pings != job.pings.get(member) for member, pings in report.step.items()):
             job.restarts_without_step.renew()
             job.store_losses.renew()
             job.store_missing_since = -1.0
             job.last_step_at = now
-        job.step.update(report.step)
+        job.pings.update(report.step)
+        job.step.update(report.step | report.committed)
         checkpoint = max(report.checkpoint.values(), default=0)
         effects: list[Effect] = []
         if checkpoint > job.checkpoint:

@@ -101,6 +101,7 @@ class JobProgress(Message, frozen=True):
 
     ``checkpointed_ago``: seconds since the newest checkpoint in the job's directory was finished, by Seamark or another
     program; negative if unknown. ``saving``: by member, the seconds since its start in which it saved checkpoints.
+    ``committed``: by member, the step of its live state or replica group; ``step`` counts the pings of a process.
     """
 
     type_id = 56
@@ -110,10 +111,11 @@ class JobProgress(Message, frozen=True):
     checkpoint: dict[str, int]
     checkpointed_ago: Moment = -1.0
     saving: dict[str, float] = {}
+    committed: dict[str, int] = {}
 
     def for_first_release(self) -> Self:
         """The message without the fields that release 0.1.0 refuses."""
-        return replace(self, checkpointed_ago=-1.0, saving={})
+        return replace(self, checkpointed_ago=-1.0, saving={}, committed={})
 
 
 class Stamps(Part, frozen=True):

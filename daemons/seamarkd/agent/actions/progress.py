@@ -35,7 +35,8 @@ class ProgressReader:
             if (steps, checkpoints) != running.steps:
                 running.steps = (steps, checkpoints)
                 saving = {member: page.saving_ms / 1_000 for member, page in pages.items() if page.saving_ms}
-                self._tell(JobProgress(name, steps, checkpoints, saving=saving))
+                committed = {member: page.step for member, page in pages.items() if page.step}
+                self._tell(JobProgress(name, steps, checkpoints, saving=saving, committed=committed))
         return PROGRESS_INTERVAL
 
     def look_for_hangs(self) -> float:
