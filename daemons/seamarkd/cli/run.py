@@ -18,7 +18,7 @@ import click
 import msgspec
 from click.core import ParameterSource
 
-from seamark.protocol.messages import CpuBinding, FailurePattern, GpuBinding, JobSpec, Resume
+from seamark.protocol.messages import CpuBinding, FailurePattern, GpuBinding, JobSpec, Policy, Resume
 from seamark.runtime_config import RuntimeConfig
 from seamarkd.agent.keeper.preload import PRELOAD
 from seamarkd.cli.common_job import common_name
@@ -101,7 +101,7 @@ class NodeRange(click.ParamType[tuple[int, int]]):
 @click.option(
     "--restart-policy",
     "policy",
-    type=click.Choice(["replace", "any-failed", "min-healthy"]),
+    type=click.Choice(get_args(Policy)),
     default="replace",
     show_default=True,
     help="replace: a new process replaces the failed worker; the others restart their function in process (needs "
@@ -222,7 +222,7 @@ def run(
     standalone: bool,
     nnodes: tuple[int, int],
     nproc_per_node: int | Counted,
-    policy: str,
+    policy: Policy,
     worker_group: str,
     max_restarts: int,
     name: str | None,
@@ -334,7 +334,7 @@ def run(
         min_nodes=nnodes[0],
         max_nodes=nnodes[1],
         nproc_per_node=workers,
-        policy=policy,  # type: ignore[arg-type]
+        policy=policy,
         max_restarts=max_restarts,
         checkpoint_dir=str(checkpoint_dir.resolve()) if checkpoint_dir else "",
         log_dir=str(log_dir.resolve() if log_dir else home / "logs"),

@@ -30,7 +30,9 @@ from seamark.protocol.messages import Policy
 
 PolicyEvent = Literal["worker-failed", "worker-discarded", "worker-finished", "node-lost", "node-new"]
 Verdict = Literal["go-on", "fill", "grow", "restart", "succeed", "fail"]
-"""``restart`` and ``grow`` restart all workers. Only ``restart`` is charged to ``--max-restarts``."""
+"""``restart`` and ``grow`` restart all workers. Only ``restart`` is charged to ``--max-restarts``.
+
+``grow`` is a verdict on ``node-new`` alone. On that event, all verdicts but ``fill`` and ``grow`` mean ``go-on``."""
 
 
 class JobHealth(Struct, frozen=True):
