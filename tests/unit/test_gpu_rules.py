@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -53,7 +54,7 @@ def test_how_long_a_thread_may_stay(
     monkeypatch: pytest.MonkeyPatch, uses_gpu: bool, in_collective: bool, answers: bool, blocked_after: float | None
 ) -> None:
     now = [100.0]
-    monkeypatch.setattr(clock.time, "monotonic", lambda: now[0])
+    monkeypatch.setattr(clock, "time", SimpleNamespace(monotonic=lambda: now[0]))
     # Whether it sleeps is another test's subject (test_stillness.py).
     monkeypatch.setattr(Stillness, "lasted", lambda self, handled: 0.0 if answers else now[0] - 100.0)
     stillness = Stillness(os.getpid())
@@ -70,7 +71,7 @@ def test_a_busy_thread_in_a_collective_that_was_given_up_is_blocked_on_a_gpu_alo
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     now = [100.0]
-    monkeypatch.setattr(clock.time, "monotonic", lambda: now[0])
+    monkeypatch.setattr(clock, "time", SimpleNamespace(monotonic=lambda: now[0]))
     monkeypatch.setattr(Stillness, "lasted", lambda self, handled: 0.0)
     on_gpu, on_cpu, outside = (Stillness(os.getpid()) for _ in range(3))
     for _ in range(2):

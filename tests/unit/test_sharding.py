@@ -413,8 +413,10 @@ def test_where_the_host_goes_away_a_dataloader_ends_the_process_with_143(door: D
         seamark.ShardDataset("set", size=8, shard_size=4, batch_size=2), batch_size=None, num_workers=1
     )
     door.hold = "drain"
+    batches = iter(loading)
     with pytest.raises(SystemExit) as ended:
-        next(iter(loading))
+        next(batches)
+    batches._shutdown_workers()  # the exception refers to it, so its worker would live into later tests
     assert ended.value.code == 143
 
 

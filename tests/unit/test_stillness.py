@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 
@@ -15,7 +16,7 @@ from seamark.hangs.stillness import Stillness
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     now = [100.0]
-    monkeypatch.setattr(stillness.time, "monotonic", lambda: now[0])
+    monkeypatch.setattr(stillness, "time", SimpleNamespace(monotonic=lambda: now[0]))
     return now
 
 

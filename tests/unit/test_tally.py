@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from seamarkd.common import rejections
@@ -10,7 +12,7 @@ from seamarkd.common.rejections import Tally, ages, counts
 
 def test_each_count_knows_when_it_rose_last(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = 10.0
-    monkeypatch.setattr(rejections.time, "monotonic", lambda: clock)
+    monkeypatch.setattr(rejections, "time", SimpleNamespace(monotonic=lambda: clock))
     first, second = Tally(), Tally()
     first["header"] += 1
     clock = 12.0
