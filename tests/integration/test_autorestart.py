@@ -41,9 +41,12 @@ LIFE = len((HERE / f"pids-{{RANK}}").read_text().split())
 """
 
 TRAIN = """
-import json
+import gc, json
+gc.disable()  # saves a fifth of the import
 import torch, torch.distributed as dist
 import seamark
+gc.freeze()
+gc.enable()
 
 def say(call):
     host, port = os.environ["SEAMARK_STORE"].rsplit(":", 1)
