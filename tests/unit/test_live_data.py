@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import itertools
+import random
 import warnings
 from collections.abc import Callable, Iterable
 
+import numpy as np
 import pytest
 import torch
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from seamark.live.data import Batches, Position
+from seamark.live.positions import Positions
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
@@ -27,7 +30,26 @@ def distributed() -> DataLoader:
     return DataLoader(SAMPLES, batch_size=2, sampler=DistributedSampler(SAMPLES, 2, 1, seed=5))
 
 
+class Shuffled(IterableDataset):
+    def __iter__(self):
+        return iter(random.sample(SAMPLES, len(SAMPLES)))
+
+
+class ShuffleBuffer(IterableDataset):
+    def __iter__(self):
+        left = list(SAMPLES)
+        while left:
+            yield left.pop(np.random.randint(len(left)))
+
+
+PERSISTENT = {"batch_size": 3, "shuffle": True, "num_workers": 1, "persistent_workers": True}
 LOADERS = {
+    "persistent workers": lambda: DataLoader(SAMPLES, **PERSISTENT),
+    "persistent workers, generator": lambda: DataLoader(SAMPLES, generator=generator(), **PERSISTENT),
+    "persistent workers, stateful": lambda: StatefulDataLoader(SAMPLES, generator=generator(), **PERSISTENT),
+    "shuffles with random": lambda: DataLoader(Shuffled(), batch_size=3),
+    "shuffle buffer": lambda: DataLoader(ShuffleBuffer(), batch_size=3),
+    "shuffle buffer, workers": lambda: DataLoader(ShuffleBuffer(), batch_size=3, num_workers=1),
     "list": lambda: [1, 2, 3],
     "plain": lambda: DataLoader(SAMPLES, batch_size=3, shuffle=True),
     "distributed": distributed,
@@ -75,6 +97,27 @@ def test_the_random_numbers_of_a_step_do_not_depend_on_the_begin_of_an_epoch() -
     torch.manual_seed(3)
     next(batches(lambda: DataLoader(SAMPLES, shuffle=True)))
     assert torch.equal(torch.rand(1), expected)
+
+
+def test_a_batch_leaves_the_random_numbers_of_python_and_numpy_alone() -> None:
+    def drawn(count: int) -> tuple[float, float]:
+        random.seed(3)
+        np.random.seed(3)
+        taken(batches(LOADERS["shuffle buffer"]), count)
+        return random.random(), np.random.rand()
+
+    assert drawn(2) == drawn(0)
+
+
+def test_two_loaders_shuffle_differently(call) -> None:
+    positions = Positions(None, None)
+    first, second = (taken(positions.open(LOADERS["plain"](), 0, 0), 4) for _ in range(2))
+    assert first != second
+
+
+def test_a_stream_whose_order_a_fault_may_change_is_named(caplog) -> None:
+    batches(lambda: DataLoader(Shuffled(), num_workers=1, persistent_workers=True))
+    assert "if Shuffled shuffles, a fault changes its order" in caplog.text
 
 
 def test_a_loader_without_batches_is_named() -> None:

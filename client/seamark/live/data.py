@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import torch
+from torch.utils.data import IterableDataset
 
-from seamark.live.random_numbers import mixed_seed
+from seamark.live.random_numbers import mixed_seed, own_random_numbers
+
+log = logging.getLogger("seamark.live")
 
 Batch = TypeVar("Batch")
 
@@ -37,7 +42,7 @@ class Batches(Generic[Batch]):
         loader: a DataLoader, or any other iterable. One with ``state_dict`` continues at once; of others, this rank
             loads the batches of the epoch again and leaves them out.
         position: where to begin.
-        seed: decides how a sampler shuffles an epoch, with the rank; None leaves the random numbers alone.
+        seed: with the rank, it decides the random numbers that the loader draws for each batch; None leaves them alone.
         rank: this rank.
     """
 
@@ -53,7 +58,9 @@ class Batches(Generic[Batch]):
         self._batches: Iterator[Batch] | None = None
         if position.loader is not None:
             loader.load_state_dict(position.loader)  # type: ignore[attr-defined]
-        elif position.taken:
+        else:
+            self._start_persistent_workers()
+        if position.loader is None and position.taken:
             self._position = position._replace(taken=0, total=position.total - position.taken)
             self.skip(position.taken)
 
@@ -67,7 +74,7 @@ class Batches(Generic[Batch]):
 
     def __next__(self) -> Batch:
         try:
-            batch = self._begin_epoch() if self._batches is None else next(self._batches)
+            batch = self._begin_epoch() if self._batches is None else self._take(self._batches)
         except StopIteration:
             if not self._position.taken:
                 raise ValueError(f"{self._loader!r} gives no batches") from None
@@ -95,18 +102,42 @@ class Batches(Generic[Batch]):
             set_epoch = getattr(one, "set_epoch", None)
             if set_epoch is not None:
                 set_epoch(epoch)
-        with torch.random.fork_rng(devices=[], enabled=self._seed is not None):
-            if self._seed is not None:
-                # Steps have positive numbers. A sampler without a generator takes its seed with the first batch.
-                torch.default_generator.manual_seed(mixed_seed(self._seed, -1 - epoch, self._rank))
-                if self._generator is not None:
-                    # Not mixed with the rank: some samplers need the same order on all ranks.
-                    self._generator.manual_seed(mixed_seed(self._position.generator or 0, epoch, 0))
+        with self._random_numbers(0):
+            if self._seed is not None and self._generator is not None:
+                # Not mixed with the rank: some samplers need the same order on all ranks.
+                self._generator.manual_seed(mixed_seed(self._position.generator or 0, epoch, 0))
             self._batches = iter(self._loader)
             if not self._position.taken:
+                # A sampler without a generator takes its seed with the first batch.
                 return next(self._batches)
-        # The loader continues within an epoch, where a data set draws the random numbers of the step.
-        return next(self._batches)
+        return self._take(self._batches)
+
+    def _take(self, batches: Iterator[Batch]) -> Batch:
+        with self._random_numbers(self._position.taken):
+            return next(batches)
+
+    def _random_numbers(self, batch: int) -> AbstractContextManager[None]:
+        """Those of a batch of this epoch. They are not the step's, because a batch may be loaded again to skip it."""
+        if self._seed is None:
+            return nullcontext()
+        # Steps have positive numbers.
+        epoch = mixed_seed(self._seed, -1 - self._position.epoch, self._rank)
+        return own_random_numbers(mixed_seed(epoch, batch, 0) if batch else epoch)
+
+    def _start_persistent_workers(self) -> None:
+        """Their start draws a random number. In the epoch of a restart, that would change how the sampler shuffles."""
+        if not getattr(self._loader, "persistent_workers", False):
+            return
+        dataset = getattr(self._loader, "dataset", None)
+        if not isinstance(dataset, IterableDataset):
+            with self._random_numbers(-1):
+                iter(self._loader)
+        elif not hasattr(dataset, "state_dict") and not self._position.total:
+            log.warning(
+                "if %s shuffles, a fault changes its order, because persistent workers keep their random numbers: "
+                "set persistent_workers=False",
+                type(dataset).__name__,
+            )
 
 
 def _has_state(loader: object) -> bool:

@@ -16,6 +16,7 @@ from typing import Any
 import torch.distributed as dist
 
 from seamark.live.data import Batch, Batches, Position
+from seamark.live.random_numbers import mixed_seed
 from seamark.live.transfer import gather
 
 log = logging.getLogger("seamark.live")
@@ -43,6 +44,9 @@ class Positions:
     def open(self, loader: Iterable[Batch], step: int, seed: int | None) -> Batches[Batch]:
         """The batches of a loader from this step on. All ranks call this together."""
         number = len(self._loaders)
+        if number and seed is not None:
+            # Otherwise two loaders of equal length would shuffle alike.
+            seed = mixed_seed(seed, number, -1)
         position = self._at(step, number)
         saved_at = self.saved[0] if self.saved and self.saved[0] <= step else -1
         told: list[tuple[int, int]] = gather((position.total if position else -1, saved_at))
@@ -61,6 +65,10 @@ class Positions:
             self._known.setdefault(step, []).append(batches.position())
         self._loaders.append(batches)
         return batches
+
+    def close(self) -> None:
+        """Lets go of the loaders, so that their worker processes end. The positions stay."""
+        self._loaders.clear()
 
     def keep(self, step: int) -> None:
         """Keeps the positions at which this step begins, and those of the step before."""
