@@ -34,7 +34,7 @@ def build():
     torch.nn.init.zeros_(model.weight)
     return {"model": fully_shard(model, mesh=init_device_mesh("cpu", (2,)))}
 
-def attempt(call, name, *, adds, before=lambda: None):
+def attempt(call, name, *, adds, before=lambda: None, until=4):
     dist.barrier()
     if dist.get_rank() == 0:
         before()
@@ -42,7 +42,7 @@ def attempt(call, name, *, adds, before=lambda: None):
     call.kept_live = None
     live = call.live(build, str(CKPT), every=2)
     first = live.step
-    for _ in live.steps(4):
+    for _ in live.steps(until):
         live.commit(lambda: live.model.weight.data.add_(adds))
     say(name, first, live.model.weight.full_tensor().flatten().tolist())
 
@@ -70,6 +70,19 @@ def train(call: seamark.CallWrapper):
 
 train()
 """
+
+EMPTIED = (
+    SHARDS.partition("@seamark")[0]
+    + """
+@seamark.Wrapper()
+def train(call: seamark.CallWrapper):
+    dist.init_process_group("gloo")
+    attempt(call, "first", adds=1, until=8)
+    attempt(call, "second", adds=1, before=lose_all_files_of_a_part)
+
+train()
+"""
+)
 
 SPARE = """
 def two_ranks_in_iteration_1(ranks):
@@ -118,6 +131,13 @@ def test_a_saved_step_has_the_parts_of_one_attempt(tmp_path: Path) -> None:
     assert "the saved step 4 is left out" in logs
     assert code == 3
     assert "has parts of step 4, but no rank finds shard-1 in it" in text
+
+
+def test_an_emptied_directory_of_a_part_ends_the_job_and_the_other_parts_stay(tmp_path: Path) -> None:
+    with standalone(tmp_path, "--nproc-per-node", "2", script=script(tmp_path, EMPTIED)) as run:
+        assert run.finish() == 3, run.text() + run.logs()
+        assert "has only some parts of each of the steps 4, 6, 8" in run.text()
+    assert len(list(tmp_path.glob("ckpt/shard-0/*.pt"))) == 3
 
 
 def test_a_rank_that_was_a_spare_brings_no_old_state_back(tmp_path: Path) -> None:

@@ -35,6 +35,11 @@ def test_without_a_state_the_hosts_know_the_committed_steps() -> None:
     assert (found.plan.step, found.parts, found.committed) == (None, [], 12)
 
 
+def test_a_lost_part_is_named_as_its_directory_is() -> None:
+    plan = agree(ranks(kept(0), InMemory(), kept(2), InMemory()), uses_nccl=False).plan
+    assert plan.why == "no rank has part 1 of the model at step 7 in memory"
+
+
 def test_three_ranks_cannot_keep_two_parts() -> None:
     plan = agree(ranks(kept(0), kept(1), kept(2)), uses_nccl=False).plan
     assert (plan.step, plan.why) == (None, "the number of ranks has changed")

@@ -266,6 +266,8 @@ def test_a_finished_training_can_run_again_and_go_on(call, tmp_path: Path, caplo
             live.commit()
     assert taken == [0, 1, 2, 3, 4]
     assert "not saved" not in caplog.text
+    assert list(live.steps(4)) == []
+    assert "the state is that of step 5, later than the end of live.steps(4)" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -318,6 +318,8 @@ class Restarter:
         made_progress = self._pinged == iteration or time.monotonic() - self._entered_at >= SHORT_LIFE
         self._futile_restarts = 0 if made_progress else self._futile_restarts + 1
         self._left_open.after_fault()
+        if self.call.kept_live is not None:
+            self.call.kept_live.close_loaders()
         if error is not None:
             clear_frames(error)
         self._begin_user_abort(iteration)

@@ -55,7 +55,8 @@ def agree(ranks: Sequence[Introduction], *, uses_nccl: bool) -> Agreement:
     if wanted is None:
         plan = Plan(None, why="the number of ranks has changed" if before else "no rank has a state in memory")
     else:
-        numbers = {part: number for number, part in enumerate(sorted({*wanted, *(one.part for one in memories)}))}
+        known = dict.fromkeys([*sorted(wanted), *(one.part for one in memories)])
+        numbers = {part: number for number, part in enumerate(known)}
         reports = [
             Report(one.phase, one.step, numbers[one.part], numbers[part])
             for one, part in zip(memories, wanted, strict=True)

@@ -116,8 +116,9 @@ class Live:
         if kept:
             # Before the transfers, so that another fault finds this state.
             self._begin(plan)
+        reader = StateReader(directory, memory, self._parts)
         if plan.step is None:
-            plan = self._restore(plan, StateReader(directory, memory, self._parts))
+            plan = self._restore(plan, reader)
         for to, source in plan.sources.items():
             if rank == source:
                 send_state(self._packed(), to, reader=pids[to] if hosts[to] == hosts[rank] else 0)
@@ -134,7 +135,7 @@ class Live:
             set_random_numbers(seed, BEFORE_STEPS, 0)
         call.repeated_steps = max(0, committed - self.step) if committed else -1
         call.stamp("state_ready")
-        if rank == 0 and (restarted or plan.step):
+        if rank == 0 and (restarted or plan.step or reader.left_out):
             log.warning("step %d: %s (%.2f s)", self.step, plan.why, time.monotonic() - began)
 
     def _has_part(self, kept: Live | None, part: Shard) -> bool:
@@ -176,6 +177,8 @@ class Live:
             CheckpointError: the last step can't be saved in the directory.
         """
         self.state.settings.freeze_again()
+        if self.step > until and self._is_first:
+            log.warning("the state is that of step %d, later than the end of live.steps(%d)", self.step, until)
         try:
             while self.step < until:
                 step = self.step
@@ -349,6 +352,10 @@ class Live:
                 raise CheckpointError(f"step {self.step}, the last one, is not saved: {why}")
 
     # --- after a fault -------------------------------------------------------------------------------------
+
+    def close_loaders(self) -> None:
+        """Lets go of the loaders of the interrupted function, which makes new ones."""
+        self._positions.close()
 
     def report(self) -> InMemory:
         """What this rank has in memory."""

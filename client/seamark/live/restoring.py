@@ -16,14 +16,14 @@ from seamark.checkpointing.reading import examine
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.live.agreement import Shard
 from seamark.live.resharding import NewPart
-from seamark.live.saved import ATTEMPT, PARTS, directory_of
+from seamark.live.saved import ATTEMPT, KEPT, PARTS, directory_of
 from seamark.live.transfer import Arrival, gather, send_state
 
 log = logging.getLogger("seamark.live")
 
 
 class MissingPart(RestartAbort):
-    """Ends the job. It would otherwise begin with step 0, and replace the parts that are left."""
+    """Ends the job. It would otherwise go far back, and replace the parts that are left of the later steps."""
 
 
 class Origin(NamedTuple):
@@ -47,6 +47,8 @@ class StateReader:
         self._parts = parts
         self._disk = Path(directory) if directory else None
         self._memory = memory
+        self.left_out: dict[int, list[Shard]] = {}
+        """The saved steps that were not complete, newest first, and the parts that the model had then."""
 
     def read_newest(self, wanted: Mapping[str, Any]) -> tuple[int, Any] | None:
         """The newest step that is complete, and this rank's packed state; None: no step is.
@@ -57,11 +59,13 @@ class StateReader:
             wanted: the packed state of the new objects, for the case that the number of shards has changed.
 
         Raises:
-            MissingPart: no step is complete, because the directory of a part is missing.
+            MissingPart: more is missing than an interrupted save can explain.
         """
         parts = {*self._parts, *(part for place in (self._memory, self._disk) if place for part in _parts_in(place))}
-        seen: list[dict[Shard, set[int]]] = gather({part: self._steps(part) for part in parts})
-        begun: tuple[int, list[Shard]] | None = None
+        seen: list[dict[Shard, set[int]]] = gather(
+            {part: _steps(self._memory, part) | _steps(self._disk, part) for part in parts}
+        )
+        newest = None
         for step in sorted(set().union(*(found for rank in seen for found in rank.values())), reverse=True):
             now = [{part for part, found in rank.items() if step in found} for rank in seen]
             first = next(rank for rank, found in enumerate(now) if found)
@@ -73,31 +77,42 @@ class StateReader:
             else:
                 found, state = self._read_other_parts(step, now, sorted(set(saved_parts)), wanted, origin)
             if found:
-                return step, state
-            if self._rank == 0 and any(saved_parts):
-                log.warning("the saved step %d is left out: a part is missing, damaged, or of another attempt", step)
-            begun = begun or (step, saved_parts)
+                newest = step, state
+                break
+            if any(saved_parts):
+                self.left_out[step] = saved_parts
+                if self._rank == 0:
+                    log.warning(
+                        "the saved step %d is left out: a part is missing, damaged, or of another attempt", step
+                    )
         if self._disk:
-            self._begin_directories(self._disk, begun)
-        return None
+            self._check_losses(self._disk, has_complete_step=newest is not None)
+            self._make_directory(self._disk)
+        return newest
 
-    def _begin_directories(self, disk: Path, begun: tuple[int, list[Shard]] | None) -> None:
-        """Makes the directories of all parts before the first save. So a missing one is lost, not merely late.
+    def _check_losses(self, disk: Path, *, has_complete_step: bool) -> None:
+        """Raises MissingPart if saved parts are lost. One that was never saved, because of a fault, is no loss."""
+        if not self.left_out:
+            return
+        step, needed = next(iter(self.left_out.items()))
+        told = gather({part: bool(_steps(disk, part)) for part in _parts_in(disk) if part})
+        if not any(any(has_steps.values()) for has_steps in told):
+            return
+        missing = ", ".join(directory_of(disk, part).name for part in sorted(set(needed).difference(*told)))
+        too_many = len(self.left_out) >= KEPT
+        if missing and (too_many or not has_complete_step):
+            problem = f"has parts of step {step}, but no rank finds {missing} in it"
+        elif too_many:
+            problem = f"has only some parts of each of the steps {', '.join(map(str, sorted(self.left_out)))}"
+        else:
+            return
+        raise MissingPart(
+            f"{disk} {problem}: make all directories shard-N available to the hosts of the job. To continue from an "
+            "older step, or from step 0, move the files of the later steps away"
+        )
 
-        Args:
-            disk: where they are.
-            begun: the newest step of which a part is saved, and the parts that the model had then.
-        """
-        if begun is not None:
-            step, needed = begun
-            told = gather({part: bool(names_in(directory_of(disk, part))) for part in _parts_in(disk) if part})
-            missing = sorted({part for part in needed if part}.difference(*told))
-            if missing and any(any(has_files.values()) for has_files in told):
-                names = ", ".join(directory_of(disk, part).name for part in missing)
-                raise MissingPart(
-                    f"{disk} has parts of step {step}, but no rank finds {names} in it: make all its directories "
-                    "available to the hosts of the job, or name another directory in call.live() to begin with step 0"
-                )
+    def _make_directory(self, disk: Path) -> None:
+        """Makes the directory of this rank's part before the first save. So a missing one is lost, not merely late."""
         part = self._parts[self._rank]
         if part and self._parts.index(part) == self._rank:
             with contextlib.suppress(OSError):  # the first save reports it
@@ -147,13 +162,6 @@ class StateReader:
                 new.add(state)
         return (True, new.state()) if all(gather(complete)) else (False, None)
 
-    def _steps(self, part: Shard) -> set[int]:
-        found: set[int] = set()
-        for place in (self._memory, self._disk):
-            names = names_in(directory_of(place, part)) if place else []
-            found |= steps(names, ".pt") & steps(names, ".done")
-        return found
-
     def _read(self, part: Shard, step: int, origin: Origin | None = None) -> Any:
         """A saved part, of this origin if one is given; None if there is none."""
         for place in (self._memory, self._disk):
@@ -167,6 +175,11 @@ class StateReader:
                     if origin in (None, _origin(state)):
                         return state
         return None
+
+
+def _steps(place: Path | None, part: Shard) -> set[int]:
+    names = names_in(directory_of(place, part)) if place else []
+    return steps(names, ".pt") & steps(names, ".done")
 
 
 def _origin(state: Any) -> Origin | None:
