@@ -41,7 +41,7 @@ class Buffers:
     def keep(self) -> None:
         """Copies the buffers that have changed: the step is committed."""
         current = self._current()
-        for key in sorted({*self._changed(but=self._shared), *self._shared}):
+        for key in sorted({*self._changed(current, but=self._shared), *self._shared}):
             if key in current:
                 self._committed[key] = current[key].detach().clone()
             elif self._is_persistent(key):
@@ -51,7 +51,7 @@ class Buffers:
         """Undoes the changes since the last committed step."""
         # A new process does not know them.
         self._shared = {}
-        for key in self._changed():
+        for key in self._changed(self._current()):
             self._set(key, self._committed.get(key))
 
     def packed(self, model: str) -> dict[str, torch.Tensor]:
@@ -79,12 +79,12 @@ class Buffers:
         if self._shared:
             # The message has the same size on all ranks, also if a buffer has changed its size on some of them.
             broadcast([current[key].detach() if key in fitting else self._zeros(key) for key in self._shared], 0)
-        return len(fitting) == len(self._shared) and not self._changed(but=fitting)
+        return len(fitting) == len(self._shared) and not self._changed(current, but=fitting)
 
     def share_new_changes(self) -> None:
         """Agrees with all ranks on the buffers that change, and takes them from rank 0."""
         current = self._current()
-        told = gather((self._changed(), {key: _layout(buffer) for key, buffer in current.items()}))
+        told = gather((self._changed(current), {key: _layout(buffer) for key, buffer in current.items()}))
         changed, layouts = zip(*told, strict=True)
         keys, self._shared = sorted({*self._shared, *itertools.chain(*changed)}), {}
         for key in keys:
@@ -111,8 +111,7 @@ class Buffers:
     def _current(self) -> dict[Key, torch.Tensor]:
         return {key: buffer for key, buffer in self._all().items() if not self._is_cache(key, buffer)}
 
-    def _changed(self, but: Iterable[Key] = ()) -> list[Key]:
-        current = self._current()
+    def _changed(self, current: Mapping[Key, torch.Tensor], but: Iterable[Key] = ()) -> list[Key]:
         removed = [key for key in self._committed.keys() - current.keys() if self._is_persistent(key)]
         return removed + [key for key in current.keys() - but if self._differs(key, current[key])]
 

@@ -177,6 +177,7 @@ class Live:
             CheckpointError: the last step can't be saved in the directory.
         """
         self.state.settings.freeze_again()
+        self.state.begin_step()
         if self.step > until and self._is_first:
             log.warning("the state is that of step %d, later than the end of live.steps(%d)", self.step, until)
         try:
@@ -184,7 +185,6 @@ class Live:
                 step = self.step
                 if self._seed is not None:
                     set_random_numbers(self._seed, step, dist.get_rank())
-                self.state.begin_step()
                 self._others = None if self._is_plain else OtherObjects(self.state)
                 self._open_step = step
                 yield step

@@ -63,14 +63,20 @@ class SavedStates:
         self._copies = copies(parts, hosts)
         self._disk = Path(directory) if directory else None
         self._memory = memory
+        self._note = str(memory / COMMITTED) if memory and hosts.index(hosts[self._rank]) == self._rank else ""
         self._errors: dict[Path, str] = {}
         """By directory: why the last save has failed there."""
 
     def note(self, step: int) -> None:
         """Notes in the host's memory how many steps are committed, also for the case that all ranks are lost."""
-        if self._memory and self._hosts.index(self._hosts[self._rank]) == self._rank:
+        if self._note:
             with contextlib.suppress(OSError):
-                (self._memory / COMMITTED).write_text(str(step))
+                # Overwritten in place: a kill leaves no empty file, and Python's file objects would cost more time.
+                file = os.open(self._note, os.O_WRONLY | os.O_CREAT, 0o600)
+                try:
+                    os.write(file, b"%20d" % step)
+                finally:
+                    os.close(file)
 
     def save(self, step: int, state: dict[str, Any]) -> None:
         """Saves a packed state in the background. All ranks call this together."""

@@ -52,8 +52,11 @@ class TrainingState:
             for path, module in model.named_modules(prefix=name)
             if type(module).get_extra_state is not nn.Module.get_extra_state
         }
-        self._versions: dict[tuple[str, str], int] = {}
-        self._committed_steps: Counter[str] | None = None
+        self.is_sharded = any(is_sharded(one) for _, _, one in self._all_parameters())
+        """Whether parameters are sharded: then the objects refer to process groups, and don't outlive these."""
+        self._watched = {} if self.is_sharded else {f"{name}.{key}": one for name, key, one in self._all_parameters()}
+        self._versions: list[int] = []
+        self._committed_steps: dict[str, int] = {}
         for _, _, parameter in self._all_parameters():
             if parameter.requires_grad:
                 parameter.register_post_accumulate_grad_hook(_let_signals_in)
@@ -61,11 +64,6 @@ class TrainingState:
     def models(self) -> Iterator[tuple[str, nn.Module]]:
         """The models, by name."""
         return ((name, one) for name, one in self.objects.items() if isinstance(one, nn.Module))
-
-    @property
-    def is_sharded(self) -> bool:
-        """Whether parameters are sharded: then the objects refer to process groups, and don't outlive these."""
-        return any(is_sharded(one) for _, _, one in self._all_parameters())
 
     def _find_shard(self) -> tuple[int, ...]:
         found: dict[str, int] = {}
@@ -91,19 +89,16 @@ class TrainingState:
 
     def begin_step(self) -> None:
         """From now on, parameters may change only by a commit."""
-        self._committed_steps = self._steps.copy()
-        if not self.is_sharded:
-            self._versions = {(name, key): one._version for name, key, one in self._all_parameters()}
+        self._committed_steps = dict(self._steps)
+        self._versions = [one._version for one in self._watched.values()]
 
     def changed_parameter(self) -> str:
         """A parameter that was changed since the step began, or an optimizer that has made a step; empty if none."""
-        for name, key, one in self._all_parameters() if self._versions else ():
-            if self._versions.get((name, key)) != one._version:
-                return f"{name}.{key}"
+        for (name, one), version in zip(self._watched.items(), self._versions, strict=False):
+            if one._version != version:
+                return name
         # The versions tell nothing about sharded parameters, or about a fused optimizer.
-        if self._committed_steps is not None and self._steps != self._committed_steps:
-            return next(iter(self._steps - self._committed_steps))
-        return ""
+        return next((name for name, count in self._steps.items() if count != self._committed_steps.get(name, 0)), "")
 
     def gradients(self) -> list[torch.Tensor]:
         """The gradients that backward passes have left."""
