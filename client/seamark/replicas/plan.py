@@ -79,7 +79,7 @@ def compute_plan(
     ids = [replica.replica_id for replica in replicas]
     if replica_id not in ids:
         raise ValueError(
-            f"replica {replica_id} is not in quorum {quorum_id} of {listed(ids) or 'no replicas'}: it has to join "
+            f"replica {replica_id} is not in quorum {quorum_id} of {listed(ids) or 'nobody'}: it has to join "
             "before it can have a plan"
         )
     own = ids.index(replica_id)
