@@ -58,9 +58,9 @@ class Batches(Generic[Batch]):
         self._batches: Iterator[Batch] | None = None
         if position.loader is not None:
             loader.load_state_dict(position.loader)  # type: ignore[attr-defined]
-        else:
-            self._start_persistent_workers()
-        if position.loader is None and position.taken:
+            return
+        self._start_persistent_workers()
+        if position.taken:
             self._position = position._replace(taken=0, total=position.total - position.taken)
             self.skip(position.taken)
 
