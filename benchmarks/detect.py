@@ -1,6 +1,6 @@
 """From a death to the last of 32 subscribers that is told of it: Seamark's suite beside torchft's lighthouse.
 
-A process of any size is killed; a host is cut off its network. Both by the clock of this machine, which is everybody's.
+The benchmark kills a process of any size, or cuts a host off its network. All processes read this machine's clock.
 """
 
 from __future__ import annotations
@@ -57,9 +57,9 @@ A sample begins right before SIGKILL is sent, or the host's packets begin to go 
 kill: a rank under `seamark up`, seamark.Wrapper, policy replace; subscribers are seamark.FailureListener with a
     callback, those of a process on one connection. seen: the agent's report; published: by the lighthouse; freed: when
     the process was gone, its memory given back.
-host: agents on network namespaces, two of them; one is cut off, nobody gets a reset. One subscriber.
+host: agents on network namespaces, two of them; one is cut off, without a TCP reset. One subscriber.
 torchft: {SUBSCRIBERS} replicas wait for a quorum together with one that was in the last and is killed: its lighthouse
-    publishes nothing, who waits learns of a death by the next quorum's members."""
+    publishes nothing, so a waiting replica learns of a death from the members of the next quorum."""
 
 EXAMPLES = """\b
 Examples:

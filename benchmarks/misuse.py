@@ -1,4 +1,4 @@
-"""What a lighthouse's users notice while somebody else misuses it: the same figures with and without, in turns.
+"""What a lighthouse's users notice while another peer misuses it: the same figures with and without, in turns.
 
 Some nodes beat, and a witness counts how long losses take. In every second window a peer sends all that is no message
 or not allowed, and subscribers that never read are connected.
@@ -126,7 +126,7 @@ def table_of(found: dict[str, Any]) -> Lines:
 @click.option("--rate", default=500.0, show_default=True, type=click.FloatRange(min=1.0), help="Bad messages a second.")
 @json_option
 def main(windows: int, seconds: float, rate: float, json_path: Path | None) -> None:
-    """What others notice while somebody misuses a lighthouse.
+    """What the other peers notice while one peer misuses a lighthouse.
 
     A full run takes about two minutes. Nothing is left running, after Ctrl-C neither.
     """

@@ -3,7 +3,7 @@
 Two ranks over Gloo run the same steps of about 20 ms under torchrun without a wrapper, under `seamark run` with its
 wrapper, a ping and a section in each step, and now and then under nvidia-resiliency-ext's wrapper. All are alive at
 once and take turns of about a second, the processes of the others stopped: what a machine does to one it does to all.
-All of them are started anew several times: where a process's memory happens to lie makes its steps faster or slower.
+The benchmark restarts them several times, because the addresses of a process's memory change the speed of its steps.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ RANKS = 2
 SETTLING = 5
 """Steps at the beginning of a turn that don't count: timers that came due while all stood still fire in them."""
 PEER_EVERY = 4
-"""The peer, whose cost nobody asked to know to half a percent, takes a turn in every so manieth round."""
+"""The peer takes a turn in one of this many rounds: its cost needs less precision than half a percent."""
 IMPORTS = 5
 PATIENCE = 120.0
 SCRIPT = str(TRAINING / "step_cost.py")
@@ -224,7 +224,7 @@ class Turns:
             self._turns.close()
 
     def turn(self, start: int, round_: int) -> Turn:
-        """One turn: everybody else stands still."""
+        """One turn, in which all other trainings are stopped."""
         before, machine, computed, began = self._cpu(), _busy(), self._computed(), time.monotonic()
         counted = self.ask("steps")["steps"][SETTLING:]
         wall, machine, after = time.monotonic() - began, _busy() - machine, self._cpu()

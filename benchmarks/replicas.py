@@ -48,7 +48,7 @@ seamark: plain processes, so the lighthouse finds the death by connecting. seama
     is a job under an agent, which reports the death and starts the replacement.
 torchft: its defaults, but its Gloo group has a timeout of 5 s as in its own example, not 60 s. heartbeat 1 s:
     --heartbeat_timeout_ms 1000. join 0.1 s: --join_timeout_ms 100, the default of its LighthouseServer in
-    Python; it goes on without whoever is later than that, dead or slow."""
+    Python; it goes on without each replica that is later than that, dead or slow."""
 
 PHASE_NOTES = """\
 Milliseconds since the kill, medians over the slowest survivor of each kill. published: the lighthouse has

@@ -44,7 +44,7 @@ Examples:
   python benchmarks/restart.py --json restart.json   all of it, with a result file
   python benchmarks/restart.py --systems seamark     without the peers
   python benchmarks/restart.py --systems torchrun,nvrx --peer-faults 20
-  python benchmarks/restart.py --faults replace      who is killed and replaced, alone
+  python benchmarks/restart.py --faults replace      only the kill of a rank that is replaced
 """
 
 
@@ -63,7 +63,7 @@ def seamark_version() -> str:
 
 
 def seamark_rows(exceptions: int, kills: int) -> list[Row]:
-    """Seamark: one rank raises, one is killed and replaced, one is killed and nobody takes its place."""
+    """Seamark: one rank raises, one is killed and replaced, one is killed and not replaced."""
     system, alone = systems.seamark(seamark_version()), systems.seamark_alone(seamark_version())
     return [
         Row(Scenario(system, "exception", "in process", exceptions)),

@@ -93,7 +93,7 @@ class BenchmarkRun:
         """How far it is: a task's description, count and time, and its field ``last``.
 
         Args:
-            auto_refresh: shown anew twice a second; not where that would disturb what is measured.
+            auto_refresh: whether to draw it twice a second, which can disturb a measurement.
         """
         bars = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
         last = TextColumn("{task.fields[last]}")

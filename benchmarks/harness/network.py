@@ -2,7 +2,7 @@
 
 Each host has a TUN device; the router is a thread that reads packets from one and writes them to another. No bridge,
 no firewall, no netem: nothing of it needs more than root, and nothing of it is left when the descriptors are closed.
-A host that is cut off keeps its link and its addresses, and nobody gets a reset: its packets go nowhere.
+A host that is cut off keeps its link and its addresses, and its packets are dropped without a TCP reset.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A virtual environment for a peer's package, so that it never meets the one the benchmark runs in.
 
 The package has an environment of its own; torch is borrowed from the present one through a .pth file, so
-that all systems run the same torch and nobody's disk holds it twice.
+that all systems run the same torch and the disk holds only one copy.
 """
 
 from __future__ import annotations

@@ -182,7 +182,7 @@ class Fleet:
             self.failures.append(delivery)
 
     def wait_served(self, port: int) -> None:
-        """Wait until somebody listens on a port of this host."""
+        """Wait until a server listens on a port of this host."""
         until = time.monotonic() + START_DEADLINE
         while True:
             try:
@@ -191,12 +191,12 @@ class Fleet:
             except OSError:
                 self.check_alive()
                 if time.monotonic() > until:
-                    raise SystemFailed(f"nobody listens on port {port}: {self.last_words()}") from None
+                    raise SystemFailed(f"no server listens on port {port}: {self.last_words()}") from None
                 time.sleep(POLL)
 
 
 class PlainFleet(Fleet):
-    """Replica groups that nobody starts again but the benchmark."""
+    """Replica groups that the benchmark itself restarts."""
 
     def __init__(self, directory: Path, python: str, script: str) -> None:
         super().__init__(directory)

@@ -23,7 +23,7 @@ from harness.systems import RANKS, System
 
 START_DEADLINE = 180.0
 SETTLE = {"exception": (0.05, 0.2), "kill": (0.6, 1.0)}
-"""Seconds between a complete restart and the next fault, drawn each time. Who is killed has trained for a moment."""
+"""Seconds between a complete restart and the next fault, drawn each time. So a killed rank has trained before."""
 POLL = 0.01
 MISSES_BEFORE_GIVING_UP = 5
 

@@ -96,8 +96,8 @@ def nvrx_launcher(peer: Peer) -> System:
 def nvrx_inprocess(peer: Peer, *, tuned: bool = False) -> System:
     """The in-process wrapper of nvidia-resiliency-ext, its ranks started without a launcher.
 
-    Launchers end all ranks when one dies, which would end the wrapper with them. For the same reason there is
-    nobody to be asked to end in order. ``tuned``: its intervals at 50 ms, and so the wait for concurrent faults.
+    Launchers end all ranks when one dies, which would end the wrapper with them. So there is no
+    launcher that can end the ranks in order. ``tuned``: its intervals at 50 ms, and so the wait for concurrent faults.
     """
 
     def commands() -> Sequence[Command]:

@@ -145,7 +145,7 @@ class Cluster:
         await self.all_ask(lambda consumer: self._message(OpenShards, consumer, spec=self.spec))
 
     def introduce(self) -> None:
-        """To a coordinator that was started anew: nodes and workers, as agents do it."""
+        """Reports nodes and workers to a restarted coordinator, as agents do."""
         self._hello()
         self._workers_run()
 

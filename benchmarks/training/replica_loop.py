@@ -71,7 +71,7 @@ class Training:
         self._optimizer.load_state_dict(state["optimizer"])
 
     def run(self, manager: Any, constructing: float) -> None:
-        """Take steps until somebody ends this process. `constructing`: when the manager's construction began."""
+        """Take steps until this process is killed. `constructing`: when the manager's construction began."""
         self._probe.report(
             "manager", began=BEGAN, constructing=constructing, at=time.monotonic(), torch=torch.__version__
         )

@@ -74,7 +74,7 @@ def loop(steps: int, ping: Callable[[], None], section: Callable[[str], object])
 
 
 def count_products(matrix: torch.Tensor, product: torch.Tensor) -> int:
-    """How many products make a step; by the fastest of several blocks, which nobody disturbed."""
+    """How many products make a step; measured on the fastest of several blocks, the least disturbed one."""
 
     def block() -> None:
         torch.mm(matrix, matrix, out=product)

@@ -484,7 +484,7 @@ class Manager:
         return collectives
 
     def report_error(self, error: Exception) -> None:
-        """Note an error, so that this step is not committed. The next quorum finds out who is still there."""
+        """Note an error, so that this step is not committed. The next quorum finds out which replicas are alive."""
         if self._error is None:
             self._error = error
             log.warning("replica %s rank %d, step %d: %s", self.replica_id, self._rank, self._step, error)

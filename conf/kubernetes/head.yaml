@@ -37,7 +37,7 @@ spec:
         fsGroup: 10001
         seccompProfile: {type: RuntimeDefault}
       initContainers:
-        # Seamark uses only keys that belong to its user and that nobody else can read.
+        # Seamark uses only keys that belong to its user and that no other user can read.
         - name: keys
           image: registry.example.org/seamark:0.2.0
           command: [sh, -ec]
