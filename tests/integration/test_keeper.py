@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gzip
 import json
+import lzma
 import os
 import random
 import resource
@@ -17,6 +19,7 @@ import sys
 import tempfile
 import textwrap
 import time
+import zipfile
 from collections.abc import AsyncIterator, Coroutine, Iterator
 from pathlib import Path
 from typing import Any
@@ -729,6 +732,48 @@ def test_nothing_that_was_written_is_lost_at_the_end(directory: Path, env: dict[
             exited, output = await session.run("worker", path, env=env)
             assert (exited.status, output) == (4, "from C, ")
             assert (directory / "left").read_text() == "in a file, by a thread, at exit"
+
+    play(scenario())
+
+
+@pytest.mark.parametrize("freeze", ["", "gc.freeze()"], ids=["plain", "frozen"])
+def test_files_that_a_script_has_left_open_are_complete(directory: Path, freeze: str) -> None:
+    async def scenario() -> None:
+        async with keeper(directory) as session:
+            path = session.script(
+                f"""
+                import gc, gzip, io, lzma, zipfile
+                class Broken(io.IOBase):
+                    def flush(self):
+                        raise RuntimeError
+                broken, archive = Broken(), zipfile.ZipFile("zip", "w")
+                member = io.TextIOWrapper(archive.open("member", "w"))
+                files = [open("plain", "w"), gzip.open("gz", "wt"), lzma.open(open("xz", "wb"), "wt"), member]
+                {freeze}
+                for file in files:
+                    file.write("text")
+                """
+            )
+            exited, output = await session.run("worker", path)
+            assert (exited.status, output) == (0, "")
+            assert (directory / "plain").read_text() == "text"
+            assert gzip.decompress((directory / "gz").read_bytes()) == b"text"
+            assert lzma.decompress((directory / "xz").read_bytes()) == b"text"
+            assert zipfile.Path(directory / "zip", "member").read_text() == "text"
+
+    play(scenario())
+
+
+def test_a_file_of_a_preloaded_module_is_flushed_and_nothing_is_written_twice(directory: Path) -> None:
+    async def scenario() -> None:
+        (directory / "journal.py").write_text("file = open('journal', 'a')\nfile.write('imported')")
+        env = {"PYTHONPATH": str(directory)}
+        async with keeper(directory, preload=["journal"], env=environment(**env)) as session:
+            path = session.script("import journal, sys; journal.file.write(sys.argv[1])")
+            for slot in ("a", "b"):
+                exited, output = await session.run(slot, path, f", {slot}", env=env)
+                assert (exited.status, output) == (0, "")
+            assert (directory / "journal").read_text() == "imported, a, b"
 
     play(scenario())
 

@@ -39,6 +39,7 @@ never uses a GPU. On SIGHUP, it creates its socket again if that was removed.
     child_process   fork and exec
     preload         importing modules before workers start; whether workers can be forked then
     worker          running a script as `__main__`
+    open_files      completing the files that a worker has left open
     huge_pages      pages of 2 MiB for what a worker allocates
     first_import    thread counts and variables that a script sets before it imports torch
     store           the TCPStore's server

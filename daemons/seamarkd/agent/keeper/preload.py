@@ -9,9 +9,12 @@ import importlib
 import os
 import sys
 import time
+import weakref
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
+
+from .open_files import note_preloaded_files
 
 # torch._dynamo is imported by the first DistributedDataParallel anyway, which takes seconds.
 SEAMARK = ("seamark.inprocess.wrapper", "seamark.live.live")
@@ -69,6 +72,8 @@ def preload(names: Iterable[str]) -> Preloaded:
             done.culprit = name
             break
     register_gloo()
+    keep_operators_at_exit()
+    note_preloaded_files()
     # A worker's garbage collector does not write to frozen objects, so their memory isn't copied.
     gc.freeze()
     gc.enable()
@@ -82,6 +87,15 @@ def register_gloo() -> None:
     # No part of torch's documented interface: without it, each new worker does this later.
     with contextlib.suppress(Exception):
         c10d.BackendConfig("gloo")
+
+
+def keep_operators_at_exit() -> None:
+    """Spare each worker the 50 ms in which torch would deregister its operators before the process ends."""
+    # No part of the documented interfaces: without it, workers only end later.
+    with contextlib.suppress(Exception):
+        for finalizer, entry in list(vars(weakref.finalize)["_registry"].items()):
+            if getattr(entry.func, "__module__", None) == "torch.library":
+                finalizer.atexit = False
 
 
 def use_huge_pages() -> None:

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import atexit
 import builtins
-import contextlib
-import ctypes
 import gc
 import importlib
 import importlib.machinery
-import io
 import os
 import runpy
 import sys
@@ -19,6 +16,7 @@ from types import ModuleType, TracebackType
 from typing import Any, NoReturn
 
 from .first_import import hide_torch, use_threads
+from .open_files import OpenFiles
 
 # As in seamark.environment.
 CHECKPOINT_DIR = "SEAMARK_CHECKPOINT_DIR"
@@ -138,6 +136,7 @@ def run_and_exit(run: Callable[[], None]) -> NoReturn:
 
     With torch loaded that would take 2 s, and the exit would be reported so much later.
     """
+    files = OpenFiles()
     status = 0
     try:
         run()
@@ -156,14 +155,5 @@ def run_and_exit(run: Callable[[], None]) -> NoReturn:
     if "threading" in sys.modules:
         sys.modules["threading"]._shutdown()
     atexit._run_exitfuncs()
-    flush_files()
+    files.complete()
     os._exit(status & 0xFF)
-
-
-def flush_files() -> None:
-    """Write the buffers of all open files, Python's and the C library's, as freeing the files would do."""
-    files = [thing for thing in gc.get_objects() if issubclass(type(thing), io.IOBase)]
-    for file in (*files, sys.stdout, sys.stderr):
-        with contextlib.suppress(OSError, ValueError):
-            file.flush()
-    ctypes.CDLL(None).fflush(None)
