@@ -37,7 +37,7 @@ gc.disable()
 
 def pytest_configure(config: pytest.Config) -> None:
     """The processes of pytest-xdist use the templates of the first process."""
-    if not (PROVES or os.environ.get("SEAMARK_OWN_KEEPERS") or hasattr(config, "workerinput")):
+    if not (PROVES or os.environ.get("SEAMARK_OWN_IMPORTS") or hasattr(config, "workerinput")):
         running = ExitStack()
         running.enter_context(shared_imports.templates())
         config.add_cleanup(running.close)
@@ -45,8 +45,8 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture
 def own_keepers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each keeper of this test is a child of its agent, and imports its modules itself."""
-    monkeypatch.delenv(shared_imports.DIRECTORY, raising=False)
+    """Each keeper of this test is a child of its agent, and ``seamark run`` is a child of the test."""
+    monkeypatch.setenv(shared_imports.OWN_KEEPERS, "1")
 
 
 @pytest.hookimpl(wrapper=True)

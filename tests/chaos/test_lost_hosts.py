@@ -16,6 +16,7 @@ from standalone import TORCH, descendants_of, wait_for
 
 from harness.hosts import Hosts
 from harness.network import Network, NoNamespaces
+from shared_imports import python_option
 
 pytestmark = pytest.mark.chaos
 
@@ -40,7 +41,7 @@ class Job:
     def __init__(self, hosts: Hosts, mode: str, *options: str) -> None:
         self.hosts = hosts
         shutil.copy(TOGETHER, hosts.home)
-        hosts.run("job", *TORCH, *options, str(hosts.home / TOGETHER.name), mode)
+        hosts.run("job", *python_option(TORCH, os.environ), *TORCH, *options, str(hosts.home / TOGETHER.name), mode)
 
     def said(self, rank: int) -> list[dict[str, Any]]:
         path = self.hosts.home / f"said-{rank}"

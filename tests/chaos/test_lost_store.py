@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ from standalone import TORCH, descendants_of, wait_for
 
 from harness.hosts import Hosts
 from harness.network import Network, NoNamespaces
+from shared_imports import python_option
 
 pytestmark = pytest.mark.chaos
 
@@ -69,7 +71,7 @@ def test_another_host_takes_the_store(two_hosts: Hosts, monkeypatch: pytest.Monk
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "tun0")
     script = hosts.home / "train.py"
     script.write_text(SCRIPT)
-    hosts.run("job", *TORCH, "--nnodes", "1:2", str(script))
+    hosts.run("job", *python_option(TORCH, os.environ), *TORCH, "--nnodes", "1:2", str(script))
     hosts.wait("both ranks", lambda: all(said(hosts, rank) for rank in range(2)))
     assert [said(hosts, rank)[0]["world"] for rank in range(2)] == [2, 2]
     # Rank 0's host has the store.

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import yaml
 from containers import CHECKOUT, Container
+
+from shared_imports import seamark_command
 
 MANIFESTS = CHECKOUT / "conf/kubernetes"
 
@@ -113,5 +114,5 @@ def make_keys(directory: Path, nodes: Sequence[str]) -> None:
     """Makes the keys by the commands of docs/kubernetes.md."""
     env = {**os.environ, "SEAMARK_AGENT_NODE": nodes[0]}
     for command in (["init"], ["add", *nodes]):
-        seamark = [sys.executable, "-m", "seamarkd.cli", "keys", *command, "--keys", str(directory)]
+        seamark = [*seamark_command(env), "keys", *command, "--keys", str(directory)]
         subprocess.run(seamark, env=env, capture_output=True, check=True)

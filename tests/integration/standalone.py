@@ -7,7 +7,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -17,7 +16,7 @@ from typing import Any, TypeVar
 
 import psutil
 
-from shared_imports import MODULES, python_option
+from shared_imports import MODULES, run_command, seamark_command
 
 T = TypeVar("T")
 HERE = Path(__file__).parent
@@ -71,9 +70,7 @@ class Run:
         if script == TRAINING:
             options = options if "--ddp" in arguments else (*TORCH, *options)
             arguments = ("--out", str(self.out), *arguments)
-        if not prefix:
-            options = (*python_option(options, env), *options)
-        command = [*prefix, sys.executable, "-m", "seamarkd.cli", "run", "--name", self.name, *options, str(script)]
+        command = [*run_command(("--name", self.name, *options), env, prefix), str(script)]
         self._read: dict[int, tuple[int, list[dict[str, Any]]]] = {}
         self.output = (home / "output").open("w+")
         self.process = subprocess.Popen(
@@ -154,7 +151,7 @@ class Run:
     def why(self) -> dict[str, list[dict[str, Any]]]:
         """Incidents, and decisions about shards."""
         done = subprocess.run(
-            [sys.executable, "-m", "seamarkd.cli", "why", self.name, "--json"],
+            [*seamark_command(self.env), "why", self.name, "--json"],
             env=self.env,
             capture_output=True,
             text=True,

@@ -9,7 +9,6 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -25,6 +24,7 @@ from seamarkd.cli.status_request import ask
 from seamarkd.cli.supervisor import Program, supervisor_of
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
+from shared_imports import seamark_command
 
 
 def free_ports(count: int) -> list[int]:
@@ -93,7 +93,7 @@ class Suite:
     def call(self, *arguments: str, **env: str) -> subprocess.CompletedProcess[str]:
         """Runs ``seamark``."""
         return subprocess.run(
-            [*self.prefix, sys.executable, "-m", "seamarkd.cli", *arguments],
+            [*seamark_command(self.env | env, self.prefix), *arguments],
             env=self.env | env,
             capture_output=True,
             text=True,
@@ -233,7 +233,7 @@ class Following:
 
     def __init__(self, suite: Suite, arguments: tuple[str, ...]) -> None:
         self._path = suite.home / "followed"
-        command = [sys.executable, "-m", "seamarkd.cli", *arguments]
+        command = [*seamark_command(suite.env), *arguments]
         with self._path.open("w") as output:
             self.process = subprocess.Popen(command, env=suite.env, stdout=output)
 

@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 from standalone import standalone
 
+from shared_imports import MODULES
+
 SCRIPT = """
 import ctypes, os, pathlib, sys
 import seamark
@@ -47,7 +49,7 @@ else:
         shard.complete()
 """
 
-PRELOAD = {"loop": "none", "loader": "torch.utils.data"}
+PRELOAD = {"loop": "none", "loader": MODULES["torch"]}
 
 
 @pytest.mark.integration

@@ -12,13 +12,15 @@ from pathlib import Path
 import pytest
 from standalone import TORCH, Standalone, standalone, wait_for
 
+from shared_imports import seamark_command
+
 pytestmark = pytest.mark.integration
 
 
 def seamark(tmp_path: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     env = {**os.environ, "XDG_RUNTIME_DIR": str(tmp_path / "run"), "XDG_STATE_HOME": str(tmp_path / "state")}
     return subprocess.run(
-        [sys.executable, "-m", "seamarkd.cli", *arguments],
+        [*seamark_command(env), *arguments],
         env=env,
         cwd=tmp_path,
         capture_output=True,
@@ -57,7 +59,7 @@ def test_the_command_line(tmp_path: Path, arguments: list[str], code: int, sente
 
 def test_a_run_directory_with_too_long_a_name(tmp_path: Path) -> None:
     env = {**os.environ, "XDG_RUNTIME_DIR": str(tmp_path / ("x" * 100)), "XDG_STATE_HOME": str(tmp_path / "state")}
-    command = [sys.executable, "-m", "seamarkd.cli", "run", "--standalone", __file__]
+    command = [*seamark_command(env), "run", "--standalone", __file__]
     done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 78
     assert "set XDG_RUNTIME_DIR" in done.stderr

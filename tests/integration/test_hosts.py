@@ -8,13 +8,16 @@ from __future__ import annotations
 import contextlib
 import os
 import random
+import shlex
 import subprocess
 import sys
 from pathlib import Path
 
 import psutil
 import pytest
-from standalone import descendants_of, wait_for
+from standalone import TORCH, descendants_of, wait_for
+
+from shared_imports import python_option
 
 pytestmark = pytest.mark.suite
 
@@ -81,7 +84,7 @@ def test_two_hosts_up_a_job_across_both_and_down(tmp_path_factory: pytest.TempPa
         script(
             "ssh",
             head if keyed else other,
-            f"seamark run --nnodes 2 --preload numpy,torch,torch.distributed {home}/script.py",
+            shlex.join(["seamark", "run", "--nnodes", "2", *python_option(TORCH, env), *TORCH, f"{home}/script.py"]),
         )
         assert [(home / str(rank)).read_text() for rank in range(2)] == ["2 first", "2 second"]
         if keyed:

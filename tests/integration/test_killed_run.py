@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 from standalone import Standalone, standalone, wait_for
+
+from shared_imports import seamark_command
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("own_keepers")]
 
@@ -31,7 +32,7 @@ for shard in seamark.shards("d", size=4, shard_size=1):
 
 
 def seamark(run: Standalone, *arguments: str, code: int = 0) -> str:
-    command = [sys.executable, "-m", "seamarkd.cli", *arguments]
+    command = [*seamark_command(run.env), *arguments]
     # A suite that runs on this host is none of ours.
     ports = enumerate(("LIGHTHOUSE", "COORDINATOR"), 1)
     nowhere = {f"SEAMARK_{role}_ADDRESS": f"tcp://127.0.0.1:{port}" for port, role in ports}

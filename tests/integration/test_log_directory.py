@@ -5,12 +5,13 @@ from __future__ import annotations
 import hashlib
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 from standalone import Run, standalone
 from suite import suite
+
+from shared_imports import seamark_command
 
 GENERATIONS = 5
 """One more than are kept."""
@@ -42,7 +43,7 @@ def taken(tmp_path: Path) -> Path:
 
 
 def shown(run: Run) -> str:
-    command = [sys.executable, "-m", "seamarkd.cli", "logs", run.name, "--rank", "0", "-n", "1"]
+    command = [*seamark_command(run.env), "logs", run.name, "--rank", "0", "-n", "1"]
     return subprocess.run(command, env=run.env, capture_output=True, text=True, timeout=60, check=True).stdout
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,6 +12,8 @@ from pathlib import Path
 import pytest
 from standalone import wait_for
 from suite import Suite, suite
+
+from shared_imports import seamark_command
 
 pytestmark = [pytest.mark.suite]
 
@@ -50,7 +51,7 @@ def unread(two: Suite) -> Iterator[subprocess.Popen[bytes]]:
     """A launcher that follows the job from elsewhere, and whose reader is gone."""
     reader, writer = os.pipe()
     os.close(reader)
-    command = [sys.executable, "-m", "seamarkd.cli", "run", "--attach", "job"]
+    command = [*seamark_command(two.env), "run", "--attach", "job"]
     with subprocess.Popen(command, env=two.env, stderr=writer) as process:
         os.close(writer)
         yield process

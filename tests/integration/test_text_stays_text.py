@@ -13,6 +13,7 @@ import pytest
 from suite import Suite, suite
 
 from seamarkd.cli.terminal_text import printable_json
+from shared_imports import seamark_command
 
 pytestmark = [pytest.mark.suite]
 
@@ -75,7 +76,7 @@ def test_hostile_text_is_plain_text_everywhere(tmp_path: Path) -> None:
         assert "\x1b]" not in shown
         assert "\u202e" not in shown
         assert all(line.startswith("[rank 0] ") for line in shown.splitlines())
-        command = [sys.executable, "-m", "seamarkd.cli", "logs", "odd"]
+        command = [*seamark_command(made.env), "logs", "odd"]
         piped = subprocess.run(command, env=made.env, capture_output=True, check=True).stdout
         assert f"said {HOSTILE}".encode() in piped.replace(b"\n[rank 0] ", b"\n"), "a pipe gets the bytes"
 

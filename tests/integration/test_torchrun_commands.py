@@ -15,6 +15,7 @@ import pytest
 from standalone import wait_for
 from suite import Suite, free_ports, suite
 
+from shared_imports import seamark_command
 from torchrun_commands import COMMANDS, Command
 
 pytestmark = [pytest.mark.suite]
@@ -61,7 +62,7 @@ def test_a_command_for_torchrun_runs(two: Suite, scripts: Path, command: Command
         started = [
             running.enter_context(
                 subprocess.Popen(
-                    [sys.executable, "-m", "seamarkd.cli", "run", "--preload", "none", *words(command, host, port)],
+                    [*seamark_command(two.env), "run", "--preload", "none", *words(command, host, port)],
                     env=two.env | {"HERE": str(scripts)},
                     cwd=scripts,
                     stdout=running.enter_context((scripts / f"out-{host}").open("w")),

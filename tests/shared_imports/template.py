@@ -1,10 +1,11 @@
-"""Imports modules once, and forks a keeper for each stand-in: ``template.py LISTENING_FD KEEPER MODULES``
+"""Imports modules once, and forks a program for each stand-in: ``template.py LISTENING_FD KEEPER MODULES``
 
-It ends with its standard input.
+The program is a keeper or the command ``seamark``. The template ends with its standard input.
 """
 
 import ctypes
 import importlib
+import importlib.util
 import marshal
 import os
 import runpy
@@ -13,20 +14,34 @@ import signal
 import socket
 import sys
 import tempfile
+from functools import partial
+from pathlib import Path
 
 del sys.path[0]
-stand_ins, keeper, modules = socket.socket(fileno=int(sys.argv[1])), sys.argv[2], sys.argv[3].split(",")
+stand_ins, keeper, modules = socket.socket(fileno=int(sys.argv[1])), sys.argv[2], sys.argv[3]
 package = runpy.run_path(keeper)["package"](os.path.dirname(keeper))
 program = importlib.import_module(f"{package.__name__}.program")
+libc = ctypes.CDLL(None)
+
+
+def load() -> None:
+    os.environ.update(dict.fromkeys(program.THREAD_VARIABLES, "1"))
+    if modules == "none":
+        # The job imports nothing in advance, but its TCPStore would take half a second to load these libraries.
+        libraries = Path(importlib.util.find_spec("torch").origin).with_name("lib")
+        ctypes.CDLL(str(libraries / "libtorch_global_deps.so"), mode=ctypes.RTLD_GLOBAL)
+        ctypes.CDLL(str(libraries / "libtorch_python.so"))
+    preloaded = program.preload([] if modules == "none" else modules.split(","))
+    assert preloaded.reason is None, preloaded.reason
 
 
 def serve() -> socket.socket:
     """Returns in a fork for each stand-in."""
-    os.environ.update(dict.fromkeys(program.THREAD_VARIABLES, "1"))
-    preloaded = None
+    loaded = False
     while sys.stdin not in select.select([stand_ins, sys.stdin], [], [])[0]:
-        preloaded = preloaded or program.preload(modules)
-        assert preloaded.reason is None, preloaded.reason
+        if not loaded:
+            load()
+            loaded = True
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)
         stand_in, _ = stand_ins.accept()
         if os.fork() == 0:
@@ -38,20 +53,24 @@ def serve() -> socket.socket:
 
 
 def watch(pid: int, stand_in: socket.socket) -> None:
-    """Ends the keeper and its stand-in together."""
+    """Gives the program the signals of its stand-in, and ends the two together."""
     try:
-        if stand_in in select.select([stand_in, os.pidfd_open(pid)], [], [])[0]:
-            os.kill(pid, signal.SIGKILL)
+        ended = os.pidfd_open(pid)
+        while ended not in select.select([stand_in, ended], [], [])[0]:
+            os.kill(pid, int(stand_in.recv(16) or signal.SIGKILL))
+            select.select([ended], [], [], 0.001)
         stand_in.send(b"%d" % os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+        # Closing a socket with an unread signal would destroy the exit code on its way.
+        while stand_in.recv(16):
+            pass
     finally:
         os._exit(0)
 
 
 def take_environment(env: dict[str, str]) -> None:
     """Also in /proc, where the tests look for processes that a job has left behind."""
-    getenv = ctypes.CDLL(None).getenv
-    getenv.restype = ctypes.c_void_p
-    room, size = getenv(b"ROOM"), len(os.environ["ROOM"])
+    libc.getenv.restype = ctypes.c_void_p
+    room, size = libc.getenv(b"ROOM"), len(os.environ["ROOM"])
     os.environ.clear()
     os.environ.update(env)
     shown = b"".join(b"\0%s=%s" % pair for pair in os.environb.items())
@@ -60,24 +79,45 @@ def take_environment(env: dict[str, str]) -> None:
     tempfile.tempdir = None
 
 
+def take_descriptors(standard: list[int], network: int) -> None:
+    for number, descriptor in enumerate(standard):
+        os.dup2(descriptor, number)
+        os.close(descriptor)
+    if not os.path.samefile(network, "/proc/self/ns/net"):
+        assert libc.setns(network, 0) == 0
+    os.close(network)
+
+
+def run_keeper(arguments: list[str], descriptor: int) -> None:
+    listener = socket.socket(fileno=descriptor)
+    listener.set_inheritable(False)
+    # Once the agent has connected, the socket becomes this process's own.
+    select.select([listener], [], [], 10.0)
+    listener.listen()
+    program.listen = lambda path: listener
+    program.run(arguments)
+
+
+def run_module(name: str, arguments: list[str]) -> None:
+    os.setsid()
+    sys.argv[1:] = arguments
+    program.run_and_exit(partial(runpy.run_module, name, run_name="__main__", alter_sys=True))
+
+
 stand_in = serve()
-order, descriptors, _, _ = socket.recv_fds(stand_in, 1 << 18, 4)
+order, descriptors, _, _ = socket.recv_fds(stand_in, 1 << 18, 5)
 if pid := os.fork():
     for descriptor in descriptors:
         os.close(descriptor)
     watch(pid, stand_in)
 stand_in.close()
-for number, descriptor in enumerate(descriptors[1:]):
-    os.dup2(descriptor, number)
-    os.close(descriptor)
-arguments, env, directory = marshal.loads(order)
+arguments, env, directory, umask = marshal.loads(order)
+take_descriptors(descriptors[:3], descriptors[3])
 os.chdir(directory)
+os.umask(umask)
 take_environment(env)
-program.show_command_line([sys.executable, keeper, *arguments])
-listener = socket.socket(fileno=descriptors[0])
-listener.set_inheritable(False)
-# Once the agent has connected, the socket becomes this process's own.
-select.select([listener], [], [], 10.0)
-listener.listen()
-program.listen = lambda path: listener
-program.run(arguments)
+program.show_command_line([sys.executable, *arguments])
+if arguments[0] == "-m":
+    run_module(arguments[1], arguments[2:])
+else:
+    run_keeper(arguments[1:], descriptors[4])
