@@ -36,11 +36,14 @@ gc.disable()
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """The processes of pytest-xdist use the templates of the first process."""
+    """The workers of pytest-xdist use the templates of the first process, and are forked from one."""
     if not (PROVES or os.environ.get("SEAMARK_OWN_IMPORTS") or hasattr(config, "workerinput")):
         running = ExitStack()
-        running.enter_context(shared_imports.templates())
+        workers = config.getoption("numprocesses", None) or 0
+        pythons = running.enter_context(shared_imports.templates(at_once=workers > 0))
         config.add_cleanup(running.close)
+        if workers:
+            config.option.tx = [f"popen//python={pythons / 'frameworks'}"] * workers
 
 
 @pytest.fixture
@@ -64,8 +67,9 @@ def _restored_environment():
 
 
 def pytest_collection_finish() -> None:
-    """What is loaded stays: from now on the collector passes over it."""
+    """What is loaded stays: from now on the collector passes over it, and runs less often."""
     gc.freeze()
+    gc.set_threshold(20_000)
     gc.enable()
 
 

@@ -31,13 +31,13 @@ PACE = ("--steps", str(STEPS), "--every", str(EVERY), "--pause", "0.01")
 
 
 def wait_for(what: str, condition: Callable[[], T | None], deadline: float = DEADLINE) -> T:
-    """The first true value of the condition; one that is dear to ask leaves the processor to the others in between."""
-    until = time.monotonic() + deadline
-    while (asked := time.monotonic()) < until:
+    """The first true value of the condition. It is asked less often in a long wait, and if asking takes long."""
+    began = time.monotonic()
+    while (asked := time.monotonic()) < began + deadline:
         value = condition()
         if value:
             return value
-        time.sleep(max(0.005, time.monotonic() - asked))
+        time.sleep(max(0.005, min(0.025, (asked - began) / 20), 2.0 * (time.monotonic() - asked)))
     raise AssertionError(f"{what}: not within {deadline:g} s")
 
 

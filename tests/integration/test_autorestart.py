@@ -41,7 +41,8 @@ LIFE = len((HERE / f"pids-{{RANK}}").read_text().split())
 """
 
 TRAIN = """
-import gc, json
+import atexit, gc, json
+atexit.register(gc.freeze)  # saves a second at the end
 gc.disable()  # saves a fifth of the import
 import torch, torch.distributed as dist
 import seamark

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from standalone import Run, standalone, wait_for
+from standalone import TORCH, Run, standalone, wait_for
 from suite import Suite, suite
 
 from seamark.protocol.keys import read
@@ -120,7 +120,7 @@ def test_a_standalone_job_leaves_no_environment(tmp_path: Path) -> None:
     with pytest.MonkeyPatch.context() as patched:
         for name, value in SECRETS.items():
             patched.setenv(name, value)
-        with standalone(tmp_path / "s", "--preload", "none", script=script, arguments=(str(tmp_path),)) as run:
+        with standalone(tmp_path / "s", *TORCH, script=script, arguments=(str(tmp_path),)) as run:
             assert isinstance(run, Run)
             wait_for("the rank to run", (tmp_path / "rank0").exists)
             (tmp_path / "fail").touch()

@@ -80,7 +80,7 @@ def test_a_killed_rank_is_on_the_page_within_a_second(
 ) -> None:
     chromium.open(f"http://127.0.0.1:{port}/jobs/train")
     chromium.wait("document.getElementById('connection').innerText.includes('there is no job named train')")
-    endless = ("--steps", "100000", "--pause", "0.01")
+    endless = ("--steps", "100000", "--pause", "0.05")
     run = shown.run(tmp_path / "j", "--nnodes", "2", "--nproc-per-node", "2", name="train", arguments=endless)
     try:
         # The page of an error becomes that of the job when there is one.

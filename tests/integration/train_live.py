@@ -65,8 +65,9 @@ class Statistics(nn.Module):
 
 def build() -> dict[str, object]:
     torch.manual_seed(1)
+    # Few different shapes: each new process takes a tenth of a second to plan the update of a sharded one.
     model = nn.Sequential(
-        nn.Linear(32, 64), nn.ReLU(), nn.Dropout(0.1), nn.Linear(64, 32), Statistics(), nn.Linear(32, 8)
+        nn.Linear(32, 32), nn.ReLU(), nn.Dropout(0.1), nn.Linear(32, 32), Statistics(), nn.Linear(32, 8)
     ).to(options.device)
     if options.shards:
         from torch.distributed.device_mesh import init_device_mesh

@@ -1,4 +1,4 @@
-"""Lets the keepers and the commands of many tests share their imports, which would otherwise take half of the time.
+"""Lets keepers, commands and the workers of pytest-xdist share their imports, which would take half of the time.
 
 Such a program gets `stand_in.py` as its Python. That has a process of `template.py`, which has imported the modules,
 fork the real program. So the program is no child of the process that has started it. A test that looks at keepers or at
@@ -31,7 +31,7 @@ OWN_KEEPERS = "TEST_OWN_KEEPERS"
 """The variable that the fixture ``own_keepers`` sets."""
 MODULES = {
     "none": "none",
-    "torch": "numpy,torch,torch.distributed,seamark.inprocess.wrapper",
+    "torch": "numpy.random,torch,torch.distributed,seamark.inprocess.wrapper",
     "default": ",".join(PRELOAD),
     "frameworks": "numpy,torch,torch._dynamo,seamark.integrations.transformers,seamark.integrations.lightning",
 }
@@ -42,19 +42,22 @@ AT_START = dict(os.environ)
 
 
 @contextmanager
-def templates() -> Iterator[None]:
-    """Starts the templates. Each imports its modules when the first program needs them."""
+def templates(*, at_once: bool) -> Iterator[Path]:
+    """Starts the templates. Each imports its modules at once, or when the first program needs them.
+
+    Yields:
+        The directory with a Python for each template.
+    """
     with tempfile.TemporaryDirectory(prefix="seamark-") as directory, ExitStack() as running:
-        for name, modules in MODULES.items():
-            running.enter_context(_template(Path(directory, name), keeper.__file__, modules))
-        running.enter_context(_template(Path(directory, "commands"), "-m", COMMAND_MODULES))
+        for name, modules in {**MODULES, "commands": COMMAND_MODULES}.items():
+            running.enter_context(_template(Path(directory, name), modules, "now" if at_once else "later"))
         os.environ[DIRECTORY] = directory
-        yield
+        yield Path(directory)
 
 
-def _template(python: Path, program: str, modules: str) -> subprocess.Popen[bytes]:
+def _template(python: Path, modules: str, when: str) -> subprocess.Popen[bytes]:
     """Starts a template, and writes the script ``python`` that runs its stand-in."""
-    stand_in = [sys.executable, "-IS", str(HERE / "stand_in.py"), f"{python}.socket", program]
+    stand_in = [sys.executable, "-IS", str(HERE / "stand_in.py"), f"{python}.socket", keeper.__file__]
     python.write_text(f'#!/bin/sh\nexec {shlex.join(stand_in)} "$@"\n')
     python.chmod(0o700)
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
@@ -62,7 +65,7 @@ def _template(python: Path, program: str, modules: str) -> subprocess.Popen[byte
         listener.listen()
         # The blanks are room for the command line and the environment that /proc shows of a program.
         return subprocess.Popen(
-            [sys.executable, HERE / "template.py", str(listener.fileno()), keeper.__file__, modules, " " * 1000],
+            [sys.executable, HERE / "template.py", str(listener.fileno()), keeper.__file__, modules, when, " " * 1000],
             env=with_huge_pages(os.environ) | {"ROOM": " " * 100_000},
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,

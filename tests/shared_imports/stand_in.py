@@ -1,7 +1,7 @@
-"""Runs in place of Python: ``stand_in.py TEMPLATE_SOCKET PROGRAM ARGUMENTS_FOR_PYTHON...``
+"""Runs in place of Python: ``stand_in.py TEMPLATE_SOCKET KEEPER ARGUMENTS_FOR_PYTHON...``
 
 It has the template fork the program, passes signals on, and ends as the program does. If it is killed, so is the
-program. ``PROGRAM`` is the first argument for Python that the template expects.
+program.
 """
 
 # Importing `signal` and `socket` would double the time of this process.
@@ -11,9 +11,9 @@ import marshal
 import os
 import sys
 
-address, program, *arguments = sys.argv[1:]
+address, keeper, *arguments = sys.argv[1:]
 keeper_socket = arguments[2] if arguments[1] == "--socket" else None
-if arguments[0] != program or (keeper_socket and os.path.exists(keeper_socket)):
+if keeper_socket and (arguments[0] != keeper or os.path.exists(keeper_socket)):
     # The keeper of another release, or one that has to deal with the socket of an earlier keeper.
     os.execv(sys.executable, [sys.executable, *arguments])
 

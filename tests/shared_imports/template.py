@@ -1,9 +1,11 @@
-"""Imports modules once, and forks a program for each stand-in: ``template.py LISTENING_FD KEEPER MODULES``
+"""Imports modules once, and forks a program for each stand-in: ``template.py LISTENING_FD KEEPER MODULES WHEN``
 
-The program is a keeper or the command ``seamark``. The template ends with its standard input.
+The program is a keeper, the command ``seamark`` or a worker of pytest-xdist. The template imports the modules at once
+if ``WHEN`` is "now", and otherwise for the first stand-in. It ends with its standard input.
 """
 
 import ctypes
+import gc
 import importlib
 import importlib.util
 import marshal
@@ -14,16 +16,18 @@ import signal
 import socket
 import sys
 import tempfile
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 del sys.path[0]
-stand_ins, keeper, modules = socket.socket(fileno=int(sys.argv[1])), sys.argv[2], sys.argv[3]
+stand_ins = socket.socket(fileno=int(sys.argv[1]))
+keeper, modules, when = sys.argv[2:5]
 package = runpy.run_path(keeper)["package"](os.path.dirname(keeper))
 program = importlib.import_module(f"{package.__name__}.program")
 libc = ctypes.CDLL(None)
 
 
+@cache
 def load() -> None:
     os.environ.update(dict.fromkeys(program.THREAD_VARIABLES, "1"))
     if modules == "none":
@@ -37,11 +41,10 @@ def load() -> None:
 
 def serve() -> socket.socket:
     """Returns in a fork for each stand-in."""
-    loaded = False
+    if when == "now":
+        load()
     while sys.stdin not in select.select([stand_ins, sys.stdin], [], [])[0]:
-        if not loaded:
-            load()
-            loaded = True
+        load()
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)
         stand_in, _ = stand_ins.accept()
         if os.fork() == 0:
@@ -88,7 +91,14 @@ def take_descriptors(standard: list[int], network: int) -> None:
     os.close(network)
 
 
+def keep_modules_frozen() -> None:
+    """Otherwise the program would go through all objects of the template when it ends, and copy their memory."""
+    gc.freeze = gc.unfreeze = lambda: None
+
+
 def run_keeper(arguments: list[str], descriptor: int) -> None:
+    keep_modules_frozen()
+    sys.modules[f"{package.__name__}.preload"].use_huge_pages = lambda: None  # the template has done it
     listener = socket.socket(fileno=descriptor)
     listener.set_inheritable(False)
     # Once the agent has connected, the socket becomes this process's own.
@@ -99,6 +109,7 @@ def run_keeper(arguments: list[str], descriptor: int) -> None:
 
 
 def run_module(name: str, arguments: list[str]) -> None:
+    keep_modules_frozen()
     os.setsid()
     sys.argv[1:] = arguments
     program.run_and_exit(partial(runpy.run_module, name, run_name="__main__", alter_sys=True))
@@ -119,5 +130,8 @@ take_environment(env)
 program.show_command_line([sys.executable, *arguments])
 if arguments[0] == "-m":
     run_module(arguments[1], arguments[2:])
+elif arguments[:2] == ["-u", "-c"]:
+    sys.argv = ["-c"]
+    exec(arguments[2], {"__name__": "__main__"})
 else:
     run_keeper(arguments[1:], descriptors[4])
