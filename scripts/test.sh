@@ -24,17 +24,13 @@ unset PYTHONDONTWRITEBYTECODE
 ruff check .
 ruff format --check .
 
-# mypy needs one processor for half a minute, beside the first tests.
+# mypy needs one processor for a while, beside the first tests.
 mypy &
 mypy=$!
 typed=
 wait_for_mypy() {
     [[ -n $typed ]] || { wait "$mypy" && typed=yes || typed=no; }
 }
-# pytest compiles the tests: otherwise each of its processes would do it. What is wrong with them is said when they run.
-if (($# == 0)) && [[ ! -d tests/simulation/__pycache__ ]]; then
-    pytest --collect-only -qq >/dev/null 2>&1 || true
-fi
 
 # Without arguments or with one marker, four tests run at a time, because many of them wait most of the time. They run in
 # the order of their folders, so that the long tests come first and all processes end at about the same time.

@@ -1,9 +1,10 @@
 """Settings for all tests."""
 
+import fcntl
 import gc
 import os
 import signal
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from unittest import mock
 
 import pytest
@@ -56,6 +57,17 @@ def own_keepers(monkeypatch: pytest.MonkeyPatch) -> None:
 def pytest_collection():
     """Frameworks set variables when they are imported. The jobs of other tests must not inherit these."""
     with mock.patch.dict(os.environ):
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector):
+    """Only one worker of pytest-xdist loads a file at a time, so the first one compiles it for all."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open() as source:
+        with suppress(OSError):  # NFS locks only files that are open for writing
+            fcntl.flock(source, fcntl.LOCK_EX)
         return (yield)
 
 

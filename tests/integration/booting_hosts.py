@@ -51,7 +51,8 @@ read -r || true
 FILES = {
     "etc/passwd": "root:x:0:0:root:{disk}/root:/bin/bash\nsshd:x:100:65534::/run/sshd:/usr/sbin/nologin\n",
     "etc/shadow": "root:*:::::::\nsshd:*:::::::\n",
-    "etc/sshd_config": "HostKey {disk}/etc/host_key\nSetEnv {environment}\n",
+    # The default key exchange takes a quarter of a second for each connection.
+    "etc/sshd_config": "KexAlgorithms curve25519-sha256\nHostKey {disk}/etc/host_key\nSetEnv {environment}\n",
 }
 
 

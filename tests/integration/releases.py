@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import subprocess
 import sys
+import zipfile
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -18,10 +19,10 @@ DAEMONS = ("lighthouse", "coordinator", "agent")
 
 
 def install(place: Path) -> Path:
-    """Release 0.1.0, installed into this directory from its wheel, without a network."""
+    """Release 0.1.0, unpacked into this directory from its wheel."""
     (wheel,) = RELEASED.glob("*.whl")
-    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-index", "--disable-pip-version-check"]
-    subprocess.run([*pip, "--target", str(place), str(wheel)], check=True)
+    with zipfile.ZipFile(wheel) as files:
+        files.extractall(place)
     return place
 
 

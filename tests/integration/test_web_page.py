@@ -31,7 +31,6 @@ from seamarkd.web.live import MOST
 
 pytestmark = [
     pytest.mark.suite,
-    pytest.mark.alone,
     pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium on this host"),
 ]
 
@@ -75,6 +74,7 @@ def picture(made: Browser, name: str, home: Path) -> None:
     made.screenshot(Path(os.environ.get("SEAMARK_SCREENSHOTS", home)) / f"{name}.webp")
 
 
+@pytest.mark.alone
 def test_a_killed_rank_is_on_the_page_within_a_second(
     shown: Suite, port: int, chromium: Browser, tmp_path: Path
 ) -> None:
@@ -210,6 +210,7 @@ def test_the_suite_starts_without_its_page(tmp_path: Path, port: int, shown: Sui
 
 
 @pytest.mark.proof
+@pytest.mark.alone
 def test_a_thousand_nodes_and_a_hundred_jobs_load_within_a_second(tmp_path: Path, chromium: Browser) -> None:
     count, jobs = 1_000, 100
     made = Suite(tmp_path / "s")
