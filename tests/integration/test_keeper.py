@@ -764,6 +764,28 @@ def test_files_that_a_script_has_left_open_are_complete(directory: Path, freeze:
     play(scenario())
 
 
+def test_a_download_in_a_daemon_thread_does_not_hold_up_the_end(directory: Path) -> None:
+    async def scenario() -> None:
+        async with keeper(directory) as session:
+            path = session.script(
+                """
+                import http.client, select, socket, threading
+                client, server = socket.socketpair()
+                server.send(b"HTTP/1.1 200 OK\\r\\n\\r\\n")
+                response = http.client.HTTPResponse(client)
+                response.begin()
+                server.send(b"the first part")
+                threading.Thread(target=response.read, daemon=True).start()
+                while select.select([client], [], [], 0)[0]:
+                    pass
+                """
+            )
+            exited, output = await session.run("worker", path)
+            assert (exited.status, output) == (0, "")
+
+    play(scenario())
+
+
 def test_a_file_of_a_preloaded_module_is_flushed_and_nothing_is_written_twice(directory: Path) -> None:
     async def scenario() -> None:
         (directory / "journal.py").write_text("file = open('journal', 'a')\nfile.write('imported')")

@@ -45,7 +45,7 @@ class OpenFiles:
         _call("flush", everything)
         # Other workers still use the preloaded files. The members of an archive are closed before the archive.
         shared = set(map(id, preloaded))
-        layers = [file for file in files if type(file).__module__ != "_io" and id(file) not in shared]
+        layers = [file for file in files if id(file) not in shared and _writes_when_closed(file)]
         _call("close", sorted(layers, key=lambda file: not isinstance(file, _IOBase)))
         _call("flush", everything)
         ctypes.CDLL(None).fflush(None)
@@ -57,6 +57,16 @@ def _unfrozen_files() -> list[Any]:
     kinds = (_IOBase, getattr(sys.modules.get("zipfile"), "ZipFile", ()))
     objects = gc.get_objects()
     return list(compress(objects, map(issubclass, map(type, objects), repeat(kinds))))
+
+
+def _writes_when_closed(file: Any) -> bool:
+    """Whether it is a layer over another file, such as a compressor. Closing a reader may wait for a daemon thread."""
+    if type(file).__module__ == "_io" or isinstance(file, io.RawIOBase):
+        return False
+    try:
+        return bool(file.writable() if isinstance(file, _IOBase) else file.mode != "r")
+    except Exception:
+        return False
 
 
 def _call(method: str, files: Iterable[Any]) -> None:
