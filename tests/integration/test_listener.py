@@ -203,7 +203,8 @@ def test_a_report_that_is_made_to_both_lighthouses_is_one_failure(place: Place) 
         for epoch in (1, 2):
             with place.serve(epoch):
                 other.ask(roster, Acknowledged)
-                for rank in range(2):
+                # An agent does not announce a lost worker again: a listener would take it for one that is back.
+                for rank in range(2) if epoch == 1 else [0]:
                     other.ask(MemberStarted(3, "j", 0, f"j/{rank}", f"i{rank}", "n"), Acknowledged)
                 ready(listener)
                 other.ask(first, Acknowledged)
