@@ -5,17 +5,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gzip
+import io
 import json
 import lzma
 import os
 import random
 import resource
 import select
+import shelve
 import shutil
 import signal
 import socket
 import subprocess
 import sys
+import tarfile
 import tempfile
 import textwrap
 import time
@@ -742,16 +745,21 @@ def test_files_that_a_script_has_left_open_are_complete(directory: Path, freeze:
         async with keeper(directory) as session:
             path = session.script(
                 f"""
-                import gc, gzip, io, lzma, zipfile
+                import gc, gzip, io, lzma, shelve, tarfile, tempfile, zipfile
                 class Broken(io.IOBase):
                     def flush(self):
                         raise RuntimeError
-                broken, archive = Broken(), zipfile.ZipFile("zip", "w")
-                member = io.TextIOWrapper(archive.open("member", "w"))
+                broken, archive = Broken(), zipfile.ZipFile(lzma.open("zip.xz", "wb"), "w")
+                inner = zipfile.ZipFile(archive.open("inner.zip", "w"), "w")
+                member = gzip.open(inner.open("member.gz", "w"), "wt")
                 files = [open("plain", "w"), gzip.open("gz", "wt"), lzma.open(open("xz", "wb"), "wt"), member]
+                shelf, tar = shelve.open("shelf"), tarfile.open("tar", "w|gz")
+                temporary = tempfile.NamedTemporaryFile(dir=".", suffix=".temporary")
                 {freeze}
                 for file in files:
                     file.write("text")
+                shelf["key"] = "text"
+                tar.addfile(tarfile.TarInfo("member"))
                 """
             )
             exited, output = await session.run("worker", path)
@@ -759,12 +767,17 @@ def test_files_that_a_script_has_left_open_are_complete(directory: Path, freeze:
             assert (directory / "plain").read_text() == "text"
             assert gzip.decompress((directory / "gz").read_bytes()) == b"text"
             assert lzma.decompress((directory / "xz").read_bytes()) == b"text"
-            assert zipfile.Path(directory / "zip", "member").read_text() == "text"
+            with zipfile.ZipFile(io.BytesIO(lzma.decompress((directory / "zip.xz").read_bytes()))) as archive:
+                inner = zipfile.Path(io.BytesIO(archive.read("inner.zip")))
+            assert gzip.decompress((inner / "member.gz").read_bytes()) == b"text"
+            with shelve.open(directory / "shelf") as shelf, tarfile.open(directory / "tar") as tar:
+                assert (dict(shelf), tar.getnames()) == ({"key": "text"}, ["member"])
+            assert list(directory.glob("*.temporary")) == []
 
     play(scenario())
 
 
-def test_a_download_in_a_daemon_thread_does_not_hold_up_the_end(directory: Path) -> None:
+def test_daemon_threads_that_are_stuck_in_files_do_not_hold_up_the_end(directory: Path) -> None:
     async def scenario() -> None:
         async with keeper(directory) as session:
             path = session.script(
@@ -776,12 +789,17 @@ def test_a_download_in_a_daemon_thread_does_not_hold_up_the_end(directory: Path)
                 response.begin()
                 server.send(b"the first part")
                 threading.Thread(target=response.read, daemon=True).start()
-                while select.select([client], [], [], 0)[0]:
+                unread, peer = socket.socketpair()
+                metrics = unread.makefile("w")
+                threading.Thread(target=metrics.write, args=["x" * 10_000_000], daemon=True).start()
+                while select.select([client], [unread], [], 0) != ([], [], []):
                     pass
+                left = open("left", "w")
+                left.write("text")
                 """
             )
             exited, output = await session.run("worker", path)
-            assert (exited.status, output) == (0, "")
+            assert (exited.status, output, (directory / "left").read_text()) == (0, "", "text")
 
     play(scenario())
 
