@@ -15,11 +15,9 @@ import io
 import os
 import stat
 import sys
-import threading
 import weakref
 from _io import _IOBase
 from collections.abc import Callable
-from functools import partial
 from itertools import compress
 from typing import Any
 
@@ -72,11 +70,12 @@ class OpenFiles:
             self._run(_flush, file)
 
     def _run(self, action: Callable[[Any], None], file: Any) -> None:
-        pipe = _pipe_of(file) if threading.active_count() > 1 else None
+        threading: Any = sys.modules.get("threading")  # the keeper itself does not import it
+        pipe = _pipe_of(file) if threading and threading.active_count() > 1 else None
         if pipe is None:
             action(file)
         elif pipe not in self._stuck:
-            thread = threading.Thread(target=partial(action, file), daemon=True)
+            thread = threading.Thread(target=action, args=[file], daemon=True)
             with contextlib.suppress(RuntimeError):  # the process may have no more threads
                 thread.start()
                 thread.join(PIPE_TIMEOUT)
