@@ -43,6 +43,7 @@ from harness.summary import Summary, duration
 from harness.systems import MAX_RESTARTS, TRAINING
 from lighthouses import servers
 from lighthouses.children import Child
+from seamark.system_calls import pidfd_open
 
 SUBSCRIBERS, PROCESSES = 32, 4
 SIZES = {"10M": 10 << 20, "1G": 1 << 30, "4G": 4 << 30}
@@ -166,7 +167,7 @@ def kill_ranks(row: Row, size: int, seed: int, work: Path, advance: Callable[[],
 def _gone(pid: int) -> float:
     """When the process had given its memory back: its keeper has reaped it, or could."""
     try:
-        handle = os.pidfd_open(pid)
+        handle = pidfd_open(pid)
     except ProcessLookupError:
         return time.monotonic()
     try:

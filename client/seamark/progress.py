@@ -12,7 +12,6 @@ from __future__ import annotations
 import atexit
 import ctypes
 import enum
-import fcntl
 import hashlib
 import mmap
 import os
@@ -22,6 +21,8 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import NamedTuple, NoReturn
+
+from seamark.system_calls import sealed_memfd
 
 PAGE_SIZE = 4096
 PROGRESS_FD = "SEAMARK_PROGRESS_FD"
@@ -75,10 +76,7 @@ def create() -> int:
     Raises:
         OSError: there is no memory or file descriptor left.
     """
-    fd = os.memfd_create(MEMFD_NAME, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
-    os.ftruncate(fd, PAGE_SIZE)
-    fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
-    return fd
+    return sealed_memfd(MEMFD_NAME, PAGE_SIZE)
 
 
 class Phase(enum.IntEnum):

@@ -19,6 +19,8 @@ import pytest
 from standalone import TORCH, Run, wait_for
 from suite import Suite, suite
 
+from seamark.system_calls import pidfd_open
+
 pytestmark = pytest.mark.suite
 
 SCRIPT = """
@@ -155,7 +157,7 @@ def test_drain_and_undrain_by_hand(two: Suite, start: Any) -> None:
 
 def moment_of_death(pid: int, timeout: float) -> float:
     """When this process ended, as its pidfd tells; at most so many seconds are waited for it."""
-    pidfd = os.pidfd_open(pid)
+    pidfd = pidfd_open(pid)
     try:
         ended, _, _ = select.select([pidfd], [], [], timeout)
         return time.monotonic() if ended else math.inf

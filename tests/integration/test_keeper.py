@@ -32,6 +32,7 @@ from standalone import until, wait_for
 
 from seamark.canaries import Canaries
 from seamark.progress import ProgressPage, create, incarnation_hash
+from seamark.system_calls import pidfd_send_signal
 from seamarkd.agent.actions import connect_keeper, keeper_client
 from seamarkd.agent.actions import death_watch as watch
 from seamarkd.agent.actions.connect_keeper import find_keeper, start_keeper
@@ -506,7 +507,7 @@ def test_start_is_idempotent(directory: Path) -> None:
             listed = await session.client.list_processes()
             assert [held.process for held in listed] == [one.process, other.process]
             for held in listed:
-                signal.pidfd_send_signal(held.pidfd, signal.SIGKILL)
+                pidfd_send_signal(held.pidfd, signal.SIGKILL)
                 held.close()
             assert {(await session.next_exit()).incarnation for _ in range(2)} == {"first", "second"}
             assert session.log("worker").read_text() == "started\n" * 2
@@ -976,7 +977,7 @@ def test_a_terminated_keeper_ends_its_workers_and_a_killed_one_does_not(director
         assert refusal.value.code == "closed"
         # The next keeper takes the dead one's socket path; the orphan is its agent's to end, by its pidfd.
         async with keeper(directory):
-            signal.pidfd_send_signal(held.pidfd, signal.SIGKILL)
+            pidfd_send_signal(held.pidfd, signal.SIGKILL)
             await until(lambda: not running(held.process.pid), "the orphan to end")
         killed.release()
 
@@ -1057,7 +1058,7 @@ def test_a_keeper_that_does_not_answer_to_its_end_is_killed(
         assert refusal.value.code == "timeout"
         await until(lambda: not running(session.client.ready.pid), "the keeper to end")
         assert running(held.process.pid)
-        signal.pidfd_send_signal(held.pidfd, signal.SIGKILL)
+        pidfd_send_signal(held.pidfd, signal.SIGKILL)
         await until(lambda: not running(held.process.pid), "the worker to end")
         session.client.close()
         session.release()
@@ -1594,7 +1595,7 @@ def test_a_death_is_seen_before_the_memory_is_freed(directory: Path) -> None:
                 await watched.start(megabytes=1024)
                 killed = time.monotonic()
                 if manner == "killed":
-                    signal.pidfd_send_signal(watched.held.pidfd, signal.SIGKILL)
+                    pidfd_send_signal(watched.held.pidfd, signal.SIGKILL)
                 else:
                     watched.order("os._exit(7)")
                 how, at = await watched.death()

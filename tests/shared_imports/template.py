@@ -24,6 +24,7 @@ stand_ins = socket.socket(fileno=int(sys.argv[1]))
 keeper, modules, when = sys.argv[2:5]
 package = runpy.run_path(keeper)["package"](os.path.dirname(keeper))
 program = importlib.import_module(f"{package.__name__}.program")
+system_calls = importlib.import_module(f"{package.__name__}.system_calls")
 libc = ctypes.CDLL(None)
 
 
@@ -58,7 +59,7 @@ def serve() -> socket.socket:
 def watch(pid: int, stand_in: socket.socket) -> None:
     """Gives the program the signals of its stand-in, and ends the two together."""
     try:
-        ended = os.pidfd_open(pid)
+        ended = system_calls.pidfd_open(pid)
         while ended not in select.select([stand_in, ended], [], [])[0]:
             os.kill(pid, int(stand_in.recv(16) or signal.SIGKILL))
             select.select([ended], [], [], 0.001)

@@ -9,6 +9,7 @@ import sys
 
 import pytest
 
+from seamark.system_calls import pidfd_open, pidfd_wait
 from seamarkd.agent.host.processes import exit_status, lives
 from seamarkd.agent.keeper.processes import start_time
 from seamarkd.agent.rules.state import ProcessId
@@ -70,9 +71,9 @@ def test_a_lack_of_memory_is_named() -> None:
 )
 def test_the_status_of_a_process_that_is_not_reaped_yet(ends: str, status: int) -> None:
     process = subprocess.Popen([sys.executable, "-c", ends])
-    pidfd = os.pidfd_open(process.pid)
+    pidfd = pidfd_open(process.pid)
     try:
-        os.waitid(os.P_PIDFD, pidfd, os.WEXITED | os.WNOWAIT)
+        pidfd_wait(pidfd, os.WEXITED | os.WNOWAIT)
         assert exit_status(process.pid, pidfd) == status
         process.wait()
         # After that, only Linux >= 6.15 keeps the status.

@@ -99,7 +99,7 @@ def test_a_process_that_does_not_end_is_returned_after_the_timeout(monkeypatch: 
     def refuse(_pidfd: int, _signum: int) -> None:
         raise PermissionError
 
-    monkeypatch.setattr(signal, "pidfd_send_signal", refuse)
+    monkeypatch.setattr("seamarkd.agent.host.processes.pidfd_send_signal", refuse)
     before = len(os.listdir("/proc/self/fd"))
     with subprocess.Popen(["sleep", "60"]) as process:
         process_id = ProcessId(process.pid, start_time(process.pid))

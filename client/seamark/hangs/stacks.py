@@ -25,6 +25,7 @@ from typing import Any
 from seamark.hangs.callstack import Call, collective, in_users_code
 from seamark.progress import ProgressPage
 from seamark.protocol.messages import Joined, Whereabouts
+from seamark.system_calls import memfd_create
 
 STACKS_SIGNAL = signal.SIGRTMIN + 8
 PATIENCE = 0.25
@@ -45,7 +46,7 @@ class StacksOnSignal:
         self._page = page
         self._file = -1
         if page.shared and not _is_handled(STACKS_SIGNAL):
-            self._file = os.memfd_create("seamark-stacks", os.MFD_CLOEXEC)
+            self._file = memfd_create("seamark-stacks")
             fcntl.fcntl(self._file, fcntl.F_SETFL, os.O_APPEND)
             faulthandler.register(STACKS_SIGNAL, file=self._file, all_threads=True, chain=False)
             page.stacks = (STACKS_SIGNAL, self._file)

@@ -14,6 +14,8 @@ import secrets
 import select
 import signal
 
+from seamark.system_calls import pidfd_open, pidfd_send_signal
+
 RLIMIT_LOCKS = 10
 BIT = 1 << 62
 
@@ -50,10 +52,10 @@ def kill_marked(mark: int) -> list[int]:
 
 def _kill(pid: int) -> bool:
     """Kill a process; True if it had not ended yet, also if it can't be killed because it changed its user."""
-    pidfd = os.pidfd_open(pid)
+    pidfd = pidfd_open(pid)
     try:
         with contextlib.suppress(PermissionError):
-            signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+            pidfd_send_signal(pidfd, signal.SIGKILL)
         # The descriptor is readable once all threads have ended. A process can be signalled until it is reaped.
         end = select.poll()
         end.register(pidfd, select.POLLIN)

@@ -27,6 +27,7 @@ from seamark.monitor import marks
 from seamark.monitor.launch import Place
 from seamark.monitor.patience import MAX_RESTART_DELAY, MAX_SHORT_LIVES, Lives
 from seamark.monitor.processes import END_TIMEOUT, Service, StoreService, Watched
+from seamark.system_calls import pidfd_open, pidfd_wait
 
 JOIN_MARGIN = 60.0
 """Seconds beyond the longest delay that the other ranks wait for a new process."""
@@ -302,7 +303,7 @@ class Monitor:
             return True
         with contextlib.suppress(PermissionError, ProcessLookupError):
             os.setpgid(pid, pid)
-        child = self._child = _Child(incarnation, pid, os.pidfd_open(pid), page, born)
+        child = self._child = _Child(incarnation, pid, pidfd_open(pid), page, born)
         self._watched.add(child.pidfd, self._child_ended)
         self._tell_started(child)
         return False
@@ -352,7 +353,7 @@ class Monitor:
         child = self._child
         assert child is not None
         self._watched.remove(child.pidfd)
-        end = os.waitid(os.P_PIDFD, child.pidfd, os.WEXITED | os.WNOWAIT)
+        end = pidfd_wait(child.pidfd, os.WEXITED | os.WNOWAIT)
         if end is None or (end.si_code, end.si_status) != (os.CLD_EXITED, 0):
             # Kill what the child started, before it is reaped and its process group number can be reused. A child that
             # succeeded may have left a process in the background on purpose.

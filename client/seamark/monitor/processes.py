@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 from seamark import environment as names
 from seamark.monitor.launch import Place
+from seamark.system_calls import pidfd_open
 
 CONFIGURATION_EXIT_CODE = 78
 MAX_STORE_STARTS = 10
@@ -56,7 +57,7 @@ class Service:
             # The store looks no names up, and torch would print a warning about that for every connection.
             env=os.environ | {"TORCH_CPP_LOG_LEVEL": "ERROR"},
         )
-        self.pidfd = os.pidfd_open(self.process.pid)
+        self.pidfd = pidfd_open(self.process.pid)
 
     def end(self, patience: float) -> None:
         """Wait for its end, and kill it after ``patience`` seconds."""

@@ -41,6 +41,7 @@ from seamark.monitor.launch import ANOTHER_PORT
 from seamark.progress import ProgressPage
 from seamark.protocol.keys import Key, KeysError, client_key
 from seamark.protocol.messages import StoreAddress
+from seamark.system_calls import pidfd_send_signal
 from seamarkd.agent.actions.death_watch import How, is_dying
 from seamarkd.agent.actions.hang_stacks import HangFinder
 from seamarkd.agent.actions.sockets import AgentSockets, NotThisHostError
@@ -313,7 +314,7 @@ class Companion:
         process = self._process
         if process is not None and process.incarnation == incarnation:
             with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(process.pidfd, signum)
+                pidfd_send_signal(process.pidfd, signum)
 
     async def _end(self, incarnation: str, grace: float) -> None:
         if grace:

@@ -25,6 +25,7 @@ import psutil
 from msgspec import Struct
 
 from seamark.scheduling import unhurried
+from seamark.system_calls import pidfd_open
 from seamarkd.agent.host.processes import ends_within
 from seamarkd.config.settings import HEALTH_CHECKS
 
@@ -98,7 +99,7 @@ async def _run(check: str, arguments: Sequence[str], timeout: float) -> Finding:
     finally:
         os.close(writer)
     output = _Output(reader)
-    pidfd = os.pidfd_open(process.pid)
+    pidfd = pidfd_open(process.pid)
     try:
         with output.reading():
             if await ends_within(pidfd, timeout):

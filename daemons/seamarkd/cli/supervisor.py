@@ -16,6 +16,7 @@ import msgspec
 import psutil
 from supervisor.xmlrpc import SupervisorTransport  # type: ignore[import-untyped]
 
+from seamark.system_calls import pidfd_open
 from seamarkd.cli.errors import CommandError
 from seamarkd.config.default_suite import supervisord_of
 from seamarkd.config.settings import Settings
@@ -116,7 +117,7 @@ class Supervisor:
         """
         pid = self.pid()
         try:
-            pidfd = os.pidfd_open(pid)
+            pidfd = pidfd_open(pid)
         except ProcessLookupError:
             return pid
         try:

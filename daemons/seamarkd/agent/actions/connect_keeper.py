@@ -17,6 +17,7 @@ from pathlib import Path
 from msgspec import convert
 
 from seamark.scheduling import unhurried
+from seamark.system_calls import pidfd_open, pidfd_send_signal
 from seamarkd.agent.actions.keeper_answers import KeeperError, ProcessInfo, Ready
 from seamarkd.agent.actions.keeper_client import KeeperClient
 from seamarkd.agent.actions.keeper_connection import KeeperConnection
@@ -184,7 +185,7 @@ async def _connect_to_child(process: subprocess.Popen[bytes], socket_path: str, 
 async def _make_listen(keeper: ProcessId, socket_path: str, timeout: float) -> socket.socket | None:
     """Tells a living keeper to create its socket again, and connects. None if it has ended, or does not listen."""
     try:
-        pidfd = os.pidfd_open(keeper.pid)
+        pidfd = pidfd_open(keeper.pid)
     except OSError:
         return None
     try:
@@ -198,7 +199,7 @@ async def _make_listen(keeper: ProcessId, socket_path: str, timeout: float) -> s
         while (now := time.monotonic()) < deadline and not ended.poll(0):
             if now >= signal_at:
                 # Repeated, because a keeper that still imports modules ignores the signal.
-                signal.pidfd_send_signal(pidfd, signal.SIGHUP)
+                pidfd_send_signal(pidfd, signal.SIGHUP)
                 signal_at = now + SIGHUP_INTERVAL
             await asyncio.sleep(CONNECT_INTERVAL)
             with contextlib.suppress(OSError):
@@ -229,7 +230,7 @@ def _kill_child(process: subprocess.Popen[bytes]) -> None:
         return
     process.kill()
     loop = asyncio.get_running_loop()
-    pidfd = os.pidfd_open(process.pid)
+    pidfd = pidfd_open(process.pid)
 
     def reap() -> None:
         loop.remove_reader(pidfd)

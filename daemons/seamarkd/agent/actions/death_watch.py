@@ -18,6 +18,7 @@ from collections.abc import Callable
 from typing import Literal
 
 from seamark.progress import ProgressPage
+from seamark.system_calls import pidfd_open
 from seamarkd.agent.keeper import processes
 
 log = logging.getLogger(__name__)
@@ -117,7 +118,7 @@ class DeathWatch:
         if _thread_pidfds_missing:
             return
         try:
-            fd = os.pidfd_open(thread_id, _PIDFD_THREAD)
+            fd = pidfd_open(thread_id, _PIDFD_THREAD)
         except ProcessLookupError:
             return
         except OSError as error:

@@ -8,6 +8,7 @@ import os
 import signal
 from collections.abc import Mapping, Sequence
 
+from seamark.system_calls import pidfd_open, pidfd_send_signal
 from seamarkd.agent.actions.keeper_answers import (
     STORE_SLOT,
     KeeperError,
@@ -152,7 +153,7 @@ class KeeperClient:
         self.connection.expect_close()
         pidfd: int | None
         try:
-            pidfd = os.pidfd_open(self.ready.pid)
+            pidfd = pidfd_open(self.ready.pid)
         except ProcessLookupError:
             raise KeeperError("closed", "the keeper has ended already") from None
         except OSError:
@@ -200,7 +201,7 @@ class KeeperClient:
     def _kill(self, pidfd: int | None) -> None:
         with contextlib.suppress(ProcessLookupError):
             if pidfd is not None:
-                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+                pidfd_send_signal(pidfd, signal.SIGKILL)
             elif not self.connection.closed.is_set():
                 # While the connection is open, the process id is still the keeper's.
                 os.kill(self.ready.pid, signal.SIGKILL)

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import errno
 import json
-import os
 import socket
 import subprocess
 from collections import deque
@@ -18,6 +17,7 @@ from collections.abc import Callable, Iterator
 
 from msgspec import convert
 
+from seamark.system_calls import memfd_create
 from seamarkd.agent.actions.keeper_answers import KeeperError, Packet, ProcessInfo, close_all, descriptors
 from seamarkd.agent.keeper.requests import MAX_PACKET_BYTES, MAX_REQUEST_BYTES, Message
 
@@ -186,7 +186,7 @@ def _send_packet(sock: socket.socket, packet: bytes) -> None:
                 raise
         else:
             return
-    with open(os.memfd_create("seamark-request"), "wb") as file:
+    with open(memfd_create("seamark-request"), "wb") as file:
         file.write(packet)
         file.flush()
         socket.send_fds(sock, [ATTACHED], [file.fileno()])

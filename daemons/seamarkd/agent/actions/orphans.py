@@ -8,7 +8,8 @@ import os
 import signal
 from collections.abc import Callable
 
-from seamark.progress import MEMFD_NAME, PAGE_SIZE
+from seamark.progress import MEMFD_NAME, create
+from seamark.system_calls import pidfd_open, pidfd_send_signal
 from seamarkd.agent.actions.keeper_answers import ProcessHandle, ProcessInfo
 from seamarkd.agent.host.processes import exit_status, lives
 from seamarkd.agent.keeper.marks import mark_on, marked
@@ -40,7 +41,7 @@ class Orphan:
             if group and not self.ended.is_set():
                 os.killpg(self.handle.process.pid, signum)
             elif not group:
-                signal.pidfd_send_signal(self.handle.pidfd, signum)
+                pidfd_send_signal(self.handle.pidfd, signum)
 
     async def stop(self, grace: float) -> None:
         """Sends SIGTERM, and SIGKILL ``grace`` seconds later."""
@@ -82,7 +83,7 @@ def open_process(slot: str, incarnation: str, process_id: ProcessId) -> ProcessH
     if not process_id.pid:
         return None
     try:
-        pidfd = os.pidfd_open(process_id.pid)
+        pidfd = pidfd_open(process_id.pid)
     except ProcessLookupError:
         return None
     if not lives(process_id):
@@ -115,6 +116,4 @@ def _open_page(pid: int) -> int:
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
                 if os.readlink(path).startswith(f"/memfd:{MEMFD_NAME} "):
                     return os.open(path, os.O_RDWR | os.O_CLOEXEC)
-    page = os.memfd_create(MEMFD_NAME, os.MFD_CLOEXEC)
-    os.ftruncate(page, PAGE_SIZE)
-    return page
+    return create()

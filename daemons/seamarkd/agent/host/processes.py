@@ -12,6 +12,7 @@ import struct
 import time
 from collections.abc import Iterable
 
+from seamark.system_calls import pidfd_open, pidfd_send_signal
 from seamarkd.agent.keeper.processes import start_time, stat_fields
 from seamarkd.agent.rules.state import ProcessId
 from seamarkd.common.worker_exits import UNKNOWN_STATUS
@@ -57,7 +58,7 @@ def end_processes(processes: Iterable[ProcessId], timeout: float, signum: int = 
     with contextlib.ExitStack() as pidfds:
         for process in set(processes):
             try:
-                pidfd = os.pidfd_open(process.pid)
+                pidfd = pidfd_open(process.pid)
             except ProcessLookupError:
                 continue
             except OSError:
@@ -69,7 +70,7 @@ def end_processes(processes: Iterable[ProcessId], timeout: float, signum: int = 
                 left[pidfd] = process
                 poll.register(pidfd, select.POLLIN)
                 with contextlib.suppress(ProcessLookupError, PermissionError):
-                    signal.pidfd_send_signal(pidfd, signum)
+                    pidfd_send_signal(pidfd, signum)
         deadline = time.monotonic() + timeout
         while left and (ended := poll.poll(max(0.0, deadline - time.monotonic()) * 1_000)):
             for pidfd, _ in ended:

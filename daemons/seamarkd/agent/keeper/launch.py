@@ -25,6 +25,7 @@ from .processes import show_command_line, start_time
 from .records import Record, Records, blank_page, write_identity
 from .requests import Message, Refused, environment, flag, integer, is_text, process_key, text
 from .store import Store, listen
+from .system_calls import pidfd_open, pidfd_send_signal, pidfd_wait
 from .worker import Worker
 
 # As in seamark.environment.
@@ -142,7 +143,7 @@ class Launcher:
                 fork_seconds=fork_seconds,
                 why_exec=why_exec,
                 port=task.port if isinstance(task, Store) else None,
-                pidfd=os.pidfd_open(pid),
+                pidfd=pidfd_open(pid),
                 page=page,
                 mark=mark,
                 gate=keeper_gate,
@@ -199,7 +200,7 @@ class Spare:
 
     def __init__(self, pid: int, sock: socket.socket) -> None:
         self.pid = pid
-        self._pidfd = os.pidfd_open(pid)
+        self._pidfd = pidfd_open(pid)
         self._sock = sock
         self._sock.settimeout(HAND_OVER_SECONDS)
 
@@ -225,9 +226,9 @@ class Spare:
     def end(self) -> None:
         """Kill and reap the process."""
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
+            pidfd_send_signal(self._pidfd, signal.SIGKILL)
         with contextlib.suppress(ChildProcessError):
-            os.waitid(os.P_PIDFD, self._pidfd, os.WEXITED)
+            pidfd_wait(self._pidfd, os.WEXITED)
         self.close()
 
 

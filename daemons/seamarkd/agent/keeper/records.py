@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import struct
 from collections.abc import Iterator
 from dataclasses import dataclass
 
 from .requests import Message, Refused, process_key
+from .system_calls import sealed_memfd
 
 # The layout of the page, as in seamark.progress. The positions are in bytes.
 PROGRESS_FD = "SEAMARK_PROGRESS_FD"
@@ -121,11 +121,7 @@ class Records:
 
 
 def blank_page() -> int:
-    fd = os.memfd_create(PROGRESS_NAME, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
-    os.ftruncate(fd, PROGRESS_BYTES)
-    # If a worker could truncate the page, SIGBUS would kill the agent, which has it mapped.
-    fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
-    return fd
+    return sealed_memfd(PROGRESS_NAME, PROGRESS_BYTES)
 
 
 def says_discarded(page: int) -> bool:

@@ -1,0 +1,1 @@
+../../../../client/seamark/system_calls.py
