@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the checks: style, types and tests. Further arguments go to pytest.
 #
-#   scripts/test.sh                                style, types, and all tests
+#   scripts/test.sh                                style, types, and all tests but those of test-gpu.sh
 #   scripts/test.sh -m suite                       the tests of one part: integration, inprocess, suite, replicas
 #   scripts/test.sh --repeat 10 -m integration     the same tests ten times, with the number of failures
 set -euo pipefail
@@ -44,7 +44,7 @@ tests() {
     fi
     local code=0 alone
     # The names of the files spare pytest the loading of all others.
-    mapfile -t alone < <(grep -rl --include='test_*.py' 'mark\.alone' tests)
+    mapfile -t alone < <(grep -rl --include='test_*.py' --exclude-dir=gpu 'mark\.alone' tests)
     selected -m "not alone$marker" --numprocesses 4 --dist loadfile --no-loadscope-reorder || code=$?
     wait_for_mypy
     selected -m "alone$marker" "${alone[@]}" || code=$?

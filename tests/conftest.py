@@ -24,6 +24,9 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 pytest_plugins = ("postgres_server", "coordinator_stores", "one_rank")
 
+# scripts/test-gpu.sh runs these.
+collect_ignore = ["gpu"]
+
 LONG_FORMS = (
     "PROOFS", "KILLS", "DAEMON_KILLS", "HEAD_LOSSES", "LEDGER_KILLS", "POWER_CUTS", "REPLICA_KILLS", "REMOVALS",
     "FAULTS", "SIZES", "SOAK", "SOAK_SECONDS",

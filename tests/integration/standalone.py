@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 import psutil
 
@@ -176,11 +176,16 @@ class Run:
 class Standalone(Run):
     """A job with a suite of its own."""
 
+    state_directories: ClassVar[list[Path] | None] = None
+    """If this is a list, each job adds its XDG_STATE_HOME: the tests on GPUs report the times of all restarts."""
+
     def __init__(self, home: Path, *options: str, **more: Any) -> None:
         # A killed worker of a DataLoader leaves its socket there. The path of a socket must be short.
         self.temporary = tempfile.TemporaryDirectory(prefix="seamark-")
         places = {"XDG_RUNTIME_DIR": str(home / "run"), "XDG_STATE_HOME": str(home / "state")}
         env = {**os.environ, **places, "TMPDIR": self.temporary.name}
+        if self.state_directories is not None:
+            self.state_directories.append(home / "state")
         super().__init__(home, "--standalone", *options, env=env, **more)
 
     def keeper(self) -> psutil.Process:
