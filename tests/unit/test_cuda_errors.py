@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from seamark.failures.cuda import CONTEXT_LOST, loses_context
+from seamark.failures.cuda import CONTEXT_LOST, loses_context, says_context_lost
 
 CODES = (226, 700, 702, 710, 714, 715, 716, 717, 718, 719, 721, 810, 911)
 """Those of which ``driver_types.h`` of CUDA 13.0 says that the process must be terminated and relaunched."""
@@ -50,7 +50,6 @@ def test_others_pass_the_text_on(message: str) -> None:
     [
         RuntimeError("CUDA error: out of memory" + HINT),
         RuntimeError("CUDA error: invalid device ordinal"),
-        RuntimeError("CUDA error: uncorrectable ECC error encountered"),
         torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 20.00 MiB."),
         ValueError("CUDA error: misaligned address"),
         RuntimeError("misaligned address"),
@@ -59,3 +58,11 @@ def test_others_pass_the_text_on(message: str) -> None:
 )
 def test_after_any_other_error_the_process_goes_on(error: Exception) -> None:
     assert not loses_context(error)
+
+
+@pytest.mark.parametrize(
+    "text", ["uncorrectable ECC error encountered", "uncorrectable NVLink error detected during the execution"]
+)
+def test_a_hardware_error_loses_the_context_and_is_not_blamed_on_the_data(text: str) -> None:
+    assert loses_context(RuntimeError(f"CUDA error: {text}{HINT}"))
+    assert not says_context_lost(f"CUDA error: {text}")

@@ -25,14 +25,21 @@ CONTEXT_LOST = (
     "the MPS client has been terminated by the server",
     "an async error has occured in external entity outside of CUDA",
 )
-_CONTEXT_LOST = re.compile(rf"(?:CUDA|[Cc]uda|HIP|hip)[^\n]*(?:{'|'.join(map(re.escape, CONTEXT_LOST))})")
+"""A script or its data may cause these."""
+HARDWARE_FAILED = ("uncorrectable ECC error", "uncorrectable NVLink error")
+"""After these, each further call fails too."""
 
 
 def loses_context(error: BaseException) -> bool:
     """Whether this exception, or one of its causes, is such an error."""
-    return any(isinstance(one, RuntimeError) and says_context_lost(str(one)) for one in causes(error))
+    texts = (str(one) for one in causes(error) if isinstance(one, RuntimeError))
+    return any(_names(text, CONTEXT_LOST + HARDWARE_FAILED) for text in texts)
 
 
 def says_context_lost(text: str) -> bool:
-    """Whether the message of an exception names such an error."""
-    return _CONTEXT_LOST.search(text) is not None
+    """Whether the message of an exception names such an error that a script or its data may have caused."""
+    return _names(text, CONTEXT_LOST)
+
+
+def _names(text: str, errors: tuple[str, ...]) -> bool:
+    return re.search(rf"(?:CUDA|[Cc]uda|HIP|hip)[^\n]*(?:{'|'.join(map(re.escape, errors))})", text) is not None
