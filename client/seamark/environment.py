@@ -35,6 +35,8 @@ VIRTUAL_LOCAL_RANK = "SEAMARK_VIRTUAL_LOCAL_RANK"
 """Set by ``seamark run --virtual-local-rank``: the agent gives each worker LOCAL_RANK 0."""
 ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
 """The file to which ``torch.distributed.elastic.multiprocessing.errors.record`` writes the exception of a script."""
+RESTART_ALL_EXIT_CODE = 119
+"""A worker ends with this code if it can't restart in process, and neither can the others: all are restarted."""
 STORE_OFFSET = 2
 """The job's TCPStore listens on MASTER_PORT+2, because scripts without the wrapper use MASTER_PORT themselves."""
 STORE = "SEAMARK_STORE"

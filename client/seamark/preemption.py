@@ -18,6 +18,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from types import FrameType
 
+from seamark.inprocess.exceptions import RestartInterrupt
+
 EXIT_CODE = 143
 """128 + SIGTERM, as a shell reports it."""
 
@@ -135,12 +137,17 @@ def _save_and_exit() -> None:
         _schedule()
         return
     block = _atomic()
-    block.__enter__()
+    try:
+        block.__enter__()
+    except BaseException:
+        # A fault has ended the iteration, and its state may be wrong. The next one saves.
+        _schedule()
+        raise
     _entered.append(block)
     log.warning("this host goes away (SIGTERM): saving a checkpoint")
     try:
         assert _save is not None
         _save()
-    except Exception:
+    except (Exception, RestartInterrupt):
         log.exception("the checkpoint could not be saved")
     sys.exit(EXIT_CODE)

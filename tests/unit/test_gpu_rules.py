@@ -1,8 +1,10 @@
-"""What is decided for GPUs, as far as it needs none: settings, patience, and who may commit."""
+"""What is decided for GPUs, as far as it needs none: settings, versions and patience."""
 
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,8 +16,6 @@ torch = pytest.importorskip("torch")
 from seamark.hangs import stillness as clock  # noqa: E402
 from seamark.hangs.stillness import Stillness  # noqa: E402
 from seamark.inprocess import nccl  # noqa: E402
-from seamark.replicas.gpu import finish_kernels  # noqa: E402
-from seamark.replicas.process_group import ReconfigurableGroup  # noqa: E402
 from seamark.store import counters  # noqa: E402
 
 
@@ -42,68 +42,60 @@ def test_what_a_watchdog_has_left_in_the_store_does_not_reach_the_next_iteration
     assert not store.check([nccl.DUMP_KEY])
 
 
+@pytest.mark.parametrize(("own", "expected"), [({}, "0"), ({"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}, "1")])
+def test_the_default_of_torchrun_is_not_the_choice_of_the_user(
+    own: dict[str, str], expected: str, tmp_path: Path
+) -> None:
+    script = tmp_path / "script.py"
+    script.write_text(
+        "import os\n"
+        "from seamark.inprocess import nccl\n"
+        "print('handling', (os.environ | nccl.settings(os.environ))['TORCH_NCCL_ASYNC_ERROR_HANDLING'])"
+    )
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", str(script)]
+    env = os.environ | own | {"TMPDIR": str(tmp_path)}
+    done = subprocess.run(command, env=env, capture_output=True, text=True, check=True)
+    assert done.stdout == f"handling {expected}\n"
+
+
+def test_under_seamark_run_the_error_handling_is_the_choice_of_the_user(tmp_path: Path) -> None:
+    env = {"HOME": str(tmp_path), "TORCHELASTIC_RUN_ID": "job", "SEAMARK_ADDRESS": "ipc://agent"}
+    assert "TORCH_NCCL_ASYNC_ERROR_HANDLING" not in nccl.settings(env | {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"})
+
+
+def test_an_old_nccl_is_named() -> None:
+    assert nccl.why_too_old((2, 25, 1)).startswith("NCCL 2.25.1 is too old for restarts in process, which need 2.26.2")
+    assert nccl.why_too_old((2, 26, 2)) == nccl.why_too_old((3, 0, 0)) == nccl.why_too_old() == ""
+
+
 @pytest.mark.parametrize(
-    ("uses_gpu", "in_collective", "answers", "blocked_after"),
+    ("uses_gpu", "uses_nccl", "thread", "blocked_after"),
     [
-        (False, True, False, clock.STUCK_AFTER),
-        (True, False, False, clock.GPU_STUCK_AFTER),
-        (True, True, True, None),
+        (False, False, "sleeps", clock.STUCK_AFTER),
+        (True, False, "sleeps", clock.GPU_STUCK_AFTER),
+        (True, True, "sleeps", clock.GPU_STUCK_AFTER),
+        (True, True, "spins", clock.GPU_STUCK_AFTER),
+        (True, False, "spins", None),
+        (True, True, "answers", None),
+        (True, True, "takes memory", None),
+        (True, True, "waits for a disk", None),
+        (True, True, "waits for Python in the backward pass", None),
     ],
 )
 def test_how_long_a_thread_may_stay(
-    monkeypatch: pytest.MonkeyPatch, uses_gpu: bool, in_collective: bool, answers: bool, blocked_after: float | None
+    monkeypatch: pytest.MonkeyPatch, uses_gpu: bool, uses_nccl: bool, thread: str, blocked_after: float | None
 ) -> None:
-    now = [100.0]
-    monkeypatch.setattr(clock, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    look = 0
+    monkeypatch.setattr(clock, "time", SimpleNamespace(monotonic=lambda: look / 10))
     # Whether it sleeps is another test's subject (test_stillness.py).
-    monkeypatch.setattr(Stillness, "lasted", lambda self, handled: 0.0 if answers else now[0] - 100.0)
+    monkeypatch.setattr(Stillness, "lasted", lambda self, handled: look / 10 if thread == "sleeps" else 0.0)
+    state = "D" if thread == "waits for a disk" else "R"
+    monkeypatch.setattr(Stillness, "_fields", lambda self: [state, *[str(look * (thread == "takes memory"))] * 12])
+    monkeypatch.setattr(clock, "places_in_backward", lambda: {look * ("backward" in thread)})
     stillness = Stillness(os.getpid())
     found = None
     for look in range(200):
-        if stillness.is_blocked(look if answers else 0, uses_gpu=uses_gpu, in_collective=in_collective):
-            found = now[0] - 100.0
+        if stillness.is_blocked(look * (thread == "answers"), uses_gpu=uses_gpu, uses_nccl=uses_nccl):
+            found = look / 10
             break
-        now[0] += 0.1
-    assert found == (None if blocked_after is None else pytest.approx(blocked_after, abs=0.11))
-
-
-def test_a_busy_thread_in_a_collective_that_was_given_up_is_blocked_on_a_gpu_alone(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    now = [100.0]
-    monkeypatch.setattr(clock, "time", SimpleNamespace(monotonic=lambda: now[0]))
-    monkeypatch.setattr(Stillness, "lasted", lambda self, handled: 0.0)
-    on_gpu, on_cpu, outside = (Stillness(os.getpid()) for _ in range(3))
-    for _ in range(2):
-        found = [
-            on_gpu.is_blocked(0, uses_gpu=True, in_collective=True),
-            on_cpu.is_blocked(0, uses_gpu=False, in_collective=True),
-            outside.is_blocked(0, uses_gpu=True, in_collective=False),
-        ]
-        now[0] += clock.GPU_STUCK_AFTER
-    assert found == [True, False, False]
-
-
-class Event:
-    """Of a GPU that finishes once its group is aborted."""
-
-    group: ReconfigurableGroup
-
-    def record(self) -> None:
-        pass
-
-    def query(self) -> bool:
-        return self.group.size == 0
-
-
-def test_a_step_whose_group_was_aborted_before_the_gpu_had_finished_is_not_committed(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    group = ReconfigurableGroup("gloo")
-    finish_kernels(group, 0.01)
-    group.backend, group._size = "nccl", 2
-    Event.group = group
-    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
-    monkeypatch.setattr(torch.cuda, "Event", Event)
-    with pytest.raises(RuntimeError, match="aborted before the GPU had finished"):
-        finish_kernels(group, 0.01)
+    assert found == blocked_after

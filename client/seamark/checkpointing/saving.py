@@ -33,6 +33,8 @@ from seamark.checkpointing.places import place_for_saving
 from seamark.checkpointing.reading import find_marker
 from seamark.checkpointing.tidying import remove_lone_marker
 from seamark.environment import INCARNATION
+from seamark.inprocess import fence
+from seamark.inprocess.fence import Fence, SpoiledError
 
 if TYPE_CHECKING:
     from seamark.progress import ProgressPage
@@ -64,16 +66,22 @@ def save(directory: str | os.PathLike[str], step: int, payload: object, *, keep:
     Raises:
         CheckpointError: it could not be written (disk full, no permission), `load` would refuse the payload, the step
             has a valid checkpoint with other content, a file that Seamark did not write has its name, or another
-            process is saving it. Earlier checkpoints are untouched.
+            process is saving it, or a fault has aborted NCCL collectives, which leaves wrong values in tensors. Earlier
+            checkpoints are untouched.
         ValueError: `step` is negative or `keep` is less than 1.
     """
+    return save_behind(fence.current, directory, step, payload, keep=keep)
+
+
+def save_behind(guard: Fence | None, directory: str | os.PathLike[str], step: int, payload: object, keep: int) -> Path:
+    """Do what `save` promises, unless this fence's iteration is spoiled. None is for a state that can't be."""
     if step < 0 or keep < 1:
         raise ValueError(f"step must be 0 or more and keep 1 or more, not step={step} and keep={keep}")
     folder = Path(directory)
     path = path_of(folder, step)
     page = _page()
     with page.saving() if page is not None else nullcontext():
-        _save(folder, path, payload)
+        _save(folder, path, payload, guard)
     if page is not None:
         page.checkpoint = max(page.checkpoint, step)
     try:
@@ -90,14 +98,18 @@ def remove(folder: Path, step: int) -> None:
         _remove(folder, [path])
 
 
-def _save(folder: Path, path: Path, payload: object) -> None:
+def _save(folder: Path, path: Path, payload: object, guard: Fence | None) -> None:
     try:
         make_directory(folder)
         unfinished = place_for_saving(folder) / f"{path.name}.tmp"
         with _new_file(unfinished) as content, _new_file(marker_of(unfinished)) as marker:
             _torch_save(payload, content)
+            if guard is not None:
+                guard.check(f"{path} is not saved")
             _publish(path, content, marker)
         remember(identity(os.stat(path)), content.sha256)
+    except SpoiledError as error:
+        raise CheckpointError(str(error)) from None
     except OSError as error:
         raise CheckpointError(
             f"{path} could not be written: {error}. Earlier checkpoints are untouched; free space or correct "

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import ctypes
 import math
-import sys
 import threading
 import time
 from collections.abc import Iterator
 from types import CodeType
 
+from seamark import gpu
 from seamark.hangs.endless_loops import gets_nowhere
+from seamark.hangs.frames import Places, main_frame, places_in_backward
 from seamark.progress import ProgressPage
 
 _COUNT_ONE = ctypes.cast(ctypes.CDLL(None).sem_post, ctypes.c_void_p).value
@@ -49,11 +50,11 @@ class Signs:
         self._cell = page.cell_of_signs()
         self._address = ctypes.addressof(self._cell)
         self._signs_before: int | None = None
+        self._places: Places = frozenset()
 
     def ask(self) -> None:
         """Request the next sign; from any thread."""
-        cuda = sys.modules.get("torch.cuda")
-        uses_gpu = cuda is not None and bool(getattr(cuda, "_initialized", False))
+        uses_gpu = gpu.is_used()
         self._page.turn(threading.get_native_id(), uses_gpu=uses_gpu)
         signs = self._page.signs
         runs_python = self._signs_before != signs
@@ -62,6 +63,11 @@ class Signs:
         if runs_python:
             self._signs_before = signs
             _call_soon(_COUNT_ONE, self._address)
+        elif uses_gpu and (places := places_in_backward()) != self._places:
+            # The backward pass runs Python in place of the main thread. The last request stays open.
+            self._places = places
+            self._page.sign()
+            self._signs_before = self._page.signs
 
     def _is_late(self) -> bool:
         now, pings = time.monotonic(), self._page.pings
@@ -72,7 +78,7 @@ class Signs:
 
 def _calls() -> Iterator[tuple[CodeType, int]]:
     """The functions that the main thread is in, innermost first."""
-    frame = sys._current_frames().get(threading.main_thread().ident or 0)
+    frame = main_frame()
     while frame is not None:
         yield frame.f_code, frame.f_lasti
         frame = frame.f_back

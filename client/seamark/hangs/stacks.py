@@ -23,6 +23,7 @@ from types import FrameType
 from typing import Any
 
 from seamark.hangs.callstack import Call, collective, in_users_code
+from seamark.hangs.frames import main_frame
 from seamark.progress import ProgressPage
 from seamark.protocol.messages import Joined, Whereabouts
 from seamark.system_calls import memfd_create
@@ -103,8 +104,7 @@ def explain(why: str, rank: int, tell: Callable[[Whereabouts], None]) -> None:
 
 def in_collective() -> bool:
     """Whether the main thread is within a function of ``torch.distributed``."""
-    frame = sys._current_frames().get(threading.main_thread().ident or 0)
-    return bool(collective(_calls_of(frame)))
+    return bool(collective(_calls_of(main_frame())))
 
 
 def _calls() -> list[tuple[threading.Thread | None, list[Call]]]:

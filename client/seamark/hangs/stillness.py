@@ -6,9 +6,9 @@ group's timeout, which is half an hour. The main thread then sleeps and never ru
 nothing, because it may wait for another thread that works. So all threads must be asleep: one that computes or waits
 for a disk is a sign of life.
 
-A GPU works while all threads sleep, and NCCL waits busily for the peers of a new communicator, which can't be aborted.
-So a process that uses a GPU has more time. Then it is blocked if all its threads sleep, and also if its main thread is
-still in a collective of the ended iteration.
+A GPU works while all threads sleep, so a process that uses one has more time. NCCL waits busily for the peers of a new
+communicator, which can't be aborted, and any native code may make one. So with NCCL, processor time is no sign of life:
+the main thread has to run Python, take new memory or wait for a disk, or the backward pass has to run Python.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import threading
 import time
 from pathlib import Path
 
+from seamark.hangs.frames import Places, places_in_backward
 from seamark.hangs.thread_times import spent, thread_times
 
 WORKING_SHARE = 0.005
@@ -41,26 +42,33 @@ class Stillness:
         self._sign: tuple[int, int] | None = None
         self._times: dict[int, float] = {}
         self._since = 0.0
-        self._answered: int | None = None
-        self._answered_at = 0.0
+        self._busy_sign: tuple[int, int, Places] | None = None
+        self._busy_since = 0.0
 
     def restart(self) -> None:
         """Forget what was seen so far."""
-        self._sign = self._answered = None
+        self._sign = self._busy_sign = None
 
-    def is_blocked(self, handled: int, *, uses_gpu: bool, in_collective: bool) -> bool:
+    def is_blocked(self, handled: int, *, uses_gpu: bool, uses_nccl: bool) -> bool:
         """Whether the thread will never be free. ``handled``: how many signals its handler has answered so far."""
-        asleep = self.lasted(handled)
-        now = time.monotonic()
-        if self._answered != handled or not in_collective:
-            self._answered, self._answered_at = handled, now
-        if not uses_gpu:
-            return asleep >= STUCK_AFTER
-        return max(asleep, now - self._answered_at) >= GPU_STUCK_AFTER
+        still = max(self.lasted(handled), self._spun(handled) if uses_nccl else 0.0)
+        return still >= (GPU_STUCK_AFTER if uses_gpu else STUCK_AFTER)
+
+    def _spun(self, handled: int) -> float:
+        """Seconds in which the thread has done nothing but sleep or use the processor."""
+        fields = self._fields()
+        now, sign = time.monotonic(), (handled, int(fields[7]) + int(fields[9]), places_in_backward())
+        if sign != self._busy_sign or fields[0] == "D":
+            self._busy_sign, self._busy_since = sign, now
+        return now - self._busy_since
+
+    def _fields(self) -> list[str]:
+        """From proc_pid_stat(5): 0 is the state, 7 and 9 count page faults, 11 and 12 ticks of the processor."""
+        return self._stat.read_text().rpartition(")")[2].split()
 
     def lasted(self, handled: int) -> float:
         """Seconds that the process has been asleep at every look; 0 at the first look and after a sign of life."""
-        fields = self._stat.read_text().rpartition(")")[2].split()
+        fields = self._fields()
         asleep, processor_ticks = fields[0] == "S", int(fields[11]) + int(fields[12])
         times, disk = thread_times(os.getpid(), {self._thread_id, threading.get_native_id()})
         now = time.monotonic()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 POLLING = (b"gloo_tcp_loop", b"pt_nccl", b"NCCL", b"cuda")
 """Beginnings of the names of threads that poll all the time, even if there is no work."""
@@ -34,6 +34,16 @@ def thread_times(pid: int, without: Collection[int] = ()) -> tuple[dict[int, flo
         disk = disk or fields[0] == b"D"
         times[thread] = max((int(fields[11]) + int(fields[12])) * TICK, _precise(pid, thread))
     return times, disk
+
+
+def autograd_threads(pid: int, threads: Iterable[int]) -> set[int]:
+    """Those of these threads that run the backward pass on a GPU."""
+    found = set()
+    for thread in threads:
+        with contextlib.suppress(OSError):  # it has ended
+            if _read(f"/proc/{pid}/task/{thread}/comm").startswith(b"pt_autograd"):
+                found.add(thread)
+    return found
 
 
 def spent(before: Mapping[int, float], after: Mapping[int, float]) -> float:

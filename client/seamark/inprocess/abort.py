@@ -2,7 +2,7 @@
 
 Gloo has no abort that wakes a collective, but a closed connection does. So another thread shuts down the connections of
 the process groups, and the one to the store in which their ranks meet. ``restarter.py`` decides when an iteration ends,
-and ``interrupt.py`` tells the main thread.
+``interrupt.py`` tells the main thread, and ``nccl.py`` aborts the collectives on GPUs.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
+from seamark import gpu
 from seamark.inprocess import nccl
 from seamark.inprocess.base import Component
 from seamark.inprocess.gloo_sockets import Creation, GlooLoop, GroupWatch, Socket
@@ -90,7 +91,7 @@ class ProcessGroups:
         """Groups of the last iteration, which are destroyed when there is time for it."""
         self._dropping: list[threading.Thread] = []
         self._ready_at: float | None = None
-        self._watch = GroupWatch(begins=self._begins, ends=self._ends)
+        self._watch = GroupWatch(begins=self._begins, ends=self._ends, given_up=lambda: self._aborted)
 
     @property
     def ready_at(self) -> float | None:
@@ -140,7 +141,6 @@ class ProcessGroups:
         """
         with self._changed:
             self._aborted = True
-        nccl.abort()
         deadline = time.monotonic() + patience
         pause = _FIRST_LOOK_AGAIN
         count = self._cut_known()
@@ -177,8 +177,7 @@ class ProcessGroups:
             made, self._made = self._made, []
             given_up, self._given_up = self._given_up, []
             self._aborted = False
-        torch: Any = sys.modules.get("torch")
-        if torch is not None and torch.cuda.is_initialized():
+        if gpu.is_used():
             given_up += made
         else:
             self._given_up = made

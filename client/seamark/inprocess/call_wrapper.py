@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
+from seamark.inprocess.fence import Fence
 from seamark.inprocess.interrupt import Interrupter
 from seamark.inprocess.state import State
 from seamark.progress import Phase, ProgressPage
@@ -36,6 +37,8 @@ class CallWrapper:
     def __init__(self, interrupter: Interrupter, page: ProgressPage) -> None:
         self._interrupter = interrupter
         self._page = page
+        self.fence = Fence(interrupter, 0)
+        """Keeps the results of this iteration's aborted collectives from being saved."""
         self.kept_live: Live | None = None
         """The training state of the last iteration, if this process has one."""
         self.stamp: Callable[[str], None] = lambda name: None
@@ -84,8 +87,12 @@ class CallWrapper:
 
     @contextmanager
     def atomic(self) -> Iterator[None]:
-        """Delay a restart until the end of this block, for example while you write a file."""
-        with self._interrupter.atomic():
+        """Delay a restart until the end of this block, for example while you write a file.
+
+        The block does not begin once a fault has ended the iteration. Over NCCL it begins when the GPU has finished its
+        work. A collective inside the block that the fault hits ends the block.
+        """
+        with self.fence.atomic():
             yield
 
     @contextmanager

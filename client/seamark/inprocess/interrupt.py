@@ -6,13 +6,15 @@ the function runs.
 
 There is no lock, on purpose. The handler runs in the main thread between two of its bytecodes, so values that only the
 main thread writes (``_armed``, ``_atomic``) can't change under it, and it would wait forever for a lock that the main
-thread holds. The monitor thread writes a single value, ``_aborted``, which only rises. CPython checks for signals when
-a call returns, when a function starts, and when a loop jumps back. It never does so between the end of a ``try`` body
-and a plain assignment at the start of its ``finally``. So ``_armed = None`` there ends the interruptible part for good.
+thread holds. The monitor thread writes ``_aborted`` and ``_forced``, which only rise. CPython checks for signals
+when a call returns, when a function starts, and when a loop jumps back. It never does so between the end of a ``try``
+body and a plain assignment at the start of its ``finally``. So ``_armed = None`` there ends the interruptible part for
+good.
 
 The function's own locks are a different problem. If Python code takes or releases a lock (a ``Condition``, a logging
 handler), an exception inside that code can leave it locked, and then the whole process waits. The handler ignores a
-signal that arrives there, and the monitor thread sends it again a millisecond later.
+signal that arrives there, and the monitor thread sends it again a millisecond later. It also ignores signals while
+torch initialises CUDA: half an initialisation is never completed, and then seeds have no effect.
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ from contextlib import contextmanager
 from types import CodeType, FrameType
 from typing import Any, TypeVar
 
+from seamark import gpu
 from seamark.inprocess.exceptions import RestartError, RestartInterrupt
 
 DEFAULT_SIGNAL = signal.SIGRTMIN + 7
@@ -83,6 +86,7 @@ class Interrupter:
         self._armed: int | None = None
         self._atomic = 0
         self._aborted = -1
+        self._forced = -1
         self._handled = 0
         self._ignored = 0
         self._left = threading.Condition()
@@ -145,8 +149,17 @@ class Interrupter:
             yield
         finally:
             self._atomic -= 1
-        if self._atomic == 0 and self._armed is not None and self._aborted >= self._armed:
+        if self._atomic == 0:
+            self.raise_if_aborted()
+
+    def raise_if_aborted(self) -> None:
+        """Raise ``RestartInterrupt`` if the function runs in an aborted iteration; for the main thread."""
+        if self._armed is not None and self._aborted >= self._armed:
             raise RestartInterrupt
+
+    def force(self, iteration: int) -> None:
+        """Let interrupts of this iteration reach ``atomic`` blocks, too; for another thread."""
+        self._forced = max(self._forced, iteration)
 
     def abort(self, iteration: int) -> None:
         """Abort this iteration and those before it; for another thread. It does not interrupt yet."""
@@ -177,7 +190,7 @@ class Interrupter:
     def _handle(self, signum: int, frame: FrameType | None) -> Any:
         self._handled += 1
         armed = self._armed
-        if armed is None or self._atomic or self._aborted < armed:
+        if armed is None or self._aborted < armed or (self._atomic and self._forced < armed) or gpu.is_starting(frame):
             return
         if frame is not None and frame.f_code in _LOCKING_CODE and self._ignored < _MAX_IGNORED:
             self._ignored += 1

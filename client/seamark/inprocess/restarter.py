@@ -1,8 +1,8 @@
 """One call of a wrapped function, with all its restarts.
 
 It combines the parts: the quorum says which ranks take part (``session``), a fault interrupts the function
-(``interrupt``, ``abort``), its remains are closed (``left_open``), and the function runs again with the store prefix
-of the next iteration. The rules of membership and the numbers of iterations are the lighthouse's.
+(``interrupt``, ``abort``, ``fence``), its remains are closed (``left_open``), and the function runs again with the
+store prefix of the next iteration. The rules of membership and the numbers of iterations are the lighthouse's.
 """
 
 from __future__ import annotations
@@ -20,21 +20,23 @@ from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Any, NoReturn, TypeVar
 
-from seamark import preemption
+from seamark import gpu, preemption
 from seamark.canaries import worker_page
-from seamark.environment import WorkerEnvironment
+from seamark.environment import RESTART_ALL_EXIT_CODE, WorkerEnvironment
 from seamark.failures.backoff import SHORT_LIFE, pause
 from seamark.failures.cuda import loses_context
 from seamark.failures.repeats import may_pass
+from seamark.hangs.frames import main_frame
 from seamark.hangs.signs_of_life import Signs, interval
 from seamark.hangs.stacks import StacksOnSignal, explain, in_collective
 from seamark.hangs.stillness import STUCK_AFTER, Stillness
-from seamark.inprocess import nccl
+from seamark.inprocess import fence, nccl
 from seamark.inprocess.abort import ProcessGroups
 from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.inprocess.components import ABORT_TIMEOUT, Components
 from seamark.inprocess.error_report import clear_frames, describe, forget_recorded_error, is_communication_error
 from seamark.inprocess.exceptions import RankDiscarded, RestartAbort, RestartInterrupt
+from seamark.inprocess.fence import Fence
 from seamark.inprocess.frameworks import forget_process_group
 from seamark.inprocess.initialize import limits_itself
 from seamark.inprocess.interrupt import REPEAT_INTERVAL, Interrupter
@@ -56,8 +58,7 @@ log = logging.getLogger("seamark.inprocess.wrapper")
 T = TypeVar("T")
 
 NCCL_PATIENCE = 1.0
-"""Seconds that a failed rank keeps its NCCL groups, until all ranks hear of the failure. If one rank aborts them alone,
-it may free memory that the other ranks of its host still use."""
+"""Seconds that a failed rank keeps its NCCL groups, until all ranks hear of the failure (``fence.ABORT_DELAY``)."""
 STORE_TIMEOUT = 10.0
 """Seconds to connect to the job's TCPStore."""
 
@@ -115,7 +116,8 @@ class Restarter:
         self._rendezvous.install()
         self._page.timeouts = timeouts
         self._page.wrapped = True
-        preemption.attach(self._call_at_ping, self._interrupter.atomic)
+        preemption.attach(self._call_at_ping, self.call.atomic)
+        fence.guard_torch_save()
         turn = interval(timeouts.soft or timeouts.idle)
         self._signs = Signs(self._page, timeouts.idle)
         self._stacks = StacksOnSignal(self._page)
@@ -135,6 +137,8 @@ class Restarter:
         preemption.attach(None, nullcontext)
         self._page.enter(Phase.OUTSIDE)
         self._session.close()
+        if exception[0] is None:
+            fence.current = None
         self._stacks.close()
         self._spare_store.close()
         self._rendezvous.uninstall()
@@ -234,15 +238,24 @@ class Restarter:
         log.error("this process has lost its CUDA context: it ends and is replaced")
         self._components.terminated(self._state)
         self._session.close()
-        with suppress(Exception):
-            sys.stdout.flush()
-            sys.stderr.flush()
-        os._exit(1)
+        _exit_at_once(1)
+
+    def _abort_nccl(self) -> None:
+        """Begin to abort the NCCL groups; from any thread. If NCCL is too old for that, end this process."""
+        if why := nccl.why_too_old():
+            log.error("%s: all processes are restarted", why)
+            # So the agent waits for the exit code, and does not replace this process alone.
+            self._page.say_goodbye()
+            _exit_at_once(RESTART_ALL_EXIT_CODE)
+        nccl.abort(nccl.backends())
 
     def _call(self, function: Callable[[], object]) -> object:
         if self._components.initialize is not None:
             self._components.initialize(self._state)
-        return function()
+        result = function()
+        # The host runs ahead of the GPU, whose collectives may still fail or be aborted.
+        gpu.synchronize()
+        return result
 
     def _update_state(self, quorum: QuorumAnswer) -> None:
         self._state, dropped = place(
@@ -260,6 +273,7 @@ class Restarter:
         self._fn_exception = None
         self._page.iteration = self.call.iteration = quorum.iteration
         self.call.state = self._state
+        fence.current = self.call.fence = Fence(self._interrupter, quorum.iteration)
         if dropped:
             self._page.discarded = True
             raise RankDiscarded(f"rank {self._state.initial_rank} leaves the job: {dropped}")
@@ -299,6 +313,8 @@ class Restarter:
             self.call.ping = self._page.ping
             self._report_timeline()
             self._left_open.after_setup()
+            if self._state.active_rank == 0 and (why := nccl.why_too_old()):
+                log.warning("%s: after a fault, all processes are restarted", why)
             if self._quorum is not None:
                 self._spare_store.prepare(self._quorum.store, self._clear_up)
 
@@ -313,6 +329,8 @@ class Restarter:
         self._page.enter(Phase.WORKING)
         if nccl.groups():
             self._interrupter.wait_aborted(iteration, NCCL_PATIENCE)
+            time.sleep(self.call.fence.spoil())
+            self._abort_nccl()
         self._report_timeline()
         self._ended_iteration = iteration
         made_progress = self._pinged == iteration or time.monotonic() - self._entered_at >= SHORT_LIFE
@@ -325,6 +343,7 @@ class Restarter:
         self._begin_user_abort(iteration)
         forget_process_group()
         self._leave()
+        self._free_gpu_memory()
         self._left_open.name_processes()
         self._stamps["left"] = time.monotonic()
         self._reported = False
@@ -333,6 +352,14 @@ class Restarter:
             aborting.join(ABORT_TIMEOUT)
         self._session.check()
         self._components.clean_up(replace(self._state, fn_exception=self._fn_exception))
+
+    def _free_gpu_memory(self) -> None:
+        try:
+            gpu.empty_cache()
+        except RuntimeError as error:
+            # The function may have been interrupted before it saw this error.
+            log.error("rank %d can't use its GPU", self._state.rank, exc_info=error)
+            self._exit_without_gpu()
 
     def _begin_user_abort(self, iteration: int) -> None:
         """Call the ``abort`` component, once in an iteration. Both threads try it; the first one succeeds."""
@@ -348,6 +375,7 @@ class Restarter:
         self.call.state_dict.unbind()
         with self._cut_lock:
             self._groups.cut()
+            nccl.abort(nccl.backends(), nccl.ABORT_TIMEOUT)
             self._groups.release()
             self._inside = -1
         gc.collect()
@@ -393,21 +421,41 @@ class Restarter:
             self._end_stamps[quorum.iteration] = stamps
         with self._cut_lock:
             # Once the main thread has left this iteration, the groups that exist belong to the next one.
-            if 0 <= self._inside <= iteration:
+            inside = 0 <= self._inside <= iteration
+            if inside:
                 self._spare_store.free()
                 self._groups.cut()
+                self._free_from_nccl(quorum.iteration)
         if first:
             stamps["aborted"] = time.monotonic()
             self._stillness.restart()
+        if (first or inside) and not self.call.fence.in_block:
             self._begin_user_abort(iteration)
         if self._interrupter.interrupt(REPEAT_INTERVAL):
             return True
-        blocked = self._stillness.is_blocked(
-            self._interrupter.handled, uses_gpu=self._page.uses_gpu, in_collective=in_collective()
-        )
-        if blocked and not self._interrupter.in_atomic:
+        if self._is_stuck():
             self._ask_for_replacement()
         return False
+
+    def _free_from_nccl(self, iteration: int) -> None:
+        """Abort the NCCL groups as soon as the fence allows it."""
+        if not self.call.fence.is_spoiled():
+            return
+        if self.call.fence.is_block_spoiled:
+            self._interrupter.force(iteration)
+        # First, so that a main thread that the abort wakes is interrupted before it goes on with wrong values.
+        self._interrupter.interrupt(0.0)
+        if self.call.fence.until_abort() == 0.0:
+            self._abort_nccl()
+
+    def _is_stuck(self) -> bool:
+        """Whether the main thread will never leave the function."""
+        uses_nccl = bool(nccl.groups())
+        uses_gpu = uses_nccl or gpu.is_used() or gpu.is_starting(main_frame())
+        if not self._stillness.is_blocked(self._interrupter.handled, uses_gpu=uses_gpu, uses_nccl=uses_nccl):
+            return False
+        # An atomic block has all the time that it needs, but not for a communicator whose ranks have left.
+        return not self._interrupter.in_atomic or (uses_nccl and in_collective())
 
     def _ask_for_replacement(self) -> None:
         # Repeated, because an agent that is being restarted misses the request.
@@ -418,6 +466,13 @@ class Restarter:
             self._ask_for_replacement_at = now + STUCK_AFTER
             log.warning("this process is blocked in a collective that can't be interrupted: asking for a replacement")
             self._session.stuck()
+
+
+def _exit_at_once(code: int) -> NoReturn:
+    with suppress(Exception):
+        sys.stdout.flush()
+        sys.stderr.flush()
+    os._exit(code)
 
 
 def _report_to_shards(error: Exception) -> None:

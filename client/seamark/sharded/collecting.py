@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from seamark import sharding
+from seamark.inprocess import fence
 from seamark.sharded.inputs import Inputs
 from seamark.sharded.leases import Shards
 from seamark.sharded.requests import ShardError
@@ -59,6 +60,7 @@ class ResultBatch(Batch):
             results = list(results)
         if len(results) != len(self):
             raise ValueError(f"save() got {len(results)} results for a batch of {len(self)} samples")
+        fence.check("these results are not saved")
         self._collector.save(self, results)
 
     def fail(self, error: BaseException | str, kind: str = "") -> None:

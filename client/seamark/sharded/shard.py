@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from seamark.failures.exceptions import kind_of
+from seamark.inprocess import fence
 from seamark.passwords import without_passwords
 from seamark.progress import InHand
 from seamark.protocol.codec import UnsendableError
@@ -179,6 +180,7 @@ class Shard:
         Returns:
             False if the lease has ended.
         """
+        fence.check(f"{self!r} gets no checkpoint")
         index = batch.index if isinstance(batch, Batch) else batch
         progress, samples = index + 1, self.samples_up_to(index)
         if self._batching is not None:
@@ -202,6 +204,7 @@ class Shard:
         Raises:
             ValueError: ``result_digest`` is too long. The shard stays open.
         """
+        fence.check(f"{self!r} is not completed")
         with self._closing():
             if wait:
                 return self._owner.complete(self, result_digest)

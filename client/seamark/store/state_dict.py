@@ -11,6 +11,8 @@ import json
 from collections.abc import Callable, Iterator, MutableMapping
 from typing import Any, NamedTuple
 
+from seamark.inprocess import fence
+
 KEY = "seamark_state_dict"
 MAX_BYTES = 65_536
 ENVIRONMENT = "SEAMARK_STATE_DICT"
@@ -71,6 +73,7 @@ class StateDict(MutableMapping[str, Any]):
         return self._known
 
     def _change(self, change: Callable[[dict[str, Any]], None]) -> None:
+        fence.check("call.state_dict is not changed")
         there = self._read()
         while True:
             content = _Content.read(there)

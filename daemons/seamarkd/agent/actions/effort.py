@@ -1,9 +1,10 @@
 """Whether a worker visibly works: its threads and child processes use the processor, or it uses its disk or new memory.
 
-Processor time proves nothing about a thread that may wait in a loop. On a GPU this is the main thread: the driver spins
-until a collective ends, even if it never does. In native code that holds the interpreter's lock, it can be any thread.
-For such threads new memory counts instead, which a worker needs while it loads a file. The worker itself reports a main
-thread in an endless Python loop (``seamark.hangs.endless_loops``), for which new memory proves nothing either.
+Processor time proves nothing about a thread that may wait in a loop. On a GPU these are the main thread and the threads
+of the backward pass: the driver spins until a collective ends, even if it never does. In native code that holds the
+interpreter's lock, it can be any thread. For such threads new memory counts instead, which a worker needs while it
+loads a file. The worker itself reports a main thread in an endless Python loop (``seamark.hangs.endless_loops``), for
+which new memory proves nothing either.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import contextlib
 from collections.abc import Collection
 from typing import NamedTuple
 
-from seamark.hangs.thread_times import spent, thread_times
+from seamark.hangs.thread_times import autograd_threads, spent, thread_times
 from seamark.progress import ProgressPage
 from seamarkd.agent.keeper import marks
 from seamarkd.agent.keeper.processes import stat_fields
@@ -86,8 +87,13 @@ class Effort:
         except OSError:
             # It is unknown whether the worker is idle.
             return True
-        waits = loops or (page.uses_gpu and in_native_code)
-        spinning = use.threads.keys() if locked else {self._pid} if waits else ()
+        spinning: Collection[int] = ()
+        if locked:
+            spinning = use.threads.keys()
+        elif page.uses_gpu and in_native_code:
+            spinning = {self._pid, *autograd_threads(self._pid, use.threads)}
+        elif loops:
+            spinning = {self._pid}
         before = self._before
         if before is not None and loops:
             use = use._replace(faults=before.faults)

@@ -1,0 +1,63 @@
+"""This process's GPUs. No function here imports torch or starts CUDA."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from types import FrameType
+from typing import Any
+
+_STARTING = frozenset({"_lazy_init", "is_available", "device_count"})
+"""The functions of ``torch.cuda`` in which the driver starts."""
+
+
+def is_used() -> bool:
+    """Whether torch has initialised CUDA."""
+    return bool(getattr(sys.modules.get("torch.cuda"), "_initialized", False))
+
+
+def is_starting(frame: FrameType | None) -> bool:
+    """Whether the thread with this innermost frame starts CUDA, which may take many seconds."""
+    while frame is not None:
+        if frame.f_code.co_name in _STARTING and frame.f_globals.get("__name__") == "torch.cuda":
+            return True
+        frame = frame.f_back
+    return False
+
+
+def devices() -> list[int]:
+    """The GPUs on which this process works.
+
+    The current device would not do: it is 0 in each new thread, and in a script that never calls ``set_device``.
+    """
+    if not is_used():
+        return []
+    torch: Any = sys.modules["torch"]
+    return [device for device in range(torch.cuda.device_count()) if torch._C._cuda_hasPrimaryContext(device)]
+
+
+def synchronize() -> None:
+    """Wait until the GPUs have done all their work, collectives included."""
+    for device in devices():
+        sys.modules["torch"].cuda.synchronize(device)
+
+
+def finishes_within(seconds: float) -> bool:
+    """Whether the GPUs do all their work in this time, without an error."""
+    finished = threading.Event()
+
+    def wait() -> None:
+        try:
+            synchronize()
+        except RuntimeError:
+            return
+        finished.set()
+
+    threading.Thread(target=wait, name="seamark-gpu-wait", daemon=True).start()
+    return finished.wait(seconds)
+
+
+def empty_cache() -> None:
+    """Give unused memory back. torch reuses it only in the same stream, and new process groups have other streams."""
+    if is_used():
+        sys.modules["torch"].cuda.empty_cache()
