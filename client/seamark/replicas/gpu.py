@@ -10,6 +10,7 @@ import time
 
 import torch
 
+from seamark import gpu
 from seamark.replicas.process_group import ReconfigurableGroup
 
 LOOK_AGAIN = 0.0002
@@ -21,12 +22,11 @@ def finish_kernels(group: ReconfigurableGroup, timeout: float) -> None:
     After ``timeout`` seconds the group's collectives are aborted, so that their kernels end. Raises a RuntimeError if a
     kernel failed or did not end, or the group was cut, because NCCL's sums may then be partial.
     """
-    if not torch.cuda.is_initialized():
+    if not gpu.is_used():
         return
-    done = torch.cuda.Event()
-    done.record()
+    events = [torch.cuda.current_stream(device).record_event() for device in gpu.devices()]
     began = time.monotonic()
-    while not done.query():
+    while not all(event.query() for event in events):
         waited = time.monotonic() - began
         if waited > timeout:
             group.cut()

@@ -60,6 +60,7 @@ class ReconfigurableGroup:
         self._connecting: StoreConnection | None = None
         self._under_way: tuple[Creation, Socket] | None = None
         self._was_cut = False
+        self._has_communicator = False
         self.size = 0
         """The number of ranks; 0 without a group."""
 
@@ -101,6 +102,7 @@ class ReconfigurableGroup:
                 self._under_way = None
                 cut = self._was_cut
                 self._group, self._loops, self.size = group, loops, size
+                self._has_communicator = False
                 if not cut:
                     held, self._held = self._held, []
             if cut:
@@ -138,11 +140,26 @@ class ReconfigurableGroup:
     def allreduce(self, tensor: torch.Tensor, op: Any = None) -> Any:
         """Start an allreduce of a tensor in place (SUM by default), and return torch's work object.
 
-        Raises a GroupUnavailable if there is no group.
+        Raises a RuntimeError if there is no group, or if it is cut before all ranks have come to its first allreduce.
         """
+        group = self._now()
+        if self.backend == "nccl" and not self._has_communicator:
+            self._make_communicator(group, tensor.device)
         options = dist.AllreduceOptions()
         options.reduceOp = dist.ReduceOp.SUM if op is None else op
-        return self._now().allreduce([tensor], options)
+        return group.allreduce([tensor], options)
+
+    def _make_communicator(self, group: Any, device: torch.device) -> None:
+        """NCCL would do this in the first allreduce, and wait there without end for a rank that is lost."""
+        deadline = time.monotonic() + self._timeout.total_seconds()
+
+        def given_up() -> bool:
+            if time.monotonic() > deadline:
+                self.cut()
+            return self._group is not group
+
+        nccl.connect(group, device, lambda: group.eager_connect_single_device(device), given_up)
+        self._has_communicator = True
 
     def _now(self) -> Any:
         group = self._group
@@ -164,7 +181,7 @@ class ReconfigurableGroup:
             self._cut_creation()
             return
         if self.backend == "nccl":
-            threading.Thread(target=group.abort, name="seamark-nccl-abort", daemon=True).start()
+            nccl.abort([group])
             return
         for loop in loops:
             for one in loop.connections():
@@ -209,6 +226,8 @@ class ReconfigurableGroup:
         # If the interpreter ends while a thread is in Gloo's destructor, the process aborts (std::terminate, 134).
         for thread in self._dropping:
             thread.join(DROP_TIMEOUT)
+        if self.backend == "nccl":
+            nccl.abort([], DROP_TIMEOUT)
 
 
 def _wait_for_listener(host: str, port: int, timeout: float, gone: Callable[[], bool]) -> None:
