@@ -266,19 +266,6 @@ def test_a_saved_state_of_another_program_is_named(call: Any, tmp_path: Path) ->
         Live(call, scheduled, str(tmp_path), every=2, seed=0)
 
 
-def test_over_nccl_the_bytes_of_an_earlier_vote_commit_nothing(call: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without a GPU, the test plays an aborted collective."""
-    live, votes = live_of(call), []
-    call.is_given_up = False
-    monkeypatch.setattr("seamark.live.live.uses_nccl", lambda: True)
-    monkeypatch.setattr(torch.cuda, "synchronize", lambda: None)
-    monkeypatch.setattr(dist, "all_reduce", lambda vote: (votes.append(vote), vote.copy_(votes[0])))
-    with pytest.raises(RuntimeError, match="returned with other bytes"):
-        for _ in live.steps(2):
-            live.commit()
-    assert live.step == 1
-
-
 def test_a_second_commit_in_a_step_is_refused(call: Any) -> None:
     live = live_of(call)
     for _ in live.steps(1):

@@ -7,10 +7,9 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-import torch
 import torch.distributed as dist
 
-from seamark.live.transfer import device_of_messages
+from seamark.live.group import total
 from seamark.preemption import EXIT_CODE, end_at_sigterm, preempted
 
 log = logging.getLogger("seamark")
@@ -36,9 +35,7 @@ def a_rank_has_to_end() -> bool:
     mine = preempted()
     if not dist.is_initialized() or dist.get_world_size() == 1:
         return mine
-    count = torch.tensor([int(mine)], device=device_of_messages())
-    dist.all_reduce(count)
-    return bool(count.item())
+    return total(int(mine)) > 0
 
 
 def end_if_told(step: int) -> None:

@@ -15,7 +15,8 @@ from collections.abc import Iterable, Mapping
 import torch
 from torch import nn
 
-from seamark.live.transfer import broadcast, gather
+from seamark.live.group import gather
+from seamark.live.transfer import broadcast
 from seamark.replicas.state_format import CARRIERS, pack
 
 Key = tuple[str, str]
@@ -117,8 +118,10 @@ class Buffers:
 
     def _differs(self, key: Key, buffer: torch.Tensor) -> bool:
         kept = self._committed.get(key)
-        if kept is None or (_layout(kept), kept.device) != (_layout(buffer), buffer.device):
+        if kept is None or _layout(kept) != _layout(buffer):
             return True
+        if kept.device != buffer.device:  # the script has moved the model
+            kept = self._committed[key] = kept.to(buffer.device)
         # As integers, because NaN is not equal to itself.
         bits = CARRIERS[kept.itemsize]
         return not torch.equal(kept.view(bits), buffer.detach().view(bits))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import secrets
@@ -11,15 +12,17 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-import torch
 import torch.distributed as dist
 
+from seamark import gpu
 from seamark.checkpoints import CheckpointError
 from seamark.environment import NODE
+from seamark.inprocess import nccl
 from seamark.inprocess.exceptions import RestartInterrupt
 from seamark.live.agreement import InMemory, Introduction, Shard, agree
 from seamark.live.building import build_to_load
 from seamark.live.data import Batch, Batches
+from seamark.live.group import connect_ahead, gather, total
 from seamark.live.misuse import LeftGradients, OtherObjects, check_owners, check_parameters, check_settings
 from seamark.live.plain import local
 from seamark.live.plan import Phase, Plan
@@ -28,7 +31,7 @@ from seamark.live.random_numbers import BEFORE_STEPS, set_random_numbers
 from seamark.live.restoring import StateReader
 from seamark.live.saved import ATTEMPT, SavedStates, committed_steps, host_memory
 from seamark.live.state import TrainingState
-from seamark.live.transfer import Arrival, device_of_messages, gather, send_state, uses_nccl
+from seamark.live.transfer import Arrival, send_state
 from seamark.preemption import EXIT_CODE, end_at_sigterm, preempted
 from seamark.replicas.state_format import pack
 
@@ -68,7 +71,6 @@ class Live:
         self.step = 0
         """The next step to compute."""
         self._open_step = -1
-        self._votes = 0
         self._others: OtherObjects | None = None
         self._directory = directory
         self._ends = False
@@ -88,7 +90,7 @@ class Live:
             pid=os.getpid(),
             random_id=secrets.token_hex(8),
         )
-        plan, parts, hosts, pids, committed, self._attempt = agree(gather(own), uses_nccl=uses_nccl())
+        plan, parts, hosts, pids, committed, self._attempt = agree(gather(own), uses_nccl=bool(nccl.groups()))
         call.stamp("state_agreed")
         if plan.step is None or rank in plan.sources:
             # This rank gets a new state: first free the memory of the old one.
@@ -96,7 +98,7 @@ class Live:
         # To build a sharded model, all ranks have to communicate. A whole one can travel before it is built here.
         gets_whole_model = rank in plan.sources and parts[rank] == ()
         arrival = None
-        if gets_whole_model and not uses_nccl() and hosts[plan.sources[rank]] != hosts[rank]:
+        if gets_whole_model and hosts[plan.sources[rank]] != hosts[rank]:
             arrival = Arrival(plan.sources[rank])
         if kept:
             self.state = _kept_state(kept, rank in plan.updating, build)
@@ -116,6 +118,10 @@ class Live:
         if kept:
             # Before the transfers, so that another fault finds this state.
             self._begin(plan)
+        kept = None
+        if restarted and self.state.is_sharded and gpu.is_used():
+            # The old objects refer to each other, and the GPU may have no room for them in a step.
+            gc.collect()
         reader = StateReader(directory, memory, self._parts)
         if plan.step is None:
             plan = self._restore(plan, reader)
@@ -129,7 +135,11 @@ class Live:
         self.state.undo_forward()
         self.state.settings.unfreeze()
         self._left_gradients = LeftGradients(self.state)
+        if nccl.groups():
+            self.state.back_up_parameters()
         self._begin(plan)
+        if nccl.groups():
+            connect_ahead(self.state.all_parameters(), lambda: call.is_given_up)
         if seed is not None:
             # What the function draws before its first step, such as a split of the data, is the same after a restart.
             set_random_numbers(seed, BEFORE_STEPS, 0)
@@ -176,6 +186,7 @@ class Live:
                 after it. Such a change ends the job, as `RestartAbort` does.
             CheckpointError: the last step can't be saved in the directory.
         """
+        self.state.follow_models()
         self.state.settings.freeze_again()
         self.state.begin_step()
         if self.step > until and self._is_first:
@@ -259,6 +270,7 @@ class Live:
             self._phase = Phase.WHOLE
             self.state.buffers.share_new_changes()
             _, host_goes_away = self._vote(ready=True)
+        self.state.drop_backup()
         with self._call.atomic():
             self.update()
         self._left_gradients.after_commit()
@@ -314,26 +326,17 @@ class Live:
         Returns:
             Whether all ranks are ready, and whether one of them has to end (SIGTERM).
         """
-        if ready:
-            self._phase = Phase.READY
-        tickets = []
-        if uses_nccl():
+        if nccl.groups():
             # The collectives of the gradients must have ended before this rank votes, and not by an abort.
-            torch.cuda.synchronize()
+            gpu.synchronize()
             if self._call.is_given_up:
                 raise RestartInterrupt
-            # Each vote has a number of its own: an aborted NCCL collective may deliver the bytes of an earlier one.
-            self._votes += 1
-            tickets.append((self._call.iteration + 1) << 32 | self._votes)
+        if ready:
+            self._phase = Phase.READY
         # Signals arrive in the main thread, and only there a handler can be installed.
         ends = threading.current_thread() is threading.main_thread() and preempted()
         # Both counts are in one number, because Gloo sends messages for each element.
-        votes = torch.tensor([int(ends) << 32 | int(not ready), *tickets], device=device_of_messages())
-        dist.all_reduce(votes)
-        counts, *total = votes.tolist()
-        if total != [ticket * dist.get_world_size() for ticket in tickets]:
-            raise RuntimeError("the vote on this step returned with other bytes: a collective was aborted")
-        ending, not_ready = divmod(counts, 1 << 32)
+        ending, not_ready = divmod(total(int(ends) << 32 | int(not ready)), 1 << 32)
         return not_ready == 0, ending > 0
 
     def _save(self) -> None:
@@ -387,6 +390,7 @@ class Live:
 
 def _kept_state(kept: Live, updates: bool, build: Callable[[], Mapping[str, Any]]) -> TrainingState:
     """The objects that this rank had before the fault; new ones without their state if the model is sharded."""
+    kept.state.restore_parameters()
     if updates:
         with kept._call.atomic():
             kept.update()
@@ -394,6 +398,7 @@ def _kept_state(kept: Live, updates: bool, build: Callable[[], Mapping[str, Any]
     if not kept.state.is_sharded:
         return kept.state
     # Sharded objects refer to the process groups of the last iteration, which are gone.
+    kept.state.undo_forward()
     return TrainingState(build())
 
 

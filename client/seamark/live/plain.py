@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import nn
+from torch.utils._pytree import keystr, tree_leaves_with_path, tree_map_with_path
 
 
 def local(tensor: Any) -> torch.Tensor:
@@ -49,6 +50,19 @@ def from_plain(state: Any, like: Any) -> Any:
 
     mesh, placements = like.device_mesh, like.placements
     return DTensor.from_local(state, mesh, placements, run_check=False, shape=like.shape, stride=like.stride())
+
+
+def on_gpu(state: Any) -> list[str]:
+    """The paths of the tensors in a plain state that are on a GPU."""
+    if not torch.cuda.is_initialized():
+        return []
+    return [keystr(path) for path, leaf in tree_leaves_with_path(state) if getattr(leaf, "is_cuda", False)]
+
+
+def to_gpu(state: Any, paths: list[str], gpu: torch.device | None) -> Any:
+    """The same state with the tensors at these paths on a GPU. Without one they stay where they are."""
+    wanted = set(paths) if gpu is not None else set()
+    return tree_map_with_path(lambda path, leaf: leaf.to(gpu) if keystr(path) in wanted else leaf, state)
 
 
 def for_optimizer(state: Any, optimizer: torch.optim.Optimizer) -> Any:

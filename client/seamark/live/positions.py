@@ -16,8 +16,8 @@ from typing import Any
 import torch.distributed as dist
 
 from seamark.live.data import Batch, Batches, Position
+from seamark.live.group import gather, host_group
 from seamark.live.random_numbers import mixed_seed
-from seamark.live.transfer import gather
 
 log = logging.getLogger("seamark.live")
 
@@ -98,7 +98,7 @@ class Positions:
     def _share_saved(self, source: int) -> None:
         """Gives all ranks the saved positions that one rank has."""
         box = [self.saved if self._rank == source else None]
-        dist.broadcast_object_list(box, source)
+        dist.broadcast_object_list(box, source, group=host_group())
         self.saved = box[0]
 
     def _at(self, step: int, number: int) -> Position | None:

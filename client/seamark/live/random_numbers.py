@@ -19,7 +19,8 @@ def set_random_numbers(seed: int, step: int, rank: int) -> None:
     """Sets the generators of torch, numpy and ``random``."""
     mixed = mixed_seed(seed, step, rank)
     _seed_host(mixed)
-    if torch.cuda.is_initialized():
+    # Before CUDA has started, torch keeps the seed for later, which is too slow for each step.
+    if step == BEFORE_STEPS or torch.cuda.is_initialized():
         torch.cuda.manual_seed_all(mixed)
 
 

@@ -23,10 +23,11 @@ import torch.distributed as dist
 from seamark import checkpoints
 from seamark.checkpointing.files import path_of
 from seamark.checkpointing.reading import examine
-from seamark.checkpointing.saving import remove
+from seamark.checkpointing.saving import remove, save_behind
 from seamark.environment import SNAPSHOT_DIR
 from seamark.live.agreement import Shard
-from seamark.live.transfer import Arrival, gather, send_state
+from seamark.live.group import gather
+from seamark.live.transfer import Arrival, send_state
 
 log = logging.getLogger("seamark.live")
 
@@ -113,7 +114,8 @@ class SavedStates:
                     if earlier.get(ATTEMPT) == state[ATTEMPT]:
                         continue
                     remove(place, step)
-                checkpoints.save(place, step, state, keep=KEPT)
+                # A committed state is right, even if a fault has aborted collectives since.
+                save_behind(None, place, step, state, KEPT)
             except (checkpoints.CheckpointError, OSError) as error:
                 log.error("the state of step %d is not saved: %s", step, error)
                 self._errors[place] = str(error)

@@ -12,7 +12,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils._pytree import tree_leaves
 
 from seamark.live.buffers import Buffers
-from seamark.live.plain import for_optimizer, from_plain, is_sharded, local, parameters_of, to_plain
+from seamark.live.plain import for_optimizer, from_plain, is_sharded, local, on_gpu, parameters_of, to_gpu, to_plain
 from seamark.live.resharding import OFFSETS, OPTIMIZED, offsets
 from seamark.live.settings import Settings
 
@@ -24,6 +24,9 @@ WITHOUT_MODEL = " without a model"
 
 FLAGS = " flags"
 """In a packed state: where the script has changed ``training`` or ``requires_grad``."""
+
+ON_GPU = " on a GPU"
+"""In a packed state: by name, which tensors of the objects other than models were on a GPU."""
 
 
 class TrainingState:
@@ -57,6 +60,9 @@ class TrainingState:
         self._watched = {} if self.is_sharded else {f"{name}.{key}": one for name, key, one in self._all_parameters()}
         self._versions: list[int] = []
         self._committed_steps: dict[str, int] = {}
+        self._backup: list[tuple[nn.Parameter, torch.Tensor]] = []
+        self._loaded: tuple[list[torch.device], Mapping[str, list[str]]] | None = None
+        """Of the last `load`: the devices of the parameters, and what belongs on a GPU."""
         for _, _, parameter in self._all_parameters():
             if parameter.requires_grad:
                 parameter.register_post_accumulate_grad_hook(_let_signals_in)
@@ -84,6 +90,23 @@ class TrainingState:
         for one in self.objects.values():
             if isinstance(one, torch.amp.GradScaler) and one.is_enabled():
                 one._per_optimizer_states.clear()
+
+    def back_up_parameters(self) -> None:
+        """Copies the parameters into the host's memory, until all ranks have made a step with them.
+
+        DDP's constructor overwrites them with those of rank 0. If NCCL aborts that broadcast, they get wrong values.
+        """
+        whole = (one for one in self.all_parameters() if not is_sharded(one))
+        self._backup = [(one, one.detach().to("cpu", copy=True)) for one in whole]
+
+    def restore_parameters(self) -> None:
+        """Puts the backup back, if there is one."""
+        for parameter, values in self._backup:
+            parameter.data.copy_(values)
+
+    def drop_backup(self) -> None:
+        """Frees the backup."""
+        self._backup = []
 
     # --- changes at the wrong place ------------------------------------------------------------------------
 
@@ -116,6 +139,10 @@ class TrainingState:
         known = {id(parameter) for _, _, parameter in self._all_parameters()}
         return isinstance(one, nn.Module) and {id(parameter) for parameter in one.parameters()} <= known
 
+    def all_parameters(self) -> Iterator[nn.Parameter]:
+        """The parameters of all models and optimizers."""
+        return (one for _, _, one in self._all_parameters())
+
     def _all_parameters(self) -> Iterator[tuple[str, str, nn.Parameter]]:
         return ((name, key, one) for name, parameters in self.parameters.items() for key, one in parameters.items())
 
@@ -144,7 +171,13 @@ class TrainingState:
             if isinstance(one, torch.optim.Optimizer):
                 names = {id(parameter): [model, key] for model, key, parameter in self._all_parameters()}
                 state[name + OPTIMIZED] = [names.get(id(parameter), ["", ""]) for parameter in parameters_of(one)]
+        others = [*self._with_extra_state, *(name for name, _ in self._others())]
+        if paths := {name: found for name in others if (found := on_gpu(state[name]))}:
+            state[ON_GPU] = paths
         return state
+
+    def _others(self) -> Iterator[tuple[str, Any]]:
+        return ((name, one) for name, one in self.objects.items() if not isinstance(one, nn.Module))
 
     def other_states(self) -> dict[str, Any]:
         """The packed states of all objects but models, optimizers and schedules, and the extra states of modules."""
@@ -168,10 +201,25 @@ class TrainingState:
                     continue  # An earlier Seamark has saved neither these, nor flags and extra states.
                 if state[name][key].data_ptr() != local(parameter).data_ptr():
                     local(parameter).copy_(state[name][key])
-        for name, one in self.objects.items():
-            if isinstance(one, nn.Module):
-                self.buffers.load(name, state[name + BUFFERS])
-            elif isinstance(one, torch.optim.Optimizer):
+        for name, _ in self.models():
+            self.buffers.load(name, state[name + BUFFERS])
+        self._load_others(state, state.get(ON_GPU, {}))
+        if FLAGS in state:
+            self.settings.set_flags(state[FLAGS])
+        self.settings.keep()
+
+    def follow_models(self) -> None:
+        """Moves the loaded states after their models, if the script has moved these to another device since."""
+        if self._loaded is not None and self._loaded[0] != self._devices():
+            self._load_others(self.packed(), self._loaded[1])
+
+    def _load_others(self, state: Mapping[str, Any], gpu_paths: Mapping[str, list[str]]) -> None:
+        """Loads all but parameters and buffers. What was on a GPU goes to that of the models."""
+        devices = self._devices()
+        gpu = next((device for device in devices if device.type == "cuda"), None)
+        state = {**state, **{name: to_gpu(state[name], paths, gpu) for name, paths in gpu_paths.items()}}
+        for name, one in self._others():
+            if isinstance(one, torch.optim.Optimizer):
                 # The script may have added groups during the training.
                 for group in state[name]["param_groups"][len(one.param_groups) :]:
                     names = [state[name + OPTIMIZED][index] for index in group["params"]]
@@ -180,10 +228,12 @@ class TrainingState:
             else:
                 one.load_state_dict(from_plain(state[name], one.state_dict()))
         if FLAGS in state:
-            self.settings.set_flags(state[FLAGS])
             for name, module in self._with_extra_state.items():
                 module.set_extra_state(state[name])
-        self.settings.keep()
+        self._loaded = devices, gpu_paths
+
+    def _devices(self) -> list[torch.device]:
+        return [one.device for one in self.all_parameters()]
 
 
 def _check(objects: object) -> None:

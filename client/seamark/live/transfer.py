@@ -1,4 +1,7 @@
-"""Sends a packed state from one rank to another: in large messages with a checksum, or by memory on the same host."""
+"""Sends a packed state from one rank to another: in large messages with a checksum, or by memory on the same host.
+
+Tensors may be on any device, and arrive in the host's memory.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,7 @@ import torch
 import torch.distributed as dist
 
 from seamark.live import process_memory
+from seamark.live.group import host_group
 from seamark.replicas.state_format import pack, unpack
 
 MESSAGE_BYTES = 32 << 20
@@ -35,24 +39,23 @@ def send_state(state: object, to: int, *, reader: int = 0) -> None:
         reader: its process id, if it is on this host: then it reads the state in the memory of this process.
     """
     skeleton, tensors = pack(state)
-    # The process group may send on a GPU, but only the memory of the host can be read.
+    # Only the memory of the host can be read.
     offer = _Offer.of(tensors) if reader and all(one.device.type == "cpu" for one in tensors) else None
     header = torch.frombuffer(bytearray(msgpack.packb((skeleton, offer and offer.place))), dtype=torch.uint8)
     with process_memory.readable_by(reader):
-        _send(torch.tensor([len(header)]), to)
+        _send_number(len(header), to)
         _send(header, to)
-        if offer and int(_receive(torch.empty(1, dtype=torch.int64), to)):
+        if offer and _receive_number(to):
             return
     total = 0
     for group in _together(_messages(tensors)):
-        messages = [pieces[0] if len(pieces) == 1 else torch.cat(pieces) for pieces in group]
-        moved = [message.to(device_of_messages()) for message in messages]
-        works = [dist.isend(message, to) for message in moved]
+        messages = [_joined(pieces) for pieces in group]
+        works = [dist.isend(message, to, group=host_group()) for message in messages]
         # Computed while the messages are on their way.
         total += sum(map(_checksum, messages))
         for work in works:
             work.wait()
-    _send(torch.tensor([total & MASK]), to)
+    _send_number(total & MASK, to)
 
 
 class Arrival:
@@ -67,8 +70,7 @@ class Arrival:
 
     def __init__(self, source: int, parameters: Mapping[str, Mapping[str, torch.Tensor]] | None = None) -> None:
         self._source = source
-        size = _receive(torch.empty(1, dtype=torch.int64), source)
-        header = _receive(torch.empty(int(size), dtype=torch.uint8), source)
+        header = _receive(torch.empty(_receive_number(source), dtype=torch.uint8, device="cpu"), source)
         skeleton, place = msgpack.unpackb(header.numpy().tobytes())
         # The system adds memory to these tensors where it is written to.
         tensors: list[torch.Tensor] = []
@@ -76,7 +78,7 @@ class Arrival:
         tensors = self._with_own(tensors, parameters or {})
         self._is_read = place is not None and _read(tensors, place)
         if place is not None:
-            _send(torch.tensor([int(self._is_read)]), source)
+            _send_number(int(self._is_read), source)
         self._groups = _together(_messages([] if self._is_read else tensors))
         self._under_way = self._expect_next()
 
@@ -110,14 +112,14 @@ class Arrival:
                     if piece.data_ptr() != received.data_ptr():
                         piece.copy_(received)
             self._under_way = self._expect_next()
-        if int(_receive(torch.empty(1, dtype=torch.int64), self._source)) != total & MASK:
+        if _receive_number(self._source) != total & MASK:
             raise TransferError(f"the state of rank {self._source} arrived with other bytes than were sent")
         return self._state
 
     def _expect_next(self) -> list[tuple[list[torch.Tensor], torch.Tensor, Any]]:
         """The next messages: their pieces, their memory, and the transfers."""
         group = [(pieces, _arriving(pieces)) for pieces in next(self._groups, [])]
-        return [(pieces, message, dist.irecv(message, self._source)) for pieces, message in group]
+        return [(pieces, message, dist.irecv(message, self._source, group=host_group())) for pieces, message in group]
 
 
 class _Offer(NamedTuple):
@@ -130,7 +132,7 @@ class _Offer(NamedTuple):
     @classmethod
     def of(cls, tensors: list[torch.Tensor]) -> _Offer:
         # A process of this number may be another one, if the ranks are in different containers: it has no such secret.
-        secret = torch.tensor([secrets.randbits(62)])
+        secret = torch.tensor([secrets.randbits(62)], device="cpu")
         contents = [secret, *(tensor.contiguous() for tensor in tensors if tensor.numel())]
         return cls((os.getpid(), int(secret), *(one.data_ptr() for one in contents)), contents)
 
@@ -138,7 +140,7 @@ class _Offer(NamedTuple):
 def _read(tensors: list[torch.Tensor], place: Sequence[int]) -> bool:
     """Fills the tensors from the memory of another process, if that is possible."""
     pid, expected, *addresses = place
-    secret = torch.zeros(1, dtype=torch.int64)
+    secret = torch.zeros(1, dtype=torch.int64, device="cpu")
     contents = [secret, *(tensor for tensor in tensors if tensor.numel())]
     try:
         for address, content in zip(addresses, contents, strict=True):
@@ -153,17 +155,12 @@ def _read(tensors: list[torch.Tensor], place: Sequence[int]) -> bool:
 def broadcast(tensors: list[torch.Tensor], source: int) -> None:
     """Gives all ranks the content of one rank's tensors, in one message."""
     pieces = [_bytes_of(tensor) for tensor in tensors]
-    message = torch.cat(pieces)
-    dist.broadcast(message, source)
-    for tensor, received in zip(tensors, message.split([len(piece) for piece in pieces]), strict=True):
+    message = _joined(pieces)
+    dist.broadcast(message, source, group=host_group())
+    # One copy to the GPU costs less than one for each tensor.
+    arrived = message.to(tensors[0].device)
+    for tensor, received in zip(tensors, arrived.split([len(piece) for piece in pieces]), strict=True):
         tensor.copy_(received.clone().view(tensor.dtype).view(tensor.shape))
-
-
-def gather(value: Any) -> list[Any]:
-    """The value of each rank, by rank."""
-    found: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(found, value)
-    return found
 
 
 def fingerprint(state: object) -> object:
@@ -172,31 +169,33 @@ def fingerprint(state: object) -> object:
     return skeleton, [_checksum(_bytes_of(tensor)) for tensor in tensors if tensor.numel()]
 
 
-def uses_nccl() -> bool:
-    """Whether the process group has NCCL for tensors on a GPU."""
-    return "nccl" in dist.get_backend_config()
-
-
-def device_of_messages() -> str:
-    """The device whose tensors the process group can send."""
-    return "cpu" if "cpu:" in dist.get_backend_config() else "cuda"
-
-
 def _send(tensor: torch.Tensor, to: int) -> None:
-    dist.send(tensor.to(device_of_messages()), to)
+    dist.send(tensor, to, group=host_group())
 
 
 def _receive(into: torch.Tensor, source: int) -> torch.Tensor:
-    arrived = into.to(device_of_messages())
-    dist.recv(arrived, source)
-    return into if arrived is into else into.copy_(arrived)
+    dist.recv(into, source, group=host_group())
+    return into
+
+
+def _send_number(number: int, to: int) -> None:
+    _send(torch.tensor([number], device="cpu"), to)
+
+
+def _receive_number(source: int) -> int:
+    return int(_receive(torch.empty(1, dtype=torch.int64, device="cpu"), source))
+
+
+def _joined(pieces: list[torch.Tensor]) -> torch.Tensor:
+    """One message in the host's memory. A single piece that is there already is not copied."""
+    if len({piece.device for piece in pieces}) > 1:
+        pieces = [piece.cpu() for piece in pieces]
+    return (pieces[0] if len(pieces) == 1 else torch.cat(pieces)).cpu()
 
 
 def _arriving(pieces: list[torch.Tensor]) -> torch.Tensor:
-    """Memory for a message: that of its tensor, if it has only one and the process group can write there."""
-    if len(pieces) == 1 and device_of_messages() == "cpu":
-        return pieces[0]
-    return torch.empty(sum(map(len, pieces)), dtype=torch.uint8, device=device_of_messages())
+    """Memory for a message: that of its tensor, if it has only one."""
+    return pieces[0] if len(pieces) == 1 else torch.empty(sum(map(len, pieces)), dtype=torch.uint8, device="cpu")
 
 
 def _messages(tensors: list[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
