@@ -19,6 +19,7 @@ from seamark.container_init import fork_below_init
 from seamark.monitor.launch import MonitorError, Place
 from seamark.monitor.monitor import Monitor
 from seamark.monitor.patience import Lives
+from seamark.system_calls import why_unsupported
 
 __all__ = ["Lives", "fork_and_monitor"]
 
@@ -62,7 +63,8 @@ def fork_and_monitor(
             elsewhere.
 
     Raises:
-        MonitorError: torch is already imported, a thread already runs, or the environment lacks a variable.
+        MonitorError: torch is already imported, a thread already runs, the environment lacks a variable, or the host a
+            system call.
         ValueError: ``restart_delay`` or ``max_restarts`` is negative.
     """
     if names.ADDRESS in os.environ:
@@ -71,6 +73,8 @@ def fork_and_monitor(
         raise ValueError(f"restart_delay must be 0 or more seconds, not {restart_delay}")
     if max_restarts is not None and max_restarts < 0:
         raise ValueError(f"max_restarts must be 0 or more, not {max_restarts}")
+    if why := why_unsupported():
+        raise MonitorError(why)
     _check_can_fork()
     fork_below_init()
     place = Place.read(os.environ, insecure=insecure or os.environ.get("SEAMARK_INSECURE") == "1")

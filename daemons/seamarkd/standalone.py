@@ -20,11 +20,13 @@ from typing import Any, Self
 import zmq
 
 from seamark.protocol.sockets import IPC_PATH_LIMIT
+from seamark.system_calls import why_unsupported
 from seamarkd.agent.host.leftovers import Leftovers, keepers
 from seamarkd.agent.host.log_limits import LogLimits
 from seamarkd.agent.host.state_directory import JobRecords
 from seamarkd.agent.shell import AgentShell
 from seamarkd.common.host_clock import this_clock
+from seamarkd.common.unexpected import report_unexpected
 from seamarkd.config.directories import keep_from_cleaners, private, run_directory
 from seamarkd.coordinator.database import Database
 from seamarkd.coordinator.effects import Persist
@@ -59,10 +61,13 @@ class Standalone:
 
     Raises:
         DatabaseFileError: another run uses the directory.
-        StateError: the run directory's path is too long, or workers of a killed run don't end.
+        StateError: the run directory's path is too long, workers of a killed run don't end, or this host lacks a
+            system call.
     """
 
     def __init__(self, state: Path, slots: int) -> None:
+        if why := why_unsupported():
+            raise StateError(why)
         self._state = private(state)
         self._slots = slots
         base = run_directory()
@@ -115,6 +120,8 @@ class Standalone:
                 context, lighthouse_address, events_address, EPOCH, beat_interval=BEAT_INTERVAL
             )
             coordinator = CoordinatorShell(context, self.coordinator, lighthouse_address, events_address, manifest)
+            # The daemons share the loop, and whatever they do concerns the only job.
+            report_unexpected("a daemon", lambda _, why: coordinator.failed(self._state.name, why))
             agent = AgentShell(
                 context,
                 node=socket.gethostname(),

@@ -13,9 +13,10 @@ import pytest
 import zmq
 
 from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import Acknowledged, Beat, JobSignalled, Message, Refused
+from seamark.protocol.messages import Acknowledged, Beat, IncidentsRequest, JobSignalled, Message, Refused, StopJob
 from seamark.protocol.sockets import make_socket
 from seamarkd.common.channel import RUSH_DRAINS, Channel
+from seamarkd.common.unexpected import report_unexpected
 
 MANY = 20_000
 
@@ -139,6 +140,29 @@ def test_it_can_be_closed_while_messages_gather() -> None:
         async with asyncio.timeout(20.0):
             while echo.channel._gathering is None:
                 await echo.ask(0)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("message", "jobs"), [(StopJob(1, "job", ""), ["job"]), (Acknowledged(1), [""]), (IncidentsRequest(1, "job"), [])]
+)
+def test_an_error_of_a_handler_is_reported_for_its_job_unless_it_answers_a_question(
+    message: Message, jobs: list[str]
+) -> None:
+    async def scenario(echo: Echo) -> None:
+        answer = echo.channel._handler
+        reported: list[str] = []
+
+        def fails_once(route: bytes, message: Message) -> None:
+            echo.channel._handler = answer
+            raise ValueError("asked to fail")
+
+        echo.channel._handler = fails_once
+        report_unexpected("the daemon", lambda job, why: reported.append(job))
+        echo.dealer.send_multipart(encode(message))
+        await echo.ask(1)
+        assert reported == jobs
 
     run(scenario)
 

@@ -463,6 +463,28 @@ def test_a_keeper_that_was_killed_at_its_start_is_a_failed_start_of_the_job() ->
     assert bench.job.result == "node n0: the keeper was killed, and the 1 restart of --max-restarts is used up"
 
 
+def test_an_unexpected_error_costs_a_later_start_one_restart() -> None:
+    bench = Bench()
+    bench.run(wrapped=False)
+    bench.exit(0, 1)
+    bench.all_stopped()
+    bench.now += 5.0
+    bench.core.tick(bench.now)
+    assert (bench.job.state, bench.job.generation) == ("STARTING", 1)
+    bench.send(PrepareFailed(0, "job", "a bug", unexpected=True))
+    assert (bench.job.state, bench.job.process_restarts) == ("RESTARTING", 2)
+    assert bench.send(PrepareFailed(0, "job", "a bug", unexpected=True)) == [], "its workers are being stopped"
+
+
+@pytest.mark.parametrize(("age", "state"), [(1.0, "STOPPING"), (3_600.0, "RUNNING")])
+def test_an_unexpected_error_ends_a_job_without_a_wrapper_only_while_it_is_new(age: float, state: str) -> None:
+    bench = Bench()
+    bench.run(wrapped=False)
+    bench.now += age
+    bench.send(PrepareFailed(0, "job", "a bug", unexpected=True))
+    assert bench.job.state == state
+
+
 def test_stopping_a_job_that_waits_ends_it_at_once() -> None:
     bench = Bench(min_nodes=2, max_nodes=2)
     bench.send(StopJob(5, "job", "Ctrl-C"), b"operator")

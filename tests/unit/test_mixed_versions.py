@@ -56,7 +56,7 @@ NEW = {
     *("ShardLease.resumed_from", "LeaseShard.most", "CompleteShard.most", "CompleteShard.others", "CompletedShard"),
     *("ShardAnswer.further", "ShardAnswer.heard", "ShardAnswer.ended"),
     *("Welcome.tell_jobs", "NodeHello.told_jobs", "Roster.present"),
-    *("ProbeNodes", "NodesProbed"),
+    *("ProbeNodes", "NodesProbed", "PrepareFailed.unexpected"),
     *("ListLogs", "LogList", "RankLog", "ReadLog", "LogPiece"),
     *("ShardDecision.unix",),
 }

@@ -15,6 +15,7 @@ import zmq
 
 from seamark.interfaces import own_address
 from seamark.protocol.keys import Key
+from seamark.system_calls import why_unsupported
 from seamarkd.agent.actions.sockets import NotThisHostError
 from seamarkd.agent.health import HealthChecks
 from seamarkd.agent.host.log_limits import LogLimits
@@ -22,9 +23,11 @@ from seamarkd.agent.host.state_directory import StateDirectory, state_directory_
 from seamarkd.agent.measures import measure
 from seamarkd.agent.shell import AgentShell
 from seamarkd.common import daemon
+from seamarkd.common.unexpected import report_unexpected
 from seamarkd.config.default_suite import lasting_name
 from seamarkd.config.directories import private
 from seamarkd.config.settings import SettingsError
+from seamarkd.errors import StateError
 from seamarkd.exit_codes import TERMINATED
 from seamarkd.metrics.reading import Finish
 
@@ -128,6 +131,8 @@ def command(
     chosen = daemon.settings(config, insecure, log_level, log_format, {"agent.node": node, "agent.slots": slots})
 
     async def start(context: zmq.Context[Any]) -> daemon.Served:
+        if why := why_unsupported():
+            raise StateError(why)
         directory = private(chosen.run_directory / f"agent-{instance}")
         name = chosen.node_of(instance)
         suite = lasting_name(chosen.coordinator.address, chosen.run_directory)
@@ -160,6 +165,7 @@ def command(
                 (chosen.state_directory, directory),
             ),
         )
+        report_unexpected("the agent", shell.failed)
         try:
             await shell.start()
         except NotThisHostError as error:

@@ -189,6 +189,10 @@ class AgentShell:
         self._tasks.cancel()
         self._jobs.let_go()
 
+    def failed(self, job: str, why: str) -> None:
+        """Tells the coordinator of an unexpected exception (``common/unexpected.py``)."""
+        self._perform(self.core.stores.interrupted(job, why))
+
     async def _until_reported(self) -> None:
         """A coordinator that restarts a job waits until it knows that all workers of this node have ended.
 
@@ -217,12 +221,12 @@ class AgentShell:
                     self._availability.changed()
                 case Remember(job):
                     self._jobs.write_record(job)
-                case StartKeeper():
-                    self._tasks.spawn(self._keepers.start(effect))
-                case StartStore():
-                    self._tasks.spawn(self._stores.start(effect))
-                case StartWorker():
-                    self._tasks.spawn(self._workers.start(effect))
+                case StartKeeper(job):
+                    self._tasks.spawn_start(job, self._keepers.start(effect))
+                case StartStore(job):
+                    self._tasks.spawn_start(job, self._stores.start(effect))
+                case StartWorker(job):
+                    self._tasks.spawn_start(job, self._workers.start(effect))
                 case WatchWorker(job, incarnation):
                     self._workers.watch_canaries(job, incarnation)
                 case SignalWorker(job, _, incarnation, signum, group):

@@ -155,7 +155,7 @@ class DaemonClient:
                 now = time.monotonic()
                 repeat_at = now + self._patience
             message = self._read(min(deadline, repeat_at) - now)
-            if isinstance(message, Refused) and message.request == request:
+            if isinstance(message, Refused) and message.request in (request, 0):
                 raise RefusedError(message.reason)
             if isinstance(message, answer) and getattr(message, "request", None) == request:
                 return message

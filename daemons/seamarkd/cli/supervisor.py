@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 import http.client
 import os
-import select
 import signal
+import time
 import xmlrpc.client
 from pathlib import Path
 from typing import Any, Self
@@ -16,13 +16,13 @@ import msgspec
 import psutil
 from supervisor.xmlrpc import SupervisorTransport  # type: ignore[import-untyped]
 
-from seamark.system_calls import pidfd_open
 from seamarkd.cli.errors import CommandError
 from seamarkd.config.default_suite import supervisord_of
 from seamarkd.config.settings import Settings
 
 SOCKET = "supervisor.sock"
 """In the run directory, as in conf/supervisord.conf."""
+END_POLL = 0.01
 FINAL_EXIT_CODES = (78, 143)
 """``exitcodes`` in conf/programs/: after any other exit code, supervisord starts the program again."""
 
@@ -117,20 +117,20 @@ class Supervisor:
         """
         pid = self.pid()
         try:
-            pidfd = pidfd_open(pid)
-        except ProcessLookupError:
+            process = psutil.Process(pid)
+        except psutil.NoSuchProcess:
             return pid
         try:
             self.shut_down()
         except SupervisorRefusedError:
             click.echo("supervisord is stopping already")
-        # Its entry in /proc may stay for ever: in a container, the first process often reaps no others.
-        end = select.poll()
-        end.register(pidfd, select.POLLIN)
-        ended = end.poll(timeout * 1_000)
-        os.close(pidfd)
-        if not ended:
-            raise CommandError(f"supervisord, pid {pid}, did not end within {timeout:g} s: see its log")
+        deadline = time.monotonic() + timeout
+        with contextlib.suppress(psutil.NoSuchProcess):
+            # It may stay a zombie for ever: in a container, the first process often reaps no others.
+            while process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
+                if time.monotonic() > deadline:
+                    raise CommandError(f"supervisord, pid {pid}, did not end within {timeout:g} s: see its log")
+                time.sleep(END_POLL)
         return pid
 
 

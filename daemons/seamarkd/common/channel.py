@@ -26,6 +26,7 @@ from seamarkd.common.leading_head import LeadingHead
 from seamarkd.common.logs import Sparing
 from seamarkd.common.peer_users import expected_users, user_of
 from seamarkd.common.rejections import Tally
+from seamarkd.common.unexpected import note_message
 
 log = logging.getLogger(__name__)
 
@@ -253,7 +254,11 @@ class Channel:
             assert self._handler is not None
             if _lease_check is not None:
                 _lease_check()
-            self._handler(prefix, message)
+            try:
+                self._handler(prefix, message)
+            except Exception as error:
+                note_message(error, message)
+                raise
         return DRAIN_LIMIT
 
     def _drop(self, peer: bytes, address: str, error: ProtocolError) -> None:

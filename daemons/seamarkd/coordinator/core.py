@@ -184,6 +184,8 @@ class Coordinator:
 
     def from_lighthouse(self, now: float, message: Message) -> list[Effect]:
         """The effects of an answer or an event of the lighthouse."""
+        if isinstance(message, PrepareFailed):
+            return self.handle(now, b"", message)
         effects = self._events.handle(now, message)
         self._account(now, message)
         return effects
@@ -259,6 +261,8 @@ class Coordinator:
         return self._lifecycle.store_ready(now, job, report)
 
     def _prepare_failed(self, now: float, job: Job, report: PrepareFailed) -> list[Effect]:
+        if report.unexpected:
+            return self._failures.start_interrupted(now, job, report.reason)
         if report.request != job.request:
             return []
         if job.next_store_node and job.state == "RUNNING":

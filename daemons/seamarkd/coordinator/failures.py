@@ -87,6 +87,18 @@ class Failures:
                 tried = f"the {most} restarts of --max-restarts are used up"
         return self.end_unless_checkpointed(now, job, f"{why}, and {tried}")
 
+    def start_interrupted(self, now: float, job: Job, why: str) -> list[Effect]:
+        """An unexpected exception of a daemon concerns this job. A job that runs or stops does not depend on it."""
+        if job.state == "STARTING" and job.generation > 0:
+            # The job has started before, so another try may succeed.
+            return self.charged_restart(now, job, why)
+        # The ranks of a new job have not met yet. Without a wrapper they never do, so only the time can tell.
+        is_new = job.generation == 0 and job.iteration < 0 and not job.last_step_at
+        is_new = is_new and now + self._cluster.unix_offset < job.placed_at + job.spec.start_timeout
+        starts = {"PENDING": True, "STARTING": True, "RUNNING": is_new}
+        starts["RESTARTING"] = not job.nodes_to_stop and not job.restart_at
+        return self._lifecycle.end(now, job, "FAILED", why) if starts.get(job.state) else []
+
     def end_unless_checkpointed(self, now: float, job: Job, result: str) -> list[Effect]:
         """Ends the job with this result, unless its nodes find a new checkpoint.
 

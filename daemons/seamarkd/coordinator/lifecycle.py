@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from seamark.failures.backoff import SHORT_LIFE, pause
 from seamark.protocol.messages import JobEnded, PrepareJob, StopWorkers, StoreAddress, StoreReady, WorkersStopped
 from seamark.shortening import listed
+from seamarkd.common.unexpected import concerning
 from seamarkd.common.worker_exits import PREEMPTION_GRACE
 from seamarkd.coordinator.cluster import NODE_SILENT, STOP_GRACE, SUSPENDED, UNHEARD, Cluster
 from seamarkd.coordinator.effects import Effect, ToLighthouse, persist
@@ -101,6 +102,11 @@ class Lifecycle:
 
     def start(self, now: float, job: Job) -> list[Effect]:
         """Gives all ranks a slot and starts them. The nodes of the previous start are preferred."""
+        # It is also called for jobs in the queue, which the message or the tick that leads to it does not name.
+        with concerning(job.spec.name):
+            return self._start(now, job)
+
+    def _start(self, now: float, job: Job) -> list[Effect]:
         cluster = self._cluster
         free = cluster.free(now, job)
         slots = place(job.spec, free, cluster.links)

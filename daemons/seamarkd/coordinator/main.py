@@ -17,6 +17,7 @@ from seamarkd.common.guest_users import Guests
 from seamarkd.common.key_authentication import Gate
 from seamarkd.common.leadership import Leadership
 from seamarkd.common.own_names import own_head
+from seamarkd.common.unexpected import report_unexpected
 from seamarkd.common.worker_exits import PREEMPTION_GRACE
 from seamarkd.config.addresses import check_database, heads_of
 from seamarkd.coordinator.database import Database, trouble
@@ -120,6 +121,7 @@ def command(
             guests=Guests.of(chosen),
             copies=chosen.coordinator.copies,
         )
+        report_unexpected("the coordinator", shell.failed)
         if leadership is not None:
             shell.core.heads = lambda: leadership.heads
             leadership.hears_nobody = partial(shell.core.all_silent, but=chosen.own_nodes)

@@ -14,8 +14,9 @@ import os
 import sqlite3
 import time
 from collections import deque
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -34,6 +35,7 @@ from seamark.protocol.messages import (
     LogList,
     LogPiece,
     Message,
+    PrepareFailed,
     ReadLog,
     Refused,
     ReportRequest,
@@ -53,6 +55,7 @@ from seamarkd.common.host_clock import this_clock
 from seamarkd.common.key_authentication import Gate
 from seamarkd.common.listener import Listener
 from seamarkd.common.rejections import Tally, ages, counts
+from seamarkd.common.unexpected import concerning, sentence, watch
 from seamarkd.coordinator.account_book import OPEN
 from seamarkd.coordinator.account_table import MOST_RECORDS, TIDY_INTERVAL
 from seamarkd.coordinator.commit_queue import Change, merge_changes, shorten
@@ -68,7 +71,7 @@ from seamarkd.coordinator.effects import (
     with_clock,
 )
 from seamarkd.coordinator.environment_cleanup import without_old_environment
-from seamarkd.coordinator.job import ENDED, on_clock, status
+from seamarkd.coordinator.job import ENDED, Job, on_clock, status
 from seamarkd.coordinator.job_copier import JobCopier
 from seamarkd.coordinator.job_copy_results import CopyResult
 from seamarkd.coordinator.measures import measure
@@ -87,6 +90,8 @@ TICK = 1.0
 SHORTEST_TICK = 0.02
 COMMIT_RETRY = 1.0
 STOP_POLL = 0.05
+END_PATIENCE = 5.0
+"""Seconds after an unexpected exception until the followers of a job that it ends are told in any case."""
 REPORT_INTERVAL = 3.0
 """Seconds in which several reports are made from the same records."""
 SHORTEN_FROM = 1_000
@@ -217,6 +222,32 @@ class CoordinatorShell:
         self._disk.shutdown()
         self._database.close()
 
+    def failed(self, job: str, why: str) -> None:
+        """Ends the starts that an unexpected exception of this process concerns (``common/unexpected.py``)."""
+        jobs = self.core.jobs
+        first_starts = [name for name, one in jobs.items() if one.generation <= 0 and one.state != "PENDING"]
+        for name in jobs.keys() & ([job] if job else first_starts):
+            if jobs[name].state in ("STOPPING", *ENDED):
+                continue
+            self._loop.call_later(END_PATIENCE, self._give_up, jobs[name], why, list(jobs[name].followers))
+            self._perform(self.core.handle(time.monotonic(), b"", PrepareFailed(0, name, why, unexpected=True)))
+
+    def _give_up(self, job: Job, why: str, followers: list[bytes]) -> None:
+        """The cause of the exception may also keep this coordinator from ending the job, or from saying so."""
+        if job.result == why:
+            for route in followers:
+                self._requests.send(Refused(0, "BAD_REQUEST", why, job.spec.name), route)
+
+    @contextmanager
+    def _refusing(self, route: bytes, request: SubmitJob) -> Iterator[None]:
+        """Refuses a submission that raises an exception: there may be no job yet that could end with the error."""
+        try:
+            with concerning(request.spec.name):
+                yield
+        except Exception as error:
+            self._requests.send(Refused(request.request, "BAD_REQUEST", sentence("the coordinator", error)), route)
+            raise
+
     def _refusal(self, user: str, message: Message) -> Refusal | None:
         authority = self._guests or self._gate
         assert authority is not None
@@ -264,7 +295,8 @@ class CoordinatorShell:
         if self._refused and isinstance(message, SubmitJob) and self._is_short_outage():
             return
         guest = self._guests.name(self._requests.sender_address) if self._guests else ""
-        effects = self.core.handle(time.monotonic(), route, message, guest)
+        with self._refusing(route, message) if isinstance(message, SubmitJob) else nullcontext():
+            effects = self.core.handle(time.monotonic(), route, message, guest)
         if not takes_new_fields(self._requests.sender_release):
             effects = [_for_first_release(one) if isinstance(one, Send) and one.to == route else one for one in effects]
         if isinstance(message, ForgetNode):
@@ -272,10 +304,11 @@ class CoordinatorShell:
         else:
             self._perform(effects)
 
-    def _run(self, work: Coroutine[Any, Any, object]) -> None:
+    def _run(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
     def _has_shards(self, name: str) -> bool:
         """Whether a job's decisions are in memory. Those of a job that ended before this start are not."""
@@ -283,6 +316,10 @@ class CoordinatorShell:
         return job is None or job.shards is not None or job.state not in ENDED
 
     async def _load_previous_run(self, route: bytes, request: SubmitJob, guest: str) -> None:
+        with self._refusing(route, request):
+            await self._load_and_begin(route, request, guest)
+
+    async def _load_and_begin(self, route: bytes, request: SubmitJob, guest: str) -> None:
         try:
             earlier = await load_previous_run(self._database, self._disk, request)
         except (LostConnectionError, LostLeadershipError) as error:
@@ -356,6 +393,17 @@ class CoordinatorShell:
         self._perform(self.core.from_lighthouse(time.monotonic(), message))
 
     def _tick(self) -> None:
+        now = time.monotonic()
+        at = next_beat(now, TICK)
+        try:
+            self._do_due()
+            due = self.core.due()
+            at = at if due is None else min(at, max(due, now + SHORTEST_TICK))
+        finally:
+            # Also after an exception: the deadlines of all jobs depend on the ticks.
+            self._timer = self._loop.call_at(at, self._tick)
+
+    def _do_due(self) -> None:
         self._listener.restore()
         self.core.cluster.trouble = self._refused or self._database.trouble()
         now = time.monotonic()
@@ -367,9 +415,6 @@ class CoordinatorShell:
         if self.core.accounts.is_due(now) and not self.core.cluster.trouble and not self._saving_accounts.locked():
             self._run(self._save_accounts())
         self._upkeep.tend()
-        due = self.core.due()
-        at = next_beat(now, TICK)
-        self._timer = self._loop.call_at(at if due is None else min(at, max(due, now + SHORTEST_TICK)), self._tick)
 
     def _perform(self, effects: list[Effect]) -> None:
         for effect in effects:
@@ -383,6 +428,7 @@ class CoordinatorShell:
             self._send_ready()
             if self._waiting:
                 self._committer = self._loop.create_task(self._commit())
+                watch(self._committer)
 
     def _shorten_queue(self) -> None:
         self._waiting = deque(shorten(self._waiting))
@@ -406,7 +452,7 @@ class CoordinatorShell:
                 # A repeated request needs no second load.
                 if request.spec.name not in self._loading:
                     self._loading.add(request.spec.name)
-                    self._run(self._load_previous_run(route, request, guest))
+                    watch(self._run(self._load_previous_run(route, request, guest)), request.spec.name)
             case Persist() | DeleteJob() | ShardChanges():
                 raise AssertionError("a database change is committed, not sent")
 
@@ -432,6 +478,8 @@ class CoordinatorShell:
                 # Effects that came meanwhile follow those that failed.
                 self._waiting.extendleft(reversed([*batch, *records, *sends]))
                 self._shorten_queue()
+                if unexpected is not None:
+                    self.failed("", sentence("the coordinator", error))
                 await asyncio.sleep(COMMIT_RETRY)
                 continue
             self._commits += 1

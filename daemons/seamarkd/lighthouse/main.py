@@ -16,6 +16,7 @@ from seamarkd.common.guest_users import Guests
 from seamarkd.common.key_authentication import Gate
 from seamarkd.common.leadership import Leadership
 from seamarkd.common.own_names import own_head
+from seamarkd.common.unexpected import report_unexpected
 from seamarkd.config.addresses import check_database, heads_of
 from seamarkd.exit_codes import SUCCEEDED
 from seamarkd.lighthouse.shell import LighthouseShell
@@ -87,6 +88,7 @@ def command(
             gate=gate,
             guests=Guests.of(chosen),
         )
+        report_unexpected("the lighthouse", shell.failed)
         if leadership is not None:
             leadership.hears_nobody = partial(shell.core.nodes.all_silent, but=chosen.own_nodes)
         return _Served(shell, gate, leadership)

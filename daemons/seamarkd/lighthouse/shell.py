@@ -14,7 +14,7 @@ import zmq
 from msgspec.structs import replace
 
 from seamark.protocol.authority import Refusal
-from seamark.protocol.messages import Message, StatusRequest
+from seamark.protocol.messages import Message, PrepareFailed, Roster, StatusRequest
 from seamark.protocol.releases import takes_new_fields
 from seamark.protocol.sockets import encrypted, make_socket
 from seamark.timers import next_beat
@@ -99,6 +99,8 @@ class LighthouseShell:
             gate.when_revoked(self._reconnect_subscribers)
         self._loop = asyncio.get_running_loop()
         self._closed = False
+        self._coordinator = b""
+        """The route of the coordinator, once it has announced a job."""
         self._extra_ticks: set[int] = set()
         """The times of the next extra ticks, in multiples of ``EXTRA_TICK``."""
         self._probes: set[asyncio.Task[None]] = set()
@@ -119,6 +121,13 @@ class LighthouseShell:
             task.cancel()
         self._requests.close()
         self._events.close()
+
+    def failed(self, job: str, why: str) -> None:
+        """Tells the coordinator of an unexpected exception (``common/unexpected.py``)."""
+        if self._coordinator:
+            first_starts = [name for name, group in self.core.groups.items() if group.membership.generation == 0]
+            for name in [job] if job else first_starts:
+                self._requests.send(PrepareFailed(0, name, why, unexpected=True), self._coordinator)
 
     def _listen(self, socket: zmq.Socket[Any], address: str) -> Listener:
         key = self._gate.key if self._gate else None
@@ -186,6 +195,8 @@ class LighthouseShell:
                 status = status.for_first_release()
             self._requests.send(status, route)
             return
+        if isinstance(message, Roster) and message.submission:
+            self._coordinator = route if takes_new_fields(self._requests.sender_release) else b""
         self._perform(self.core.handle(time.monotonic(), route, message))
         if self._period > TICK and self.core.waits:
             self._timer.cancel()

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Literal, Self
 
 from msgspec import Meta
+from msgspec.structs import replace
 
 from seamark.protocol.messages.base import (
     Count,
@@ -181,15 +182,20 @@ class PrepareFailed(Message, frozen=True):
     """An agent could not start the keeper or the TCPStore service; ``reason`` says what to do.
 
     ``killed``: another process has killed the keeper while it started. This counts as a failed start, which may be
-    repeated.
+    repeated. ``unexpected``: an unexpected exception of a daemon has interrupted some step of the job's start, whatever
+    the request.
     """
 
     type_id = 52
-    direction = "agent -> coordinator"
+    direction = "agent, lighthouse -> coordinator"
     request: Count
     job: Name
     reason: Text
     killed: bool = False
+    unexpected: bool = False
+
+    def for_first_release(self) -> Self:
+        return replace(self, unexpected=False)
 
 
 class StopWorkers(Message, frozen=True):

@@ -41,6 +41,8 @@ class KeeperConnection:
 
     superseded = False
     """Whether a newer agent has taken over the keeper."""
+    crashed = False
+    """Whether the keeper ends because of an unexpected exception."""
 
     def __init__(
         self,
@@ -143,6 +145,9 @@ class KeeperConnection:
         elif message["type"] == "superseded":
             self.superseded = True
             self._lose(f"an agent of epoch {message['epoch']} has taken over the keeper")
+        elif message.get("code") == "unexpected":
+            self.crashed = True
+            self._lose(f"{message['error']}; keeper.log, beside the logs of the ranks, has the traceback")
         elif message["id"] in self._answers:
             self._answers[message["id"]].put_nowait(packet)
         else:

@@ -141,6 +141,8 @@ class Keepers:
             and lost.exception() is None
             and not lost.result().connection.superseded
         ):
+            if lost.result().connection.crashed:
+                self._perform(self._core.stores.interrupted(job, why))
             self._exits.watch_orphans(job, running)
             self._perform(self._core.workers.keeper_lost(job))
             self.replace(job, running, lost)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, ItemsView
+from collections.abc import Awaitable, Callable, Coroutine, ItemsView
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec import Struct, field
 
@@ -21,6 +21,7 @@ from seamarkd.agent.host.state_directory import JobRecord, JobRecords
 from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.effects import Effect
 from seamarkd.agent.rules.state import Node, ProcessId
+from seamarkd.common.unexpected import watch
 
 log = logging.getLogger(__name__)
 
@@ -174,9 +175,17 @@ class Tasks:
 
     def spawn(self, work: Awaitable[None]) -> None:
         """Starts the work."""
-        task = asyncio.get_running_loop().create_task(_logged(work))
+        self._run(_logged(work))
+
+    def spawn_start(self, job: str, work: Coroutine[Any, Any, None]) -> None:
+        """Starts work that the start of a job waits for. Any error that it raises ends that start."""
+        watch(self._run(work), job)
+
+    def _run(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
     def cancel(self) -> None:
         """Cancels all work."""

@@ -170,8 +170,12 @@ class AgentSockets:
 
     def repeat(self, action: Callable[[], float]) -> None:
         """Calls the action now, and again at each multiple of the seconds that it returns (``rhythm``)."""
-        period = action()
-        self._timers[action] = self._loop.call_at(next_beat(self._loop.time(), period), self.repeat, action)
+        period = LONGEST_TICK
+        try:
+            period = action()
+        finally:
+            # Also after an exception: without its beats, for example, the node would be lost for good.
+            self._timers[action] = self._loop.call_at(next_beat(self._loop.time(), period), self.repeat, action)
 
     # --- sending -------------------------------------------------------------------------------------------
 

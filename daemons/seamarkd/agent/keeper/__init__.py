@@ -22,6 +22,7 @@ descriptor comes with a short packet.
     any                                             error {code, error}
     (not requested)                                 exited {slot, incarnation, status, core, at, ...}
     (not requested)                                 superseded {epoch}
+    (not requested)                                 error {code: unexpected, error}; the keeper ends after it
 
 Agents and keepers of different releases work together, so packets and command lines keep their format.
 

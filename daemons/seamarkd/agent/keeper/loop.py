@@ -79,6 +79,17 @@ class Keeper:
     def serve(self) -> ForkedChild | None:
         """Returns None after the final stop; in a forked child, the `ForkedChild`."""
         self._catch_signals()
+        pid = os.getpid()
+        try:
+            return self._serve()
+        except Exception as error:
+            # Otherwise the agent would take this keeper for killed, and start one after the other.
+            if self._agent is not None and os.getpid() == pid:
+                sentence = f"unexpected error in the keeper: {type(error).__name__}: {error}"[:2000]
+                self._agent.send({"type": "error", "id": None, "code": "unexpected", "error": sentence})
+            raise
+
+    def _serve(self) -> ForkedChild | None:
         while True:
             for fd in self._wait():
                 if fd == self._listener.sock.fileno():

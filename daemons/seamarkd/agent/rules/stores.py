@@ -62,6 +62,18 @@ class Stores:
             ToCoordinator(PrepareFailed(job.prepare_request, job_name, f"node {self._node.name}: {reason}", killed)),
         ]
 
+    def interrupted(self, job_name: str, reason: str) -> list[Effect]:
+        """The agent or a keeper has had an unexpected exception; ``job_name`` is empty if it names no job."""
+        jobs = self._node.jobs
+        first_starts = [name for name, job in jobs.items() if job.roster is None or job.roster.generation == 0]
+        reason = f"node {self._node.name}: {reason}"
+        effects: list[Effect] = []
+        for name in [job_name] if job_name else first_starts:
+            # A coordinator of an earlier release heeds only the answer to its request.
+            request = jobs[name].prepare_request if name in jobs else 0
+            effects.append(ToCoordinator(PrepareFailed(request, name, reason, unexpected=True)))
+        return effects
+
     def exited(self, job_name: str) -> list[Effect]:
         """The store died: starts another one on the same port."""
         job = self._node.jobs[job_name]

@@ -16,6 +16,7 @@ from pathlib import Path
 import psutil
 import zmq
 
+from seamark.system_calls import why_unsupported
 from seamarkd.agent.health import Finding, probe
 from seamarkd.cli.checks.check import Check, Level
 from seamarkd.cli.suite_access import ADVICE, Access, Reach
@@ -132,6 +133,9 @@ def _limit(value: int) -> str:
 
 
 def kernel(release: str) -> Check:
+    """Whether the kernel allows the system calls that Seamark needs, and is of a version that was tested."""
+    if why := why_unsupported():
+        return Check("problem", *why.rsplit(": ", 1))
     number = numbers(release)
     if number < KERNEL_TESTED:
         return Check(
@@ -192,6 +196,8 @@ def supervisor() -> Check:
 
 def health(settings: Settings) -> list[Check]:
     """Runs the agent's health checks now, and Seamark's own that are not configured."""
+    if why_unsupported():
+        return []  # the check of the kernel reports it
     configured = settings.agent.health_checks
     checks = [*configured, *(check for check in HEALTH_CHECKS if check not in configured)]
     try:
