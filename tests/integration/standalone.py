@@ -7,6 +7,7 @@ import json
 import os
 import signal
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -191,6 +192,21 @@ class Standalone(Run):
     def keeper(self) -> psutil.Process:
         (keeper,) = psutil.Process(self.process.pid).children()
         return keeper
+
+
+def torchrun(script: Path, *arguments: str) -> str:
+    """The output of a script that succeeds on two ranks without Seamark."""
+    launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]
+    with tempfile.TemporaryDirectory() as logs:
+        command = [*launcher, "--log-dir", logs, "--nproc-per-node", "2", str(script), *arguments]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+            try:
+                output, _ = process.communicate(timeout=150.0)
+            finally:
+                # After SIGTERM, torchrun ends its workers. After SIGKILL they would stay.
+                process.terminate()
+    assert process.returncode == 0, output
+    return output
 
 
 def descendants_of(marker: str) -> list[psutil.Process]:

@@ -5,30 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from standalone import HERE, standalone
-
-from shared_imports import MODULES
+from framework_examples import ANY_FAILED, EXAMPLES, NO_CHANCE, old_accelerate_loop, trained, unported_accelerate
 
 pytestmark = pytest.mark.inprocess
-
-STEPS = {"transformers": 30, "Lightning": 32, "Accelerate": 30}
-EXAMPLES = tuple(STEPS)
-PRELOAD = ("--preload", MODULES["frameworks"])
-"""Importing the frameworks takes seconds."""
-ANY_FAILED = ("--restart-policy", "any-failed")
-
-
-def trained(home: Path, *examples: str, options: tuple[str, ...] = (), repeated: int = 5) -> dict[str, set[str]]:
-    """By example, the digests of the parameters on all ranks."""
-    arguments = (str(home / "out"), *examples, *(["--unwrapped"] if options == ANY_FAILED else []))
-    options = ("--nproc-per-node", "2", *PRELOAD, *options)
-    with standalone(home, *options, script=HERE / "train_framework.py", arguments=arguments) as run:
-        assert run.finish(170.0) == 0, run.text() + run.logs()
-        for name in EXAMPLES:
-            steps = [one for one in run.reports(0) if one["event"] == "step" and one["example"] == name]
-            assert len(steps) <= STEPS[name] + repeated, f"{name}: steps before the last checkpoint were repeated"
-        done = [one for rank in range(2) for one in run.reports(rank) if one["event"] == "done"]
-    return {name: {one["sha256"] for one in done if one["example"] == name} for name in EXAMPLES}
 
 
 @pytest.fixture(scope="module")
@@ -47,6 +26,18 @@ def test_a_fault_in_each_example_changes_no_parameter(tmp_path: Path, calm: dict
 def test_a_rank_saves_its_last_step_before_its_host_goes_away(tmp_path: Path, calm: dict[str, set[str]]) -> None:
     found = trained(tmp_path, "transformers:term", "Lightning:term", repeated=0)
     assert found == {**calm, "Accelerate": set()}
+
+
+def test_accelerate_trains_the_bits_of_the_unported_script(tmp_path: Path) -> None:
+    """Its schedule steps once for each rank."""
+    digest, _ = unported_accelerate()
+    assert trained(tmp_path, "Accelerate:kill", changes=NO_CHANCE)["Accelerate"] == {digest}
+
+
+def test_a_schedule_in_the_accelerate_loop_of_release_0_2_0_is_refused(tmp_path: Path) -> None:
+    terminal = old_accelerate_loop(tmp_path, "cpu", "schedule")
+    assert "Accelerate steps a prepared schedule 2 times" in terminal
+    assert "live_state(" in terminal
 
 
 @pytest.mark.proof

@@ -1,6 +1,6 @@
 """Runs examples of docs/frameworks.md one after the other, and lets rank 1 fail once in those with a fault.
 
-    train_framework.py OUT transformers Lightning:raise Accelerate:kill [--unwrapped] [--stateful]
+    train_framework.py OUT transformers Lightning:raise Accelerate:kill [--unwrapped] [--stateful] [--replace OLD NEW]
 
 The examples know nothing of this: the fault comes from a hook that torch calls after each step of an optimizer.
 """
@@ -26,6 +26,7 @@ parser.add_argument("out", type=Path)
 parser.add_argument("examples", nargs="+", metavar="HEADING[:FAULT]", help="the fault is kill, raise or term")
 parser.add_argument("--unwrapped", action="store_true", help="for --restart-policy any-failed")
 parser.add_argument("--stateful", action="store_true", help="with torchdata's StatefulDataLoader")
+parser.add_argument("--replace", nargs=2, action="append", default=[], help="a text in the examples that have it")
 
 
 class Example:
@@ -41,9 +42,11 @@ class Example:
         self._steps = 0
         self._optimizer: Optimizer | None = None
 
-    def run(self, *, unwrapped: bool, stateful: bool) -> None:
+    def run(self, *, unwrapped: bool, stateful: bool, replace: list[list[str]]) -> None:
         """Runs the example, and reports the digest of the parameters that it has trained."""
         names = {"__name__": "__main__"}
+        for old, new in replace:
+            self._code = self._code.replace(old, new)
         if unwrapped:
             self._code = self._code.replace("@seamark.Wrapper()", "@seamark.unwrapped")
         if stateful:
@@ -57,7 +60,7 @@ class Example:
         # A process that replaces another one takes no part in the examples that are over.
         if self._optimizer is not None:
             parameters = [one for group in self._optimizer.param_groups for one in group["params"]]
-            content = b"".join(one.detach().numpy().tobytes() for one in parameters)
+            content = b"".join(one.detach().cpu().numpy().tobytes() for one in parameters)
             report("done", example=self._heading, sha256=hashlib.sha256(content).hexdigest())
 
     def _after_step(self, optimizer: Optimizer, args: object, kwargs: object) -> None:
@@ -86,4 +89,4 @@ if __name__ == "__main__":
     os.chdir(options.out)
     for one in options.examples:
         heading, _, fault = one.partition(":")
-        Example(heading, fault).run(unwrapped=options.unwrapped, stateful=options.stateful)
+        Example(heading, fault).run(unwrapped=options.unwrapped, stateful=options.stateful, replace=options.replace)

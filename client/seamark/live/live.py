@@ -19,6 +19,7 @@ from seamark.checkpoints import CheckpointError
 from seamark.environment import NODE
 from seamark.inprocess import nccl
 from seamark.inprocess.exceptions import RestartInterrupt
+from seamark.live.accelerate_rules import AccelerateRules
 from seamark.live.agreement import InMemory, Introduction, Shard, agree
 from seamark.live.building import build_to_load
 from seamark.live.data import Batch, Batches
@@ -112,6 +113,7 @@ class Live:
             kept = call.kept_live = None
         elif kept and kept.state is not self.state:
             self.state.load(kept.state.packed())
+        self.accelerate_rules: AccelerateRules = AccelerateRules(self.state)
         self._parts: list[Shard] = parts if plan.step is not None else gather(self.state.shard)
         """By rank: the part of the model that it has."""
         self._saved = SavedStates(directory, memory, self._parts, hosts)
@@ -263,6 +265,7 @@ class Live:
         if self._others:
             self._others.warn_of_changes()
         self._left_gradients.before_commit(self.step)
+        self.accelerate_rules.before_commit(self.step)
         self._positions.keep(self.step + 1)
         self._updates = updates
         all_ready, host_goes_away = self._vote(ready=self.state.buffers.share())
@@ -274,6 +277,7 @@ class Live:
         with self._call.atomic():
             self.update()
         self._left_gradients.after_commit()
+        self.accelerate_rules.after_commit(self.step - 1)
         if not self._is_plain:
             # Raises a TypeError that names the value. Without this check, the first fault or restart would show it.
             pack({**self.state.packed(), POSITIONS: self._positions.plain(self.step)})
@@ -392,7 +396,7 @@ def _kept_state(kept: Live, updates: bool, build: Callable[[], Mapping[str, Any]
     """The objects that this rank had before the fault; new ones without their state if the model is sharded."""
     kept.state.restore_parameters()
     if updates:
-        with kept._call.atomic():
+        with kept._call.atomic(), kept.accelerate_rules.as_at_the_commit():
             kept.update()
     kept.state.settings.put_back()
     if not kept.state.is_sharded:

@@ -44,7 +44,7 @@ def check_settings(state: TrainingState, step: int) -> None:
 def check_owners(state: TrainingState, updates: Iterable[Callable[[], object]]) -> None:
     """Raises a RuntimeError if a function changes an object whose state would be lost after a fault."""
     for owner in (owner for update in updates for owner in _owners(update)):
-        if not state.has(owner):
+        if not state.has(owner) and not state.has(_unprepared(owner)):
             kind = type(owner).__name__
             article = "an" if kind[0] in "AEIOU" else "a"
             raise RuntimeError(
@@ -113,4 +113,11 @@ def _owners(update: Callable[[], object]) -> Iterator[object]:
         for cell in update.__closure__ or ():
             with suppress(ValueError):  # the variable has no value yet
                 used.append(cell.cell_contents)
-        yield from (one for one in used if isinstance(one, torch.optim.Optimizer | LRScheduler | torch.nn.Module))
+        with_state = torch.optim.Optimizer | LRScheduler | torch.nn.Module
+        yield from (one for one in used if isinstance(_unprepared(one), with_state))
+
+
+def _unprepared(owner: object) -> object:
+    """The optimizer or schedule inside an object from Accelerate's ``prepare``, which has no state of its own."""
+    inside = {"AcceleratedOptimizer": "optimizer", "AcceleratedScheduler": "scheduler"}.get(type(owner).__name__)
+    return getattr(owner, inside) if inside else owner

@@ -1,0 +1,61 @@
+"""Live state for a training loop with Accelerate.
+
+    from seamark.integrations.accelerate import live_state
+
+    @seamark.Wrapper()
+    def main(call: seamark.CallWrapper) -> None:
+        accelerator = Accelerator()
+        live = live_state(accelerator, call, build, "ckpt")
+        model, optimizer, schedule = accelerator.prepare(live.model, live.optimizer, live.schedule)
+        for step in live.steps(1000):
+            accelerator.backward(loss(model, step))
+            live.commit(optimizer.step, schedule.step, optimizer.zero_grad)
+
+The prepared optimizer and schedule do their own work, so the training is that of the script without Seamark.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from torch import nn
+
+from seamark.inprocess.call_wrapper import CallWrapper
+from seamark.live.live import Live
+
+SCALER = "accelerator.scaler"
+"""The name of the accelerator's GradScaler in the state."""
+
+
+def live_state(
+    accelerator: Any, call: CallWrapper, build: Callable[[], Mapping[str, Any]], directory: str = "", **options: Any
+) -> Live:
+    """`CallWrapper.live` with the accelerator's GradScaler in the state, and with the models on its device.
+
+    Args:
+        accelerator: an ``accelerate.Accelerator`` that was made in the wrapped function.
+        call: what the wrapped function received.
+        build: returns the objects with a state, by name. Prepare them after this call.
+        directory: for checkpoints. Empty: none are written.
+        options: ``every`` and ``seed`` of ``call.live``.
+    """
+
+    def build_for_accelerator() -> Mapping[str, Any]:
+        objects = build()
+        if not isinstance(objects, Mapping):
+            return objects  # type: ignore[unreachable] # call.live says what is wrong with it.
+        for one in objects.values():
+            if isinstance(one, nn.Module) and accelerator.device_placement:
+                one.to(accelerator.device)
+        return objects if accelerator.scaler is None else {**objects, SCALER: accelerator.scaler}
+
+    live = call.live(build_for_accelerator, directory, **options)
+    live.accelerate_rules.is_ported = True
+    # After a fault the accelerator is new, but a process that has lived through it has the objects of the old one.
+    accelerator.scaler = live.state.objects.get(SCALER)
+    for _, model in live.state.models():
+        # Otherwise each restart would add a layer of autocast to the model, or prepare() would leave out DDP.
+        accelerator.unwrap_model(model, keep_fp32_wrapper=False)
+        vars(model).pop("_is_accelerate_prepared", None)
+    return live
