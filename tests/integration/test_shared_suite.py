@@ -8,6 +8,7 @@ import os
 import shlex
 import sys
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 from standalone import wait_for
@@ -41,6 +42,10 @@ class Member:
         command = shlex.join([sys.executable, "-m", "seamarkd.cli", *arguments])
         shell = f"{command} > /dev/null 2>&1 &"
         self._machine.as_user(self._uid, "bash", "-c", shell, group=self._group, **SHARED)
+
+    def first_line(self, job: str) -> str:
+        """The first line in the job's logs; empty until there is one."""
+        return self.seamark("logs", job)[1].partition("\n")[0]
 
     def jobs(self) -> dict[str, str]:
         """The state of each job that this user sees."""
@@ -102,6 +107,23 @@ def test_each_job_runs_as_the_user_who_submitted_it(machine: Host) -> None:
 
         code, said, problems = alice.seamark("down")
         assert (code, "stopping job long" in said) == (0, True), problems
+    finally:
+        for user in (alice, bob, root):
+            user.seamark("down")
+
+
+def test_the_jobs_of_two_users_get_different_gpus(machine: Host) -> None:
+    script = machine.root / "tmp/gpus.py"
+    script.write_text("import os, time; print(os.environ.get('CUDA_VISIBLE_DEVICES'), flush=True); time.sleep(600)")
+    script.chmod(0o644)
+    root, alice, bob = (Member(machine, uid) for uid in (0, ALICE, BOB))
+    try:
+        for uid in (0, ALICE, BOB):
+            done = machine.seamark(uid, "up", group=GROUP.gr_gid, CUDA_VISIBLE_DEVICES="MIG-a,MIG-b", **SHARED)
+            assert done.returncode == 0, done
+        for user, name, gpu in ((alice, "hers", "MIG-a"), (bob, "his", "MIG-b")):
+            user.begin(*RUN, "--name", name, "--gpu-binding", "single", "/tmp/gpus.py")
+            assert wait_for("its log", partial(user.first_line, name)) == f"[rank 0] {gpu}"
     finally:
         for user in (alice, bob, root):
             user.seamark("down")

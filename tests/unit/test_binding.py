@@ -13,16 +13,16 @@ from hypothesis import strategies as st
 from test_agent_core import roster, spec
 
 from seamark.protocol.messages import CpuBinding, Slot
-from seamarkd.agent.actions.start_workers import environment
+from seamarkd.agent.actions import start_workers
 from seamarkd.agent.host.binding import (
     Cpu,
     Topology,
     cpu_sets,
     parse_list,
     read_topology,
-    single_gpu,
     with_visible_gpus,
 )
+from seamarkd.config.slots import AgentGpus
 
 
 def machine(nodes: list[str], *, sockets: int, smt: int, cache: int, gpus: tuple[int, ...] = ()) -> Topology:
@@ -142,32 +142,34 @@ def test_every_rank_gets_processors_of_the_host(topology: Topology, count: int, 
 
 
 @pytest.mark.parametrize(
-    ("variable", "gpus"),
-    [("", ()), ("4,0", (1, 0)), ("7", (1,)), ("GPU-8932f937,1", (-1, 0)), ("9", (-1,)), (" 1 , 5 ", (0, 1))],
+    ("names", "gpus"),
+    [
+        ([], ()),
+        (["4", "0"], (1, 0)),
+        (["7"], (1,)),
+        (["9"], (-1,)),
+        (["GPU-8932f937", "1"], (-1, 0)),
+        (["GPU-6a-ff", "GPU-2a", "MIG-6a"], (1, 0, -1)),
+    ],
 )
-def test_the_gpus_that_a_job_sees(variable: str, gpus: tuple[int, ...]) -> None:
-    assert with_visible_gpus(DGX_H100, {"CUDA_VISIBLE_DEVICES": variable}).gpus == gpus
-    assert with_visible_gpus(DGX_H100, {}) == DGX_H100
+def test_the_gpus_that_a_job_sees(names: list[str], gpus: tuple[int, ...]) -> None:
+    host = msgspec.structs.replace(DGX_H100, uuids=tuple(f"GPU-{number}a-ff" for number in range(8)))
+    assert with_visible_gpus(host, names).gpus == gpus
+    assert with_visible_gpus(host, None) == host
 
 
 @pytest.mark.parametrize(
-    ("binding", "env", "expected"),
-    [
-        ("none", {}, None),
-        ("none", {"CUDA_VISIBLE_DEVICES": "2,3"}, "2,3"),
-        ("single", {}, "1"),
-        ("single", {"CUDA_VISIBLE_DEVICES": "2,3"}, "3"),
-        ("single", {"CUDA_VISIBLE_DEVICES": "GPU-a, GPU-b"}, "GPU-b"),
-        ("single", {"CUDA_VISIBLE_DEVICES": "2"}, ""),
-    ],
+    ("env", "assigned", "node"),
+    [({}, {}, 0), ({}, {"here": ["6", "7"]}, 1), ({"CUDA_VISIBLE_DEVICES": "0, 5"}, {"elsewhere": ["0", "1"]}, 1)],
 )
-def test_which_gpu_a_rank_sees(binding: str, env: dict[str, str], expected: str | None) -> None:
-    job = msgspec.structs.replace(spec(), gpu_binding=binding, env=env)
-    there = msgspec.structs.replace(roster(), spec=job)
-    found = environment(there, Slot("job/1", 1, 1, "here", 0), "i", "a", Path("d"))
-    assert found.get("CUDA_VISIBLE_DEVICES") == expected
-    if binding == "single":
-        assert single_gpu(env, 1) == expected
+def test_a_rank_is_bound_to_the_numa_node_of_the_gpu_that_it_has(
+    monkeypatch: pytest.MonkeyPatch, env: dict[str, str], assigned: dict[str, list[str]], node: int
+) -> None:
+    monkeypatch.setattr(start_workers, "host_topology", lambda: DGX_H100)
+    job = msgspec.structs.replace(spec(), cpu_binding="node", env=env)
+    there = msgspec.structs.replace(roster(), spec=job, gpus=assigned)
+    found = start_workers.cpus(there, Slot("job/1", 1, 1, "here", 0), AgentGpus())
+    assert found == sorted(cpu.number for cpu in DGX_H100.cpus if cpu.node == node)
 
 
 # --- reading the topology
@@ -206,11 +208,12 @@ def test_gpus_and_their_nodes_are_read_without_those_of_other_containers(tmp_pat
             ("0001:01:00.0", "1", True),
         ]
     ):
-        put(tmp_path, f"proc/driver/nvidia/gpus/{address}/information", f"Model: X\nDevice Minor: \t {number}")
+        about = f"Model: X\nGPU UUID: \t GPU-{number}f\nBus Location: \t {address}\nDevice Minor: \t {number}"
+        put(tmp_path, f"proc/driver/nvidia/gpus/{address}/information", about)
         put(tmp_path, f"sys/bus/pci/devices/{address}/numa_node", node)
         if here:
             put(tmp_path, f"dev/nvidia{number}", "")
-    assert read_topology(tmp_path, [0]) == Topology((Cpu(0, 0, -1, 0, -1),), (0, -1, 1))
+    assert read_topology(tmp_path, [0]) == Topology((Cpu(0, 0, -1, 0, -1),), (0, -1, 1), ("GPU-0f", "GPU-2f", "GPU-3f"))
 
 
 def test_the_largest_cache_that_holds_data_makes_a_core_complex(tmp_path: Path) -> None:

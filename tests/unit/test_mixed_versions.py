@@ -59,6 +59,8 @@ NEW = {
     *("ProbeNodes", "NodesProbed", "PrepareFailed.unexpected"),
     *("ListLogs", "LogList", "RankLog", "ReadLog", "LogPiece"),
     *("ShardDecision.unix",),
+    *("NodeHello.gpus", "NodeGpus", "Roster.gpus"),
+    *("CoordinatorStatus.gpus", "GpuUse", "NodeStatus.gpus", "NodeStatus.free_gpus"),
 }
 """Messages and fields that release 0.1.0 refuses. Whoever sends one asks ``takes_new_fields`` first, or knows otherwise
 that the receiver is newer."""

@@ -27,6 +27,7 @@ from seamarkd.common.unexpected import report_unexpected
 from seamarkd.config.default_suite import lasting_name
 from seamarkd.config.directories import private
 from seamarkd.config.settings import SettingsError
+from seamarkd.config.slots import agent_gpus
 from seamarkd.errors import StateError
 from seamarkd.exit_codes import TERMINATED
 from seamarkd.metrics.reading import Finish
@@ -145,6 +146,7 @@ def command(
             context,
             node=name,
             slots=chosen.slots,
+            gpus=agent_gpus(os.environ),
             run_directory=directory,
             state=state.path,
             lighthouse=chosen.lighthouse.address,

@@ -14,7 +14,7 @@ import zmq
 
 from seamark.environment import LIGHTHOUSE_ADDRESS, LIGHTHOUSE_EVENTS, SECURITY_KEYS
 from seamark.protocol.keys import Key
-from seamark.protocol.messages import NodesProbed
+from seamark.protocol.messages import NodeGpus, NodesProbed
 from seamarkd.agent.actions.answer_logs import LogAnswers
 from seamarkd.agent.actions.checkpoints import CheckpointNews
 from seamarkd.agent.actions.exits import Exits
@@ -54,6 +54,7 @@ from seamarkd.agent.rules.effects import (
     WatchWorker,
 )
 from seamarkd.common.worker_exits import PREEMPTION_GRACE
+from seamarkd.config.slots import AgentGpus
 
 log = logging.getLogger(__name__)
 
@@ -79,6 +80,7 @@ class AgentShell:
         keys: the directory with the keys of a Manager or a listener in a worker; None without keys.
         logs: how much of the workers' output is kept.
         health: the checks that must pass before this node takes workers.
+        gpus: the GPUs that jobs get; by default each job's own environment decides.
     """
 
     def __init__(
@@ -99,10 +101,12 @@ class AgentShell:
         keys: Path | None = None,
         logs: LogLimits = LogLimits(),  # noqa: B008 - frozen
         health: HealthChecks = HealthChecks(),  # noqa: B008 - frozen
+        gpus: AgentGpus = AgentGpus(),  # noqa: B008 - frozen
     ) -> None:
         self.core = core = Agent(node, lambda: secrets.token_hex(8))
         self._host = host
         self.slots = slots
+        self._gpus = NodeGpus(list(gpus.names), list(gpus.variables)) if gpus.known else None
         state = state or run_directory
         records = JobRecords(state / "jobs")
         self._records = records.read()
@@ -129,7 +133,7 @@ class AgentShell:
         for job in sorted(leftovers.jobs):
             log.warning("job %s runs here without a record of it: a start of it here ends those processes first", job)
         self._keepers = keepers = Keepers(
-            parts, exits, directory=run_directory, epoch=epoch, linger=linger, leftovers=leftovers
+            parts, exits, directory=run_directory, epoch=epoch, linger=linger, leftovers=leftovers, gpus=gpus
         )
         self._workers = WorkerStarter(
             parts,
@@ -144,6 +148,7 @@ class AgentShell:
             defaults={LIGHTHOUSE_ADDRESS: lighthouse, LIGHTHOUSE_EVENTS: events},
             # The job's value is a path on the host from which the job was submitted.
             overrides={SECURITY_KEYS: str(keys)} if keys is not None else {},
+            gpus=gpus,
         )
         self._stores = StoreStarter(parts, keepers, exits, host, sockets.address)
         self._stopper = Stopper(parts, exits, news)
@@ -158,7 +163,7 @@ class AgentShell:
         """
         await asyncio.gather(*(self._recovery.recover(record) for record in self._records))
         # After the recovery: the agent would refuse workers that it doesn't know, and they would end.
-        await self._sockets.start(self._host, self.slots)
+        await self._sockets.start(self._host, self.slots, self._gpus)
         self._sockets.repeat(self._progress.report_progress)
         self._sockets.repeat(self._progress.look_for_hangs)
         if self._availability.has_checks:

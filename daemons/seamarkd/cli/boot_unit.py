@@ -7,9 +7,18 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from seamark.default_addresses import SESSION_DIRECTORIES
-from seamarkd.config.slots import AMD_VARIABLES, NVIDIA_VARIABLES
+from seamarkd.config.slots import AMD_VARIABLES, NVIDIA_VARIABLES, ORDER_VARIABLE
 
-VARIABLES = ("HOME", "PATH", "LD_LIBRARY_PATH", "XDG_RUNTIME_DIR", "XDG_STATE_HOME", *NVIDIA_VARIABLES, *AMD_VARIABLES)
+VARIABLES = (
+    "HOME",
+    "PATH",
+    "LD_LIBRARY_PATH",
+    "XDG_RUNTIME_DIR",
+    "XDG_STATE_HOME",
+    *NVIDIA_VARIABLES,
+    *AMD_VARIABLES,
+    ORDER_VARIABLE,
+)
 """By these the daemons find their directories, programs and GPUs. systemd does not know those of a login."""
 
 

@@ -190,8 +190,8 @@ class NodeRange(click.ParamType[tuple[int, int]]):
     type=click.Choice(get_args(GpuBinding)),
     default="none",
     show_default=True,
-    help="single: each rank sees only the GPU of its local rank, as cuda:0 (CUDA_VISIBLE_DEVICES). none: each rank "
-    "sees all GPUs, as in torchrun.",
+    help="single: each rank sees only its own GPU, as cuda:0 (CUDA_VISIBLE_DEVICES). none: each rank sees all GPUs "
+    "of its node, those of its job first, and chooses one by LOCAL_RANK.",
 )
 @click.option(
     "--independent",

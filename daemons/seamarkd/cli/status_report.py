@@ -12,6 +12,7 @@ from seamark.protocol.messages import (
     CoordinatorStatus,
     DatasetStatus,
     FailureEvent,
+    GpuUse,
     GroupMember,
     GroupStatus,
     HeadStatus,
@@ -84,6 +85,8 @@ class Report:
     """Information that is no warning."""
     daemons: list[Row] = field(default_factory=list)
     nodes: list[Row] = field(default_factory=list)
+    gpus: list[Row] = field(default_factory=list)
+    """For each node: the GPUs of each job, and the free ones."""
     jobs: list[Row] = field(default_factory=list)
     members: dict[str, list[Row]] = field(default_factory=dict)
     """By job."""
@@ -150,6 +153,7 @@ def assess(
         _refusals(report, "the coordinator", coordinator.dropped, coordinator.dropped_ago)
         for node in coordinator.nodes:
             _refusals(report, f"the agent of node {node.node}", node.refused, node.refused_ago)
+        report.gpus = _gpus(coordinator)
         _jobs(report, coordinator, lighthouse.waiting if isinstance(lighthouse, LighthouseStatus) else {})
     if isinstance(lighthouse, LighthouseStatus):
         for group in lighthouse.groups:
@@ -281,6 +285,18 @@ def _node_state(report: Report, beat: NodeHealth, silent_after: float, place: No
     if cut_off:
         report.problems.append(f"node {beat.node} {cut_off}")
     return verdict or draining or unhealthy or cut_off or "ok", bool(verdict or unhealthy or cut_off)
+
+
+def _gpus(coordinator: CoordinatorStatus) -> list[Row]:
+    uses: dict[tuple[str, str], list[GpuUse]] = {}
+    for use in coordinator.gpus:
+        uses.setdefault((use.node, use.job), []).append(use)
+    rows = [
+        Row((node, ",".join(use.gpu for use in found), job, ",".join(str(use.rank) for use in found)))
+        for (node, job), found in uses.items()
+    ]
+    rows += [Row((node.node, ",".join(node.free_gpus), "(free)", "")) for node in coordinator.nodes if node.free_gpus]
+    return sorted(rows, key=lambda row: row.cells[0])
 
 
 def _jobs(report: Report, coordinator: CoordinatorStatus, waiting: dict[str, str]) -> None:

@@ -15,6 +15,7 @@ JOBS_WITH_RANKS = 10
 """Without --verbose: jobs whose ranks are shown."""
 DAEMONS = ("daemon", "state", "pid", "up for", "version", "epoch", "problem")
 NODES = ("node", "slots used", "last beat", "agent version", "faults", "since", "state")
+GPUS = ("node", "GPUs", "job", "ranks")
 JOBS = ("job", "user", "submitted", "state", "iteration", "restarts", "ranks", "step", "details")
 DATASETS = ("job", "data set", "shards", "progress", "done", "leased", "quarantined", "failed", "skipped batches")
 RANKS = ("rank", "node", "pid", "state", "step")
@@ -27,9 +28,11 @@ def draw(report: Report, *, verbose: bool = False) -> Group:
     parts += [Text(printable(remark)) for remark in report.remarks]
     if report.daemons:
         parts.append(_table(DAEMONS, report.daemons, () if verbose else (DAEMONS.index("epoch"),)))
-    limit = len(report.nodes) + len(report.jobs) if verbose else ROWS_SHOWN
+    limit = len(report.nodes) + len(report.gpus) + len(report.jobs) if verbose else ROWS_SHOWN
     if report.nodes:
         parts += _worst(NODES, report.nodes, limit, _empty(NODES, report.nodes, "agent version", "faults", "since"))
+    if report.gpus:
+        parts += _worst(GPUS, report.gpus, limit)
     if report.jobs:
         parts += _worst(JOBS, report.jobs, limit, _empty(JOBS, report.jobs, "user", "submitted"))
     if report.datasets:

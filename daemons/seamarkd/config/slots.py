@@ -1,4 +1,6 @@
-"""The default of ``agent.slots``: one worker for each GPU; without GPUs, one for each processor, and at least 8.
+"""The GPUs of an agent, and the default of ``agent.slots``.
+
+That is one worker for each GPU; without GPUs, one for each processor, and at least 8.
 
 GPUs are counted by their device files. torch and the driver would create a CUDA context in the agent, which takes GPU
 memory from the workers.
@@ -6,15 +8,19 @@ memory from the workers.
 
 from __future__ import annotations
 
+import math
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 FEWEST_WITHOUT_GPUS = 8
-NVIDIA_VARIABLES = ("CUDA_VISIBLE_DEVICES",)
-AMD_VARIABLES = ("HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES")
+CUDA_VARIABLE = "CUDA_VISIBLE_DEVICES"
+NVIDIA_VARIABLES = (CUDA_VARIABLE,)
+AMD_VARIABLES = ("HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", CUDA_VARIABLE)
 """The first one that is set is used, as in torch."""
+ORDER_VARIABLE = "CUDA_DEVICE_ORDER"
+"""It says which GPU a number means."""
 
 
 class Gpus(NamedTuple):
@@ -28,6 +34,21 @@ class Gpus(NamedTuple):
     mig_devices: int = 0
 
 
+class AgentGpus(NamedTuple):
+    """The GPUs that an agent has for jobs. The default is an agent that knows of none."""
+
+    names: tuple[str, ...] = ()
+    variables: tuple[str, ...] = NVIDIA_VARIABLES
+    """The environment variables that select GPUs of this make."""
+    environment: tuple[tuple[str, str], ...] = ()
+    """The agent's own variables that give these names their meaning."""
+
+    @property
+    def known(self) -> bool:
+        """Whether the agent has GPUs, or was told to use none."""
+        return bool(self.names or first_set(dict(self.environment), self.variables))
+
+
 def automatic_slots(gpus: Gpus, processors: int) -> int:
     """The slots of a node without ``agent.slots``."""
     return gpus.visible or max(FEWEST_WITHOUT_GPUS, processors)
@@ -38,35 +59,69 @@ def find_gpus(environ: Mapping[str, str], root: Path = Path("/"), *, rocm: bool 
 
     AMD GPUs count only if torch is built for ROCm: many processors have one for graphics.
     """
-    nvidia = sum(path.name[len("nvidia") :].isdecimal() for path in root.glob("dev/nvidia*"))
-    if nvidia:
-        mig_devices = sum(1 for _ in root.glob("proc/driver/nvidia/capabilities/gpu*/mig/gi*/ci*/access"))
-        return _limited(nvidia, environ, NVIDIA_VARIABLES)._replace(mig_devices=mig_devices)
-    amd = sum(_is_amd_gpu(path, root) for path in root.glob("sys/class/kfd/kfd/topology/nodes/*"))
-    if amd and (_torch_for_rocm() if rocm is None else rocm):
-        return _limited(amd, environ, AMD_VARIABLES)
-    return Gpus()
+    installed, variables = _installed(root, rocm)
+    if not installed:
+        return Gpus()
+    variable = first_set(environ, variables)
+    visible = visible_devices(installed, environ[variable]) if variable else installed
+    mig_devices = sum(1 for _ in root.glob("proc/driver/nvidia/capabilities/gpu*/mig/gi*/ci*/access"))
+    return Gpus(installed, visible, variable, mig_devices)
+
+
+def agent_gpus(environ: Mapping[str, str], root: Path = Path("/"), *, rocm: bool | None = None) -> AgentGpus:
+    """The GPUs of an agent with this environment: those that its variable selects, or all of the host.
+
+    Where no device files show GPUs, as in WSL, the variable is believed.
+    """
+    installed, variables = _installed(root, rocm)
+    variable = first_set(environ, variables)
+    names = _selected(installed or math.inf, environ[variable]) if variable else map(str, range(installed))
+    environment = tuple((name, environ[name]) for name in (*variables, ORDER_VARIABLE) if name in environ)
+    return AgentGpus(tuple(names), variables, environment)
+
+
+def first_set(environ: Mapping[str, str], variables: Sequence[str]) -> str:
+    """The first of these variables that is set; empty if none is."""
+    return next((name for name in variables if name in environ), "")
+
+
+def named_gpus(environ: Mapping[str, str], variables: Sequence[str]) -> list[str] | None:
+    """The names in the first of these variables that is set, valid or not; None if none is set."""
+    variable = first_set(environ, variables)
+    return [name.strip() for name in environ[variable].split(",") if name.strip()] if variable else None
+
+
+def is_gpu_name(name: str, installed: float = math.inf) -> bool:
+    """Whether this is the number of an installed GPU, a UUID, or the name of a MIG device."""
+    # The length is limited because Python refuses to convert a number with thousands of digits.
+    is_number = name.isascii() and name.isdecimal() and len(name) < 10 and int(name) < installed
+    return is_number or name.startswith(("GPU-", "MIG-"))
 
 
 def visible_devices(installed: int, names: str) -> int:
-    """How many of the installed GPUs a list such as CUDA_VISIBLE_DEVICES selects.
+    """How many of the installed GPUs a list such as CUDA_VISIBLE_DEVICES selects."""
+    return len(_selected(installed, names))
 
-    As in CUDA, the list ends before the first invalid name, and a repeated name makes it select nothing.
-    """
+
+def _selected(installed: float, names: str) -> list[str]:
+    """As in CUDA, the list ends before the first invalid name, and a repeated name makes it select nothing."""
     found: list[str] = []
     for name in (part.strip() for part in names.split(",")):
-        is_number = name.isascii() and name.isdecimal() and int(name) < installed
-        if not is_number and not name.startswith(("GPU-", "MIG-")):
+        if not is_gpu_name(name, installed):
             break
         if name in found:
-            return 0
+            return []
         found.append(name)
-    return len(found)
+    return found
 
 
-def _limited(installed: int, environ: Mapping[str, str], variables: tuple[str, ...]) -> Gpus:
-    variable = next((name for name in variables if name in environ), "")
-    return Gpus(installed, visible_devices(installed, environ[variable]) if variable else installed, variable)
+def _installed(root: Path, rocm: bool | None) -> tuple[int, tuple[str, ...]]:
+    """How many GPUs have device files, and the variables that select from them."""
+    nvidia = sum(path.name[len("nvidia") :].isdecimal() for path in root.glob("dev/nvidia*"))
+    amd = 0 if nvidia else sum(_is_amd_gpu(path, root) for path in root.glob("sys/class/kfd/kfd/topology/nodes/*"))
+    if amd and (_torch_for_rocm() if rocm is None else rocm):
+        return amd, AMD_VARIABLES
+    return nvidia, NVIDIA_VARIABLES
 
 
 def _is_amd_gpu(node: Path, root: Path) -> bool:

@@ -107,6 +107,13 @@ def present_members(job: OpenJob) -> set[str]:
     return {member for roster in job.rosters.values() for member in roster.present}.union(*job.mute.values())
 
 
+def assigned_gpus(job: OpenJob) -> dict[str, list[str]]:
+    """The job's GPUs by node. Each node is believed about its own, because an older agent tells none at all."""
+    known = newest_roster(job) or job.record
+    told = {node: roster.gpus[node] for node, roster in job.rosters.items() if node in roster.gpus}
+    return (known.gpus if known is not None else {}) | told
+
+
 def adopted(job: OpenJob, now: float) -> JobRecord:
     """The record with which the coordinator goes on. A rank that has ended without a replacement has finished.
 
@@ -150,6 +157,7 @@ def adopted(job: OpenJob, now: float) -> JobRecord:
         placement=newest.placement,
         iteration=max(known.iteration, newest.base_iteration),
         slots=newest.slots,
+        gpus=assigned_gpus(job),
         store=newest.store,
         store_node=newest.store_node,
         master_addr=newest.master_addr,

@@ -8,7 +8,7 @@ from __future__ import annotations
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from seamark.protocol.messages import Message, Roster, StopWorkers
+from seamark.protocol.messages import GpuUse, Message, NodeGpus, Roster, StopWorkers
 from seamarkd.common.effects import Send
 from seamarkd.coordinator.counts import Counts
 from seamarkd.coordinator.effects import Effect, NotifyFollowers, ToLighthouse
@@ -51,6 +51,7 @@ class Node(Struct):
     told_jobs: bool = False
     """Its agent has told which jobs run there. Only a coordinator that was restored from a copy asks for this."""
     introduced_at: float = 0.0
+    gpus: NodeGpus | None = None
 
 
 class Cluster:
@@ -74,6 +75,8 @@ class Cluster:
         """This coordinator was restored from a copy, so the nodes may run jobs that it does not know."""
         self.reserved: dict[str, dict[str, int]] = {}
         """By job and node: slots of jobs that this coordinator does not control (``inventory.py``)."""
+        self.reserved_gpus: dict[str, list[GpuUse]] = {}
+        """By job: the GPUs that go with these slots."""
         self.counts = Counts()
         self._request = epoch << REQUEST_SHIFT
 
@@ -143,7 +146,7 @@ class Cluster:
     def to_node(self, node: str, message: Message) -> list[Effect]:
         """Sends a message to one node, if it is known."""
         known = self.nodes.get(node)
-        return [Send(known.route, message)] if known else []
+        return [Send(known.route, message if known.software else message.for_first_release())] if known else []
 
     def to_nodes(self, job: Job, message: Message) -> list[Effect]:
         """Sends a message to all nodes of a job."""
@@ -179,6 +182,7 @@ class Cluster:
             store_node=job.store_node,
             submission=job.submission,
             placement=job.placement,
+            gpus=job.gpus.copy(),
         )
 
     def announce(self, now: float, job: Job) -> list[Effect]:
@@ -189,4 +193,5 @@ class Cluster:
     def announce_again(self, now: float, job: Job) -> list[Effect]:
         """Repeats the roster under the same request number, so that a late acknowledgement also counts."""
         job.roster_due = now + ROSTER_RETRY
-        return [ToLighthouse(replace(self.roster(now, job), request=job.roster_request))]
+        # The lighthouse needs no GPUs, and one of release 0.1.0 would refuse them.
+        return [ToLighthouse(replace(self.roster(now, job), request=job.roster_request, gpus={}))]

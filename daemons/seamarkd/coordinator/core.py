@@ -64,6 +64,7 @@ from seamarkd.coordinator.account_book import AccountBook
 from seamarkd.coordinator.cluster import NODE_SILENT, STOP_GRACE, SUSPENDED, UNHEARD, Cluster
 from seamarkd.coordinator.effects import Effect
 from seamarkd.coordinator.failures import Failures
+from seamarkd.coordinator.gpus import note_sharing
 from seamarkd.coordinator.inventory import Inventory
 from seamarkd.coordinator.job import ENDED, Job, JobRecord, restored, slots_by_node, uses_node
 from seamarkd.coordinator.job_copy_results import CopyResults
@@ -365,6 +366,7 @@ class Coordinator:
             effects += self._lifecycle.start_after_pause(now, job)
             effects += self._stores.tick(now, job)
             effects += self._lifecycle.stop_waiting(now, job, gone)
+        effects += [effect for job in note_sharing(cluster) for effect in cluster.notify_followers(job)]
         self.accounts.tick(now, cluster.jobs)
         return effects
 

@@ -38,6 +38,7 @@ from seamarkd.coordinator.adoption import (
     SETTLE_TIME,
     OpenJob,
     adopted,
+    assigned_gpus,
     decide,
     ended_unseen,
     newest_roster,
@@ -45,6 +46,7 @@ from seamarkd.coordinator.adoption import (
 )
 from seamarkd.coordinator.cluster import STOP_GRACE, Cluster
 from seamarkd.coordinator.effects import Effect, ToLighthouse, persist
+from seamarkd.coordinator.gpus import uses_of
 from seamarkd.coordinator.job import ENDED, Job, JobRecord, status
 from seamarkd.coordinator.lifecycle import Lifecycle
 from seamarkd.coordinator.nodes import Nodes
@@ -314,13 +316,17 @@ class Inventory:
         self._reserve(name)
 
     def _reserve(self, name: str) -> None:
-        """Keeps the slots of a job from others while it is open."""
+        """Keeps the slots and GPUs of a job from others while it is open."""
         job = self.jobs.get(name)
         places: dict[str, int] = {}
+        self._cluster.reserved_gpus.pop(name, None)
         if job is not None:
             known = newest_roster(job) or job.record
-            for slot in known.slots if known is not None else ():
-                places[slot.node] = places.get(slot.node, 0) + 1
+            if known is not None:
+                uses = uses_of(self._cluster, known.spec, known.slots, assigned_gpus(job))
+                self._cluster.reserved_gpus[name] = list(uses)
+                for slot in known.slots:
+                    places[slot.node] = places.get(slot.node, 0) + 1
             for node, members in job.mute.items():
                 places[node] = max(places.get(node, 0), len(members))
         if places:

@@ -117,6 +117,7 @@ class JobRecord(Struct, frozen=True, rename=_STORED_NAMES):
     began_at: float = -1.0
     placed_at: float = -1.0
     incident_dates: dict[int, float] = {}
+    gpus: dict[str, list[str]] = {}
 
 
 class Process(Struct):
@@ -160,6 +161,10 @@ class Job(Struct):
     sentence: str = "waits for nodes"
     notice: str = ""
     slots: list[Slot] = field(default_factory=list)
+    gpus: dict[str, list[str]] = field(default_factory=dict)
+    """By node: the GPUs that were assigned to it (``gpus.py``). They count only where it has slots."""
+    shared_gpus: str = ""
+    """Says which of its GPUs other jobs have too; empty if there is none."""
     store: StoreAddress = field(default_factory=StoreAddress)
     master_addr: str = ""
     master_port: int = 0
@@ -337,7 +342,7 @@ def status(job: Job, now: float, request: int = 0) -> JobStatus:
         step=max(job.step.values(), default=0),
         pids={member: process.pid for member, process in job.processes.items() if process.alive},
         sentence=_sentence(job, now),
-        notice=job.notice,
+        notice="; ".join(filter(None, (job.notice, job.shared_gpus))),
         result=job.result if ended else "",
         log_tail=job.log_tail if ended else [],
         incidents=job.incidents.count,

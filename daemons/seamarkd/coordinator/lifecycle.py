@@ -18,6 +18,7 @@ from seamarkd.common.unexpected import concerning
 from seamarkd.common.worker_exits import PREEMPTION_GRACE
 from seamarkd.coordinator.cluster import NODE_SILENT, STOP_GRACE, SUSPENDED, UNHEARD, Cluster
 from seamarkd.coordinator.effects import Effect, ToLighthouse, persist
+from seamarkd.coordinator.gpus import assign
 from seamarkd.coordinator.job import (
     ENDED,
     Job,
@@ -135,6 +136,8 @@ class Lifecycle:
         effects = [effect for node in sorted(former) for effect in cluster.stop_leftovers(job, node)]
         job.former_nodes = former
         job.slots = slots
+        job.gpus = {node: gpus for node, gpus in job.gpus.items() if node in nodes}
+        assign(cluster, job, nodes)
         job.placement, job.most_ranks = 0, len(slots)
         if not before:
             job.placed_at = now + cluster.unix_offset
@@ -214,7 +217,9 @@ class Lifecycle:
         cluster = self._cluster
         job.placement += 1
         found = fill(job.spec, job.slots, cluster.free(now, job), job.placement, cluster.links)
+        new_nodes = {slot.node for slot in found} - slots_by_node(job).keys()
         job.slots = sorted([*job.slots, *found], key=lambda slot: slot.rank)
+        assign(cluster, job, new_nodes)
         job.former_nodes -= {slot.node for slot in found}
         job.most_ranks = max(job.most_ranks, len(job.slots))
         where = f"ranks {listed(slot.rank for slot in found)} start on {listed({s.node: 0 for s in found})}"

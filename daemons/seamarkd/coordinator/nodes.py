@@ -84,6 +84,7 @@ class Nodes:
             user=guest,
             told_jobs=hello.told_jobs or (before is not None and before.route == route and before.told_jobs),
             introduced_at=now,
+            gpus=hello.gpus,
         )
         may_tell = cluster.asks_for_jobs and not cluster.nodes[hello.node].told_jobs
         # Release 0.1.0 names no software, and would refuse the question.

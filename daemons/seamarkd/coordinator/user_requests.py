@@ -27,6 +27,7 @@ from seamarkd.common.effects import Send
 from seamarkd.coordinator.cluster import STOP_GRACE, SUSPENDED, Cluster, Node
 from seamarkd.coordinator.common_jobs import belongs_to, difference
 from seamarkd.coordinator.effects import DeleteJob, Effect, LoadPreviousRun, persist
+from seamarkd.coordinator.gpus import GpuUses
 from seamarkd.coordinator.job import ENDED, Job, members, status
 from seamarkd.coordinator.job_details import details_of_all
 from seamarkd.coordinator.lifecycle import Lifecycle
@@ -146,7 +147,7 @@ class UserRequests:
         """The nodes and jobs. The shell adds the fields about its process."""
         cluster, history = self._cluster, self._history
         history.update(now)
-        used = cluster.used_slots()
+        used, gpus = cluster.used_slots(), GpuUses(cluster)
         return CoordinatorStatus(
             request=request,
             epoch=cluster.epoch,
@@ -155,7 +156,7 @@ class UserRequests:
             uptime=0.0,
             trouble=cluster.trouble,
             nodes=[
-                history.described(now, _node_status(now, name, node, used.get(name, 0)))
+                history.described(now, _node_status(now, name, node, used.get(name, 0), gpus))
                 for name, node in sorted(cluster.nodes.items())
                 if not history.is_absent(name)
             ],
@@ -164,6 +165,7 @@ class UserRequests:
             users={job.spec.name: job.user for job in cluster.jobs.values() if job.user},
             absent_nodes=history.absent(now),
             details=details_of_all(cluster, now),
+            gpus=gpus.all,
         )
 
     def follow(self, now: float, route: bytes, job: Job, request: FollowJob) -> list[Effect]:
@@ -187,7 +189,8 @@ class UserRequests:
         return [*effects, Send(route, status(job, now, request.request))]
 
 
-def _node_status(now: float, name: str, node: Node, used: int) -> NodeStatus:
+def _node_status(now: float, name: str, node: Node, used: int, gpus: GpuUses) -> NodeStatus:
+    names = node.gpus.names if node.gpus else []
     return NodeStatus(
         node=name,
         slots=node.slots,
@@ -197,6 +200,8 @@ def _node_status(now: float, name: str, node: Node, used: int) -> NodeStatus:
         unhealthy=node.unhealthy,
         refused_ago={reason: max(0.0, now - at) for reason, at in node.refused_at.items()},
         software=node.software,
+        gpus=names,
+        free_gpus=[gpu for gpu in names if not gpus.jobs(name, gpu)],
     )
 
 

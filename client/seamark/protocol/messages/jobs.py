@@ -63,7 +63,7 @@ class JobSpec(Part, frozen=True):
     cpu_binding: CpuBinding = "none"
     """Which processors of its node each rank gets, in torchrun's terms."""
     gpu_binding: GpuBinding = "none"
-    """``single``: each rank sees only the GPU of its local rank."""
+    """``single``: each rank sees only its own GPU."""
     runtime: SharedText = ""
     """``seamark.RuntimeConfig.to_dict()`` as JSON: how shards are retried; empty for the defaults."""
     failure_patterns: list[FailurePattern] = []
@@ -139,6 +139,12 @@ class Roster(Message, frozen=True):
     """Rises with every change of the slots in a generation."""
     present: list[Name] = []
     """From an agent: the members with a worker on its node, or with one whose exit is not acknowledged yet."""
+    gpus: dict[Name, list[str]] = {}
+    """By node: the GPUs that are assigned to the job, by local rank. On other nodes the job's environment decides."""
+
+    def for_first_release(self) -> Self:
+        """The message without the fields that release 0.1.0 refuses."""
+        return replace(self, gpus={}) if self.gpus else self
 
 
 class JobEnded(Message, frozen=True):

@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Self
 
 from msgspec import Meta
+from msgspec.structs import replace
 
-from seamark.protocol.messages.base import Count, Duration, Message, Name, Remark, Short
+from seamark.protocol.messages.base import Count, Duration, Message, Name, Part, Remark, Short
 
 ANSWER_EVERY = 10
 """The lighthouse answers one of so many beats of a known node, and all of an unknown one. An answer costs as much as
 three beats."""
+
+
+class NodeGpus(Part, frozen=True):
+    """The GPUs that an agent has for jobs."""
+
+    names: list[str]
+    """Numbers, UUIDs or names of MIG devices, as in CUDA_VISIBLE_DEVICES. Empty if the agent's variable hides all."""
+    variables: list[Short]
+    """The environment variables by which a job can name GPUs on this node. The first one that is set counts."""
 
 
 class NodeHello(Message, frozen=True):
@@ -19,6 +29,7 @@ class NodeHello(Message, frozen=True):
     The lighthouse connects to ``address`` to see whether a silent node's host lives. ``draining`` says why the node
     takes no workers and its workers leave; it is empty for a node in service. ``unhealthy`` says why the node takes no
     new jobs, although its workers go on. ``told_jobs``: the agent has just sent the rosters of all its jobs.
+    ``gpus``: None if the agent knows of no GPU.
     """
 
     type_id = 1
@@ -32,6 +43,11 @@ class NodeHello(Message, frozen=True):
     draining: Remark = ""
     unhealthy: Remark = ""
     told_jobs: bool = False
+    gpus: NodeGpus | None = None
+
+    def for_first_release(self) -> Self:
+        """The message without the fields that release 0.1.0 refuses."""
+        return replace(self, gpus=None)
 
 
 class Beat(Message, frozen=True):

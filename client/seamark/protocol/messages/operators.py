@@ -209,6 +209,19 @@ class NodeStatus(Part, frozen=True):
     """Unix time of the last change of ``state``."""
     faults: Count = 0
     """How many faults the node and its ranks had in the last seven days."""
+    gpus: list[str] = []
+    """The GPUs that its agent has for jobs."""
+    free_gpus: list[str] = []
+    """Those of them that no rank has."""
+
+
+class GpuUse(Part, frozen=True):
+    """A rank, and the GPU that it has."""
+
+    node: Name
+    gpu: str
+    job: Name
+    rank: Count
 
 
 class MemberStatus(Part, frozen=True):
@@ -284,15 +297,16 @@ class CoordinatorStatus(Message, frozen=True):
     """The daemons of a suite with a standby head."""
     details: dict[str, JobDetails] = {}
     """By job."""
+    gpus: list[GpuUse] = []
 
     def for_first_release(self) -> Self:
         """Its ``seamark status`` reports each node without a heartbeat, so the lost ones are among the others."""
         nodes = [*self.nodes, *(node for node in self.absent_nodes if node.state == "lost")]
         old = [
-            replace(node, software="", state="", reason="", since=-1.0, faults=0)
+            replace(node, software="", state="", reason="", since=-1.0, faults=0, gpus=[], free_gpus=[])
             for node in sorted(nodes, key=lambda node: node.node)
         ]
-        return replace(self, nodes=old, users={}, absent_nodes=[], heads=[], details={})
+        return replace(self, nodes=old, users={}, absent_nodes=[], heads=[], details={}, gpus=[])
 
 
 class NodeHealth(Part, frozen=True):

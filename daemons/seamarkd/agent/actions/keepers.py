@@ -13,9 +13,11 @@ from seamarkd.agent.actions.exits import Exits
 from seamarkd.agent.actions.keeper_answers import KeeperError, was_killed
 from seamarkd.agent.actions.keeper_client import KeeperClient
 from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob, other_logs
+from seamarkd.agent.host.gpus import job_environment
 from seamarkd.agent.host.leftovers import Leftovers
 from seamarkd.agent.rules.effects import StartKeeper
 from seamarkd.agent.rules.state import ProcessId
+from seamarkd.config.slots import AgentGpus, first_set
 
 log = logging.getLogger(__name__)
 
@@ -33,6 +35,7 @@ class Keepers:
         epoch: rises with every start of this agent; keepers obey the highest.
         linger: seconds that a keeper waits for another agent when this one is gone; None: for ever.
         leftovers: processes without a record, which have to end before a job's first keeper starts.
+        gpus: the agent's GPUs.
     """
 
     def __init__(
@@ -44,6 +47,7 @@ class Keepers:
         epoch: int,
         linger: float | None,
         leftovers: Leftovers,
+        gpus: AgentGpus,
     ) -> None:
         self._core, self._jobs, _, self._perform = context
         self._exits = exits
@@ -51,6 +55,7 @@ class Keepers:
         self._epoch = epoch
         self._linger = linger
         self._leftovers = leftovers
+        self._gpus = gpus
         self._loop = asyncio.get_running_loop()
 
     def of(self, job: str) -> RunningJob:
@@ -95,12 +100,15 @@ class Keepers:
         keeper_log, _ = other_logs(spec)
         self._jobs.watch_logs(job)
         await self._leftovers.end(job)
+        # A preloaded module must not touch GPUs that the agent may not use. Each worker gets its own list later.
+        inherits = self._gpus.known and not first_set(spec.env, self._gpus.variables)
+        env = job_environment(spec.env, self._gpus, [] if inherits else None)
         try:
             keeper = await start_keeper(
                 spec.python,
                 socket,
                 job=job,
-                env=spec.env,
+                env=env,
                 cwd=spec.cwd,
                 log=str(keeper_log),
                 linger=self._linger,

@@ -25,6 +25,7 @@ from seamark.protocol.messages import (
     Event,
     EventBeat,
     Message,
+    NodeGpus,
     NodeHello,
     NodeRefusals,
     Refused,
@@ -111,6 +112,7 @@ class AgentSockets:
         """The latest beat that the coordinator has answered."""
         self._first_release = True
         """Whether the coordinator is of release 0.1.0. True until it says otherwise."""
+        self._release_known = False
         self._missed_news: set[str] = set()
         """Jobs with a worker that could not be sent a failure event."""
         self._hello: NodeHello | None = None
@@ -133,12 +135,13 @@ class AgentSockets:
         self._events = Channel(subscriber, self._on_event, server=events)
         self._timers: dict[Callable[[], float], asyncio.TimerHandle] = {}
 
-    async def start(self, host: str, slots: int) -> None:
+    async def start(self, host: str, slots: int, gpus: NodeGpus | None = None) -> None:
         """Opens the workers' socket and introduces this node to the other daemons.
 
         Args:
             host: the address under which other nodes reach this one.
             slots: worker slots of the node.
+            gpus: the GPUs that the coordinator may assign.
 
         Raises:
             NotThisHostError: the agent can't listen on that host.
@@ -150,7 +153,7 @@ class AgentSockets:
             raise NotThisHostError(f"{host} is no address of this host ({error.strerror or error})") from None
         name, port = self._probe_server.sockets[0].getsockname()[:2]
         probe = f"tcp://[{name}]:{port}" if ":" in name else f"tcp://{name}:{port}"
-        self._hello = NodeHello(self._core.node.name, self._incarnation, probe, slots, SOFTWARE)
+        self._hello = NodeHello(self._core.node.name, self._incarnation, probe, slots, SOFTWARE, gpus=gpus)
         self._introduce_to(self._lighthouse)
         self.repeat(self._tick)
         self.repeat(self._beat)
@@ -236,9 +239,16 @@ class AgentSockets:
         return socket
 
     def _introduce_to(self, daemon: Channel | None, *, told_jobs: bool = False) -> None:
-        if self._hello is not None and daemon is not None:
-            node = self._core.node
-            daemon.send(replace(self._hello, draining=node.draining, unhealthy=node.unhealthy, told_jobs=told_jobs))
+        if self._hello is None or daemon is None:
+            return
+        node = self._core.node
+        hello = replace(self._hello, draining=node.draining, unhealthy=node.unhealthy, told_jobs=told_jobs)
+        if daemon is self._lighthouse:
+            daemon.send(replace(hello, gpus=None))
+        elif self._release_known or hello.gpus is None:
+            # Release 0.1.0 refuses GPUs, and a later one would start jobs without them. So a node with GPUs waits for
+            # the answer to its first beat, which shows the release and asks for this introduction.
+            self.send_to_coordinator(hello)
 
     # --- receiving -----------------------------------------------------------------------------------------
 
@@ -271,6 +281,7 @@ class AgentSockets:
     def _on_coordinator(self, route: bytes, message: Message) -> None:
         if isinstance(message, BeatAnswer | Welcome) and self._coordinator is not None:
             self._first_release = not takes_new_fields(self._coordinator.sender_release)
+            self._release_known = True
         if isinstance(message, BeatAnswer):
             self._answered = max(self._answered, message.sequence)
         match message:

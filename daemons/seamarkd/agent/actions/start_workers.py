@@ -25,8 +25,9 @@ from seamarkd.agent.actions.keeper_client import KeeperClient
 from seamarkd.agent.actions.keepers import Keepers
 from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob, WorkerProcess
 from seamarkd.agent.actions.worker_watch import WorkerWatch
-from seamarkd.agent.host.binding import VISIBLE_DEVICES, cpu_sets, host_topology, single_gpu, with_visible_gpus
+from seamarkd.agent.host.binding import cpu_sets, host_topology, with_visible_gpus
 from seamarkd.agent.host.error_files import make_room
+from seamarkd.agent.host.gpus import job_environment, with_single_gpu
 from seamarkd.agent.host.log_directories import record_log_directory
 from seamarkd.agent.host.log_files import log_path, remove_outdated
 from seamarkd.agent.host.log_limits import LogLimits
@@ -34,6 +35,7 @@ from seamarkd.agent.host.own_logs import create_log
 from seamarkd.agent.rules.effects import StartWorker
 from seamarkd.agent.rules.hang import attempt_timeout
 from seamarkd.common.worker_exits import NOT_STARTED
+from seamarkd.config.slots import AgentGpus, named_gpus
 
 log = logging.getLogger(__name__)
 
@@ -55,6 +57,7 @@ class WorkerStarter:
         errors: the file to which a worker may write the exception that ends it.
         defaults: environment variables that the job may override.
         overrides: environment variables that override the job's.
+        gpus: the agent's GPUs.
     """
 
     def __init__(
@@ -70,6 +73,7 @@ class WorkerStarter:
         errors: Callable[[str, str], Path],
         defaults: Mapping[str, str],
         overrides: Mapping[str, str],
+        gpus: AgentGpus,
     ) -> None:
         self._core, self._jobs, self._tasks, self._perform = context
         self._keepers = keepers
@@ -81,6 +85,7 @@ class WorkerStarter:
         self._errors = errors
         self._defaults = dict(defaults)
         self._overrides = dict(overrides)
+        self._gpus = gpus
 
     async def start(self, order: StartWorker) -> None:
         """Has the keeper start a worker. If the keeper is killed meanwhile, the next keeper starts it."""
@@ -150,7 +155,7 @@ class WorkerStarter:
         if roster.generation >= self._log_limits.generations:
             remove_outdated(path, self._log_limits.generations)
         self._jobs.watch_logs(order.job)
-        variables = environment(roster, slot, order.incarnation, self._address, self._digests(order.job))
+        variables = environment(roster, slot, order.incarnation, self._address, self._digests(order.job), self._gpus)
         variables[names.SNAPSHOT_DIR] = str(self._snapshots(order.job))
         variables[names.ERROR_FILE] = str(make_room(self._errors(order.job, order.incarnation)))
         handle = await keeper.start_worker(
@@ -162,7 +167,7 @@ class WorkerStarter:
             log=str(path),
             num_threads=threads_per_worker(roster.spec),
             module=roster.spec.module,
-            cpus=cpus(roster, slot),
+            cpus=cpus(roster, slot, self._gpus),
         )
         ended = handle.process.status is not None or order.incarnation in running.early_exits
         if ended or order.incarnation in running.workers:
@@ -189,17 +194,20 @@ class WorkerStarter:
         )
 
 
-def environment(roster: Roster, slot: Slot, incarnation: str, address: str, digests: Path) -> dict[str, str]:
+def environment(
+    roster: Roster, slot: Slot, incarnation: str, address: str, digests: Path, gpus: AgentGpus
+) -> dict[str, str]:
     """The variables of one worker: the job's, those that torchrun sets, and Seamark's.
 
     Args:
         roster, slot, incarnation: which worker.
         address: the agent's socket for workers.
         digests: the file in which the job's workers note the checkpoints that they have hashed.
+        gpus: the agent's GPUs.
     """
     spec = roster.spec
     local_world_size = sum(other.node == slot.node for other in roster.slots)
-    env = dict(spec.env)
+    env = job_environment(spec.env, gpus, roster.gpus.get(slot.node))
     if interface := _interface(roster):
         env |= torch_sockets(interface, env)
     env |= {
@@ -228,7 +236,7 @@ def environment(roster: Roster, slot: Slot, incarnation: str, address: str, dige
     if names.VIRTUAL_LOCAL_RANK in spec.env:
         env["LOCAL_RANK"] = "0"
     if spec.gpu_binding == "single":
-        env[VISIBLE_DEVICES] = single_gpu(spec.env, slot.local_rank)
+        env = with_single_gpu(env, gpus.variables, slot.local_rank)
     if roster.state:
         env[SHARED_STATE] = roster.state
     if spec.checkpoint_dir:
@@ -272,11 +280,12 @@ def threads_per_worker(spec: JobSpec) -> int:
     return max(1, (os.cpu_count() or 1) // spec.nproc_per_node)
 
 
-def cpus(roster: Roster, slot: Slot) -> list[int]:
+def cpus(roster: Roster, slot: Slot, gpus: AgentGpus) -> list[int]:
     """The processors that a worker is bound to; empty if it is not bound."""
     spec = roster.spec
     if spec.cpu_binding == "none":
         return []
     local_ranks = [other.local_rank for other in roster.slots if other.node == slot.node]
-    topology = with_visible_gpus(host_topology(), spec.env)
+    visible = roster.gpus.get(slot.node, named_gpus(spec.env, gpus.variables))
+    topology = with_visible_gpus(host_topology(), visible)
     return sorted(cpu_sets(topology, max(local_ranks) + 1, spec.cpu_binding)[slot.local_rank])

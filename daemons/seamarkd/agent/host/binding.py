@@ -1,7 +1,7 @@
-"""Which processors and which GPU each local rank of a job gets.
+"""Which processors each local rank of a job gets.
 
-The modes are those of torchrun's ``--numa-binding``: a rank is bound to the NUMA node of the GPU whose number is its
-local rank. Ranks without a GPU are spread over the nodes in order; torchrun raises an error there.
+The modes are those of torchrun's ``--numa-binding``: a rank is bound to the NUMA node of its GPU. Ranks without a GPU
+are spread over the nodes in order; torchrun raises an error there.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import contextlib
 import functools
 import os
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from pathlib import Path
 from typing import TypeVar
 
@@ -18,7 +18,6 @@ from msgspec import Struct
 
 from seamark.protocol.messages import CpuBinding
 
-VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
 UNKNOWN = -1
 
 T = TypeVar("T")
@@ -41,10 +40,11 @@ class Cpu(Struct, frozen=True):
 
 
 class Topology(Struct, frozen=True):
-    """A host's processors, as far as this process may use them, and the NUMA node of each GPU."""
+    """A host's processors, as far as this process may use them, and the NUMA node and UUID of each GPU."""
 
     cpus: tuple[Cpu, ...]
     gpus: tuple[int, ...] = ()
+    uuids: tuple[str, ...] = ()
 
 
 def cpu_sets(topology: Topology, count: int, mode: CpuBinding) -> list[frozenset[int]]:
@@ -107,28 +107,16 @@ def _numbers(cpus: Iterable[Cpu]) -> frozenset[int]:
     return frozenset(cpu.number for cpu in cpus)
 
 
-def with_visible_gpus(topology: Topology, env: Mapping[str, str]) -> Topology:
-    """The same host with only the GPUs of CUDA_VISIBLE_DEVICES, in its order.
-
-    The NUMA node of a GPU that the variable names by its UUID is unknown.
-    """
-    if VISIBLE_DEVICES not in env:
-        return topology
-    numbers = [int(name) if name.isascii() and name.isdecimal() else UNKNOWN for name in _visible_devices(env)]
-    gpus = tuple(topology.gpus[one] if 0 <= one < len(topology.gpus) else UNKNOWN for one in numbers)
-    return Topology(topology.cpus, gpus)
+def with_visible_gpus(topology: Topology, names: Sequence[str] | None) -> Topology:
+    """The same host with only the GPUs of these names, in their order; None stands for all GPUs."""
+    return topology if names is None else Topology(topology.cpus, tuple(_node_of(topology, name) for name in names))
 
 
-def single_gpu(env: Mapping[str, str], local_rank: int) -> str:
-    """CUDA_VISIBLE_DEVICES for a rank that sees only its own GPU; empty if the job's variable names too few."""
-    if VISIBLE_DEVICES not in env:
-        return str(local_rank)
-    names = _visible_devices(env)
-    return names[local_rank] if local_rank < len(names) else ""
-
-
-def _visible_devices(env: Mapping[str, str]) -> list[str]:
-    return [name.strip() for name in env[VISIBLE_DEVICES].split(",") if name.strip()]
+def _node_of(topology: Topology, name: str) -> int:
+    """The NUMA node of a GPU. As in CUDA, the start of a UUID is enough. That of a MIG device is unknown."""
+    if name.isascii() and name.isdecimal():
+        return topology.gpus[int(name)] if int(name) < len(topology.gpus) else UNKNOWN
+    return next((topology.gpus[at] for at, uuid in enumerate(topology.uuids) if uuid.startswith(name)), UNKNOWN)
 
 
 @functools.cache
@@ -153,7 +141,8 @@ def read_topology(root: Path = Path("/"), allowed: Iterable[int] | None = None) 
         _read_cpu(root / f"sys/devices/system/cpu/cpu{number}", number, nodes.get(number, 0))
         for number in sorted(os.sched_getaffinity(0) if allowed is None else allowed)
     ]
-    return Topology(tuple(cpus), tuple(_read_gpus(root)))
+    gpus = _read_gpus(root)
+    return Topology(tuple(cpus), tuple(node for node, _ in gpus), tuple(uuid for _, uuid in gpus))
 
 
 def _read_cpu(path: Path, number: int, node: int) -> Cpu:
@@ -171,16 +160,17 @@ def _read_cpu(path: Path, number: int, node: int) -> Cpu:
     )
 
 
-def _read_gpus(root: Path) -> list[int]:
-    """The NUMA nodes of the NVIDIA GPUs that this container has.
+def _read_gpus(root: Path) -> list[tuple[int, str]]:
+    """The NUMA node and the UUID of each NVIDIA GPU that this container has.
 
     They are in the order of the PCI bus, in which CUDA numbers GPUs of the same model.
     """
-    found: list[int] = []
+    found: list[tuple[int, str]] = []
     for path in sorted(root.glob("proc/driver/nvidia/gpus/*/information")):
-        minor = [line.split(":")[1].strip() for line in _read(path).splitlines() if line.startswith("Device Minor")]
-        if not minor or (root / f"dev/nvidia{minor[0]}").exists():
-            found.append(_number(root / f"sys/bus/pci/devices/{path.parent.name}/numa_node"))
+        about = {key: value.strip() for key, _, value in (line.partition(":") for line in _read(path).splitlines())}
+        if "Device Minor" not in about or (root / f"dev/nvidia{about['Device Minor']}").exists():
+            node = _number(root / f"sys/bus/pci/devices/{path.parent.name}/numa_node")
+            found.append((node, about.get("GPU UUID", "")))
     return found
 
 

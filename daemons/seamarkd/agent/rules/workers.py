@@ -9,6 +9,8 @@ from __future__ import annotations
 import hashlib
 import signal
 
+from msgspec.structs import replace
+
 from seamark.failures.backoff import SHORT_LIFE, pause
 from seamark.progress import InHand
 from seamark.protocol.messages import (
@@ -113,7 +115,8 @@ class Workers:
 
     def _change_places(self, now: float, job: Job, known: Roster, roster: Roster) -> list[Effect]:
         """Members moved between nodes within a generation: starts those that came, and ends those that left."""
-        job.roster = roster
+        # A coordinator of an older release names no GPUs, but a replacement needs those of the ranks beside it.
+        job.roster = replace(roster, gpus=known.gpus | roster.gpus)
         placed = {slot.member: slot.placed for slot in known.slots if slot.node == self._node.name}
         here = {slot.member: slot.placed for slot in roster.slots if slot.node == self._node.name}
         effects: list[Effect] = []

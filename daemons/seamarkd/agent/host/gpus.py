@@ -1,0 +1,33 @@
+"""The environment variables by which a worker sees its GPUs. The coordinator chooses them (``coordinator/gpus.py``)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from seamarkd.config.slots import CUDA_VARIABLE, AgentGpus, first_set, named_gpus
+
+
+def job_environment(env: Mapping[str, str], gpus: AgentGpus, assigned: Sequence[str] | None) -> dict[str, str]:
+    """A job's environment on this node: it shows all GPUs of the agent, those of the job first.
+
+    Args:
+        env: the environment with which the job was submitted.
+        gpus: the agent's GPUs.
+        assigned: the job's GPUs, by local rank. None: the job has none assigned, and keeps its environment.
+    """
+    if assigned is None:
+        return dict(env)
+    of_agent = {name: value for name, value in env.items() if name not in gpus.variables} | dict(gpus.environment)
+    return _showing(of_agent, gpus.variables, [*assigned, *(gpu for gpu in gpus.names if gpu not in assigned)])
+
+
+def with_single_gpu(env: Mapping[str, str], variables: Sequence[str], local_rank: int) -> dict[str, str]:
+    """The same environment for a rank that sees only the GPU of its local rank; none if there are too few."""
+    names = named_gpus(env, variables)
+    return _showing(env, variables, [str(local_rank)] if names is None else names[local_rank : local_rank + 1])
+
+
+def _showing(env: Mapping[str, str], variables: Sequence[str], names: Sequence[str]) -> dict[str, str]:
+    # Beside one of AMD's variables, CUDA's would contradict the new list, or select from it once more.
+    others = {name: value for name, value in env.items() if name != CUDA_VARIABLE}
+    return others | {first_set(env, variables) or CUDA_VARIABLE: ",".join(names)}
