@@ -38,3 +38,16 @@ def test_each_rank_has_its_own_processors_and_its_own_gpu(tmp_path: Path) -> Non
     ranks = found(tmp_path / "h", "--cpu-binding", "exclusive", "--gpu-binding", "single")
     assert [rank["gpu"] for rank in ranks] == ["5", "7"]
     assert [rank["cpus"] for rank in ranks] == [sorted(one) for one in cpu_sets(read_topology(), 2, "exclusive")]
+
+
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two processors")
+def test_a_rank_has_no_more_threads_than_its_job_may_use_processors(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
+    script = tmp_path / "script.py"
+    script.write_text("import os; print('threads:', os.environ['OMP_NUM_THREADS'])")
+    taskset = ("taskset", "--cpu-list", str(min(os.sched_getaffinity(0))))
+    with standalone(tmp_path / "h", "--preload", "none", script=script, prefix=taskset) as run:
+        assert run.finish() == 0, run.text() + run.logs()
+        assert "threads: 1\n" in run.logs()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 import time
 from collections.abc import Callable, Mapping
 from functools import lru_cache
@@ -32,6 +31,7 @@ from seamarkd.agent.host.log_directories import record_log_directory
 from seamarkd.agent.host.log_files import log_path, remove_outdated
 from seamarkd.agent.host.log_limits import LogLimits
 from seamarkd.agent.host.own_logs import create_log
+from seamarkd.agent.host.processors import usable_processors
 from seamarkd.agent.rules.effects import StartWorker
 from seamarkd.agent.rules.hang import attempt_timeout
 from seamarkd.common.worker_exits import NOT_STARTED
@@ -165,7 +165,7 @@ class WorkerStarter:
             env=with_defaults(variables, self._defaults) | self._overrides,
             cwd=roster.spec.cwd,
             log=str(path),
-            num_threads=threads_per_worker(roster.spec),
+            num_threads=threads_per_worker(roster.spec, usable_processors()),
             module=roster.spec.module,
             cpus=cpus(roster, slot, self._gpus),
         )
@@ -272,12 +272,12 @@ def _interface_towards(there: str, _job: str, _generation: int) -> str | None:
     return interface_towards(there)
 
 
-def threads_per_worker(spec: JobSpec) -> int:
-    """How many threads each worker computes with: the job's ``OMP_NUM_THREADS``, or its share of the cores."""
+def threads_per_worker(spec: JobSpec, processors: float) -> int:
+    """How many threads each worker computes with: the job's ``OMP_NUM_THREADS``, or its share of the processors."""
     asked = spec.env.get("OMP_NUM_THREADS", "")
     if asked.isdigit() and int(asked) > 0:
         return int(asked)
-    return max(1, (os.cpu_count() or 1) // spec.nproc_per_node)
+    return max(1, int(processors) // spec.nproc_per_node)
 
 
 def cpus(roster: Roster, slot: Slot, gpus: AgentGpus) -> list[int]:
