@@ -12,7 +12,7 @@ import pytest
 import zmq
 
 from seamark.protocol.codec import decode, encode
-from seamark.protocol.messages import Beat, BeatAnswer, Message, NodeHello
+from seamark.protocol.messages import Beat, BeatAnswer, Message, NodeGpus, NodeHello
 from seamark.protocol.sockets import make_socket
 from seamarkd.agent.actions.sockets import AgentSockets
 from seamarkd.agent.rules.core import Agent
@@ -42,7 +42,9 @@ def lighthouse(address: str, events: str, epoch: int, beat_interval: float) -> I
         context.term()
 
 
-def agent_sockets(context: zmq.Context[Any], directory: Any, address: str, events: str) -> AgentSockets:
+def agent_sockets(
+    context: zmq.Context[Any], directory: Any, address: str, events: str, coordinator: str | None = None
+) -> AgentSockets:
     return AgentSockets(
         context,
         Agent("node", lambda: "i", has_coordinator=False),
@@ -50,7 +52,7 @@ def agent_sockets(context: zmq.Context[Any], directory: Any, address: str, event
         address=f"ipc://{directory}/agent",
         lighthouse=address,
         events=events,
-        coordinator=None,
+        coordinator=coordinator,
     )
 
 
@@ -108,6 +110,43 @@ def test_an_agent_beats_as_often_as_the_lighthouse_says_and_introduces_itself_to
                 assert "node" in second.core.nodes.nodes
             sockets.close()
         finally:
+            context.destroy(linger=0)
+
+    asyncio.run(scenario())
+
+
+def test_an_agent_tells_its_gpus_to_each_coordinator_that_can_read_them(tmp_path: Any) -> None:
+    """The second coordinator says that it knows the node, as it does if it got a hello that was meant for the first."""
+    gpus, address = NodeGpus(["3"], ["CUDA_VISIBLE_DEVICES"]), f"ipc://{tmp_path}/coordinator"
+
+    async def first_hello(router: zmq.Socket[Any], *, known: bool) -> NodeHello:
+        hellos: list[NodeHello] = []
+
+        def answer() -> bool:
+            while router.poll(0):
+                route, *frames = router.recv_multipart()
+                if isinstance(message := decode(frames), Beat):
+                    router.send_multipart([route, *encode(BeatAnswer(1, message.sequence, known))])
+                elif isinstance(message, NodeHello):
+                    hellos.append(message)
+            return bool(hellos)
+
+        router.bind(address)
+        await until(answer, "a hello")
+        return hellos[0]
+
+    async def scenario() -> None:
+        context: zmq.Context[Any] = zmq.Context()
+        sockets = agent_sockets(context, tmp_path, f"ipc://{tmp_path}/none", f"ipc://{tmp_path}/events", address)
+        try:
+            await sockets.start("127.0.0.1", 1, gpus)
+            # A plain socket tells no release, like one of release 0.1.0.
+            with zmq.Context() as old, old.socket(zmq.ROUTER) as router:
+                router.linger = 0
+                assert (await first_hello(router, known=False)).gpus is None
+            assert (await first_hello(make_socket(context, zmq.ROUTER), known=True)).gpus == gpus
+        finally:
+            sockets.close()
             context.destroy(linger=0)
 
     asyncio.run(scenario())

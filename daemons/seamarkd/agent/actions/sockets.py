@@ -280,8 +280,7 @@ class AgentSockets:
 
     def _on_coordinator(self, route: bytes, message: Message) -> None:
         if isinstance(message, BeatAnswer | Welcome) and self._coordinator is not None:
-            self._first_release = not takes_new_fields(self._coordinator.sender_release)
-            self._release_known = True
+            self._heard_release(self._coordinator.sender_release)
         if isinstance(message, BeatAnswer):
             self._answered = max(self._answered, message.sequence)
         match message:
@@ -299,6 +298,14 @@ class AgentSockets:
                 self._reported_refusals = 0
                 self._perform(self._core.welcomed(time.monotonic()))
         self._perform(self._core.from_coordinator(time.monotonic(), message))
+
+    def _heard_release(self, release: str) -> None:
+        was_first, self._first_release = self._first_release, not takes_new_fields(release)
+        self._release_known = True
+        if was_first and not self._first_release and self._hello is not None and self._hello.gpus is not None:
+            # This coordinator may have got an introduction without GPUs that was meant for the one before it.
+            self._introduced_at = time.monotonic()
+            self._introduce_to(self._coordinator)
 
     def _not_allowed(self, refused: Refused) -> None:
         if refused.job and self._coordinator is not None:
