@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import signal
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
+import psutil
 import pytest
 from releases import Mixed, install
 from standalone import Run, wait_for
@@ -46,6 +46,11 @@ def seen(run: Run) -> list[tuple[str, ...]]:
     return [tuple((run.reports(rank)[-1]["gpus"] or "all").split(",")) for rank in range(2)]
 
 
+def keeper_of(made: Suite, run: Run) -> psutil.Process:
+    (keeper,) = (one for one in made.keepers(run.name) if one.pid == psutil.Process(run.pid(0)).ppid())
+    return keeper
+
+
 def replace_rank(run: Run, rank: int) -> None:
     pid = run.pid(rank)
     run.kill(rank)
@@ -65,6 +70,7 @@ def test_two_jobs_get_four_gpus_of_the_agent(node: Suite, inherited: bool) -> No
     with job(node, f"x{inherited}", own=own) as first, job(node, f"y{inherited}", own=own) as second:
         assert seen(first) == [(A, B, C, D)] * 2
         assert seen(second) == [(C, D, A, B)] * 2
+        assert keeper_of(node, second).environ()[VARIABLE] == node.env[VARIABLE], "preloaded modules see no other GPU"
         status = node.status()
         uses = [(one["gpu"], one["job"], one["rank"]) for one in status["coordinator"]["gpus"]]
         assert uses == [(A, first.name, 0), (B, first.name, 1), (C, second.name, 0), (D, second.name, 1)]
@@ -100,9 +106,7 @@ def test_a_replacement_has_the_same_gpu_whatever_was_restarted(node: Suite) -> N
         node.wait_healthy()
         replace_rank(run, 0)
         assert seen(run) == [(C,), (D,)]
-        ranks = {run.pid(0), run.pid(1)}
-        keeper = next(one for one in node.keepers("stays") if ranks & {child.pid for child in one.children()})
-        keeper.send_signal(signal.SIGKILL)
+        keeper_of(node, run).kill()
         replace_rank(run, 1)
         assert seen(run) == [(C,), (D,)]
         assert seen(jobs.enter_context(job(node, "after"))) == [(A, B, C, D)] * 2
