@@ -46,6 +46,29 @@ def trained(device: str, shards: bool) -> torch.Tensor:
     return torch.cat([getattr(one, "full_tensor", one.detach)().cpu().flatten() for one in model.parameters()])
 
 
+def collectives(device: str) -> list[list[float]]:
+    """What this rank gets from each kind of collective."""
+    own = torch.tensor([1.0, 2.0], device=device) + 10 * rank
+    results = []
+    for operation in (dist.ReduceOp.SUM, dist.ReduceOp.PRODUCT, dist.ReduceOp.MIN, dist.ReduceOp.MAX):
+        for dtype in (torch.float32, torch.float16, torch.int64):
+            results.append(own.to(dtype, copy=True))
+            dist.all_reduce(results[-1], operation)
+    reduced, broadcast, exchanged, received = (own.clone() for _ in range(4))
+    part, gathered = own.new_empty(1), [own.clone(), own.clone()]
+    dist.reduce(reduced, 1)
+    dist.broadcast(broadcast, 1)
+    dist.all_to_all_single(exchanged, own)
+    dist.reduce_scatter(part, list(own.split(1)))
+    dist.all_gather(gathered, own)
+    if rank == 0:
+        dist.send(own, 1)
+    else:
+        dist.recv(received, 0)
+        results.append(reduced)
+    return [one.tolist() for one in (*results, broadcast, exchanged, part, *gathered, received)]
+
+
 ones = torch.ones(4, device="cuda")
 assert (ones + 1).tolist() == [2] * 4
 assert ones.device.index == rank
@@ -63,6 +86,9 @@ for shards in (False, True):
     difference = (trained("cuda", shards) - trained("cpu", shards)).abs().max().item()
     assert difference < 1e-6
     passed(f"{'FSDP2' if shards else 'DDP'} differs from the processor by {difference}")
+
+assert collectives("cuda") == collectives("cpu")
+passed("each kind of collective gives the result of Gloo")
 
 group = dist.new_group(backend="nccl")
 dist.all_reduce(ones, group=group)
