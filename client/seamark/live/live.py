@@ -408,5 +408,4 @@ def _kept_state(kept: Live, updates: bool, build: Callable[[], Mapping[str, Any]
 
 def _collectives_begun() -> int:
     """How many collectives this process has begun in its process groups."""
-    groups = dist.distributed_c10d._world.pg_map
-    return sum(group._get_sequence_number_for_group() for group in groups)
+    return nccl.collectives_begun(dist.distributed_c10d._world.pg_map)

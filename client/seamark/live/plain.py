@@ -59,9 +59,9 @@ def on_gpu(state: Any) -> list[str]:
     return [keystr(path) for path, leaf in tree_leaves_with_path(state) if getattr(leaf, "is_cuda", False)]
 
 
-def to_gpu(state: Any, paths: list[str], gpu: torch.device | None) -> Any:
-    """The same state with the tensors at these paths on a GPU. Without one they stay where they are."""
-    wanted = set(paths) if gpu is not None else set()
+def to_gpu(state: Any, paths: list[str], gpu: torch.device) -> Any:
+    """The same state with the tensors at these paths on a GPU."""
+    wanted = set(paths)
     return tree_map_with_path(lambda path, leaf: leaf.to(gpu) if keystr(path) in wanted else leaf, state)
 
 

@@ -61,8 +61,10 @@ class TrainingState:
         self._versions: list[int] = []
         self._committed_steps: dict[str, int] = {}
         self._backup: list[tuple[nn.Parameter, torch.Tensor]] = []
-        self._loaded: tuple[list[torch.device], Mapping[str, list[str]]] | None = None
-        """Of the last `load`: the devices of the parameters, and what belongs on a GPU."""
+        self._loaded_on: list[torch.device] | None = None
+        """The devices of the parameters at the last `load`."""
+        self._not_on_gpu_yet: Mapping[str, list[str]] = {}
+        """Loaded tensors that wait for the script to move the models to a GPU."""
         for _, _, parameter in self._all_parameters():
             if parameter.requires_grad:
                 parameter.register_post_accumulate_grad_hook(_let_signals_in)
@@ -172,8 +174,9 @@ class TrainingState:
                 names = {id(parameter): [model, key] for model, key, parameter in self._all_parameters()}
                 state[name + OPTIMIZED] = [names.get(id(parameter), ["", ""]) for parameter in parameters_of(one)]
         others = [*self._with_extra_state, *(name for name, _ in self._others())]
-        if paths := {name: found for name in others if (found := on_gpu(state[name]))}:
-            state[ON_GPU] = paths
+        paths = {name: found for name in others if (found := on_gpu(state[name]))}
+        if paths or self._not_on_gpu_yet:
+            state[ON_GPU] = {**paths, **self._not_on_gpu_yet}
         return state
 
     def _others(self) -> Iterator[tuple[str, Any]]:
@@ -203,21 +206,22 @@ class TrainingState:
                     local(parameter).copy_(state[name][key])
         for name, _ in self.models():
             self.buffers.load(name, state[name + BUFFERS])
-        self._load_others(state, state.get(ON_GPU, {}))
+        self._load_others(state)
         if FLAGS in state:
             self.settings.set_flags(state[FLAGS])
         self.settings.keep()
 
     def follow_models(self) -> None:
         """Moves the loaded states after their models, if the script has moved these to another device since."""
-        if self._loaded is not None and self._loaded[0] != self._devices():
-            self._load_others(self.packed(), self._loaded[1])
+        if self._loaded_on not in (None, self._devices()):
+            self._load_others(self.packed())
 
-    def _load_others(self, state: Mapping[str, Any], gpu_paths: Mapping[str, list[str]]) -> None:
+    def _load_others(self, state: Mapping[str, Any]) -> None:
         """Loads all but parameters and buffers. What was on a GPU goes to that of the models."""
-        devices = self._devices()
-        gpu = next((device for device in devices if device.type == "cuda"), None)
-        state = {**state, **{name: to_gpu(state[name], paths, gpu) for name, paths in gpu_paths.items()}}
+        self._loaded_on, self._not_on_gpu_yet = self._devices(), state.get(ON_GPU, {})
+        if gpus := [device for device in self._loaded_on if device.type == "cuda"]:
+            moved = {name: to_gpu(state[name], paths, gpus[0]) for name, paths in self._not_on_gpu_yet.items()}
+            state, self._not_on_gpu_yet = {**state, **moved}, {}
         for name, one in self._others():
             if isinstance(one, torch.optim.Optimizer):
                 # The script may have added groups during the training.
@@ -230,7 +234,6 @@ class TrainingState:
         if FLAGS in state:
             for name, module in self._with_extra_state.items():
                 module.set_extra_state(state[name])
-        self._loaded = devices, gpu_paths
 
     def _devices(self) -> list[torch.device]:
         return [one.device for one in self.all_parameters()]
