@@ -65,7 +65,7 @@ class Fence:
         with self._interrupter.atomic():
             try:
                 # In this order, so that the monitor thread sees the block, or this thread sees the failure.
-                self._before_block = nccl.collectives_begun()
+                self._before_block = nccl.collectives_begun(nccl.backends())
                 self._interrupter.raise_if_aborted()
                 self.check("call.atomic() does not begin")
                 yield
@@ -91,7 +91,7 @@ class Fence:
         if not self._interrupter.aborted(self._iteration):
             return False
         with self._lock:
-            begun, before_block = nccl.collectives_begun(), self._before_block
+            begun, before_block = nccl.collectives_begun(nccl.backends()), self._before_block
             if self._given_up_at is None:
                 self._given_up_at = time.monotonic()
                 if before_block is not None and (begun == before_block or gpu.finishes_within(ABORT_DELAY / 2)):
@@ -137,7 +137,9 @@ def guard_torch_save() -> None:
     import torch
 
     def tag(storage: Any) -> None:
-        if storage.device.type == "cuda":
+        if storage.device.type == "cuda" and current is not None:
+            # torch.save would wait for the GPU with the interpreter's lock held, so that no thread could abort.
+            torch.cuda.current_stream(storage.device).synchronize()
             check("torch.save() does not save this tensor")
 
     # torch asks these functions for the device of each tensor, by priority, until one answers. These two never do.

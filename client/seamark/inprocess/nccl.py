@@ -106,9 +106,13 @@ def backend_of(group: Any) -> Any:
     return group._get_backend(sys.modules["torch"].device("cuda"))
 
 
-def collectives_begun() -> int:
-    """How many NCCL collectives this process has begun in its present groups."""
-    return sum(backend._get_sequence_number_for_group() for backend in backends())
+def collectives_begun(groups_or_backends: Iterable[Any]) -> int:
+    """How many collectives this process has begun in them."""
+    count = 0
+    for one in groups_or_backends:
+        with contextlib.suppress(RuntimeError):  # some backends don't count, such as "nccl-lazy"
+            count += one._get_sequence_number_for_group()
+    return count
 
 
 def why_too_old(version: tuple[int, ...] | None = None) -> str:
