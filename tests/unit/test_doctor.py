@@ -12,6 +12,7 @@ from keyring import keyring
 
 from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus
 from seamarkd.agent.health import Finding
+from seamarkd.cli.checks import host
 from seamarkd.cli.checks.check import Check
 from seamarkd.cli.checks.host import (
     access_check,
@@ -254,3 +255,21 @@ def test_a_state_directory_that_cannot_be_made_is_a_problem_among_others(monkeyp
     assert run.level != "problem"
     assert (state.level, log.level) == ("problem", "problem")
     assert "set XDG_STATE_HOME" in state.text
+
+
+@pytest.mark.parametrize(("version", "levels"), [("2.21.5", ["warning"]), ("2.26.2", ["ok"]), ("", [])])
+def test_an_nccl_that_is_too_old_for_restarts_in_process_is_named(version: str, levels: list[str]) -> None:
+    checks = host.nccl(version)
+    assert [check.level for check in checks] == levels
+    assert all(f"NCCL {version}" in check.text for check in checks)
+
+
+def test_the_version_of_nccl_is_that_which_torch_reports(monkeypatch: pytest.MonkeyPatch) -> None:
+    import torch
+
+    expected = ".".join(map(str, torch.cuda.nccl.version())) if torch.distributed.is_nccl_available() else ""
+    assert host.nccl_of_torch(Gpus(installed=1)) == expected
+    # As for a build that does not come from PyPI.
+    monkeypatch.setattr(host, "requires", lambda name: None)
+    assert host.nccl_of_torch(Gpus(installed=1)) == expected
+    assert host.nccl_of_torch(Gpus()) == ""

@@ -59,6 +59,7 @@ def doctor(config: Path | None, hostfiles: tuple[Path, ...]) -> int:
         return CONFIGURATION
     show(console, Check("ok", f"configuration: {', '.join(map(str, files)) or 'no file, only defaults'}"))
     user = user_name(owner_of(settings.coordinator.address) if settings.guest else os.geteuid())
+    gpus = find_gpus(os.environ)
     checks = [
         *(Check("warning", problem, "correct the name, or unset it") for problem in unknown_variables(os.environ)),
         *(check for path in hostfiles for check in network.hostfile(path)),
@@ -72,8 +73,9 @@ def doctor(config: Path | None, hostfiles: tuple[Path, ...]) -> int:
         host.processes_limit(resource.getrlimit(resource.RLIMIT_NPROC)[0]),
         host.kernel(platform.release()),
         *host.versions(),
+        *host.nccl(host.nccl_of_torch(gpus)),
         host.supervisor(),
-        *host.gpus_and_slots(settings.agent.slots, find_gpus(os.environ), os.cpu_count() or 1),
+        *host.gpus_and_slots(settings.agent.slots, gpus, os.cpu_count() or 1),
         *host.health(settings),
     ]
     for check in checks:

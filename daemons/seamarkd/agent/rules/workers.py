@@ -11,6 +11,7 @@ import signal
 
 from msgspec.structs import replace
 
+from seamark.environment import RESTART_ALL_EXIT_CODE
 from seamark.failures.backoff import SHORT_LIFE, pause
 from seamark.progress import InHand
 from seamark.protocol.messages import (
@@ -385,8 +386,8 @@ class Workers:
 
     def _may_replace(self, job: Job, roster: Roster, cause: Cause) -> bool:
         """A new process can join a session of ``seamark.Wrapper``, or a job whose ranks work alone; no other."""
-        aborted = cause.kind == "exit" and cause.status == ABORT_EXIT_CODE
-        leaves = aborted or cause.kind == "discarded" or self._node.draining != ""
+        ends_all = cause.kind == "exit" and cause.status in (ABORT_EXIT_CODE, RESTART_ALL_EXIT_CODE)
+        leaves = ends_all or cause.kind == "discarded" or self._node.draining != ""
         joinable = job.wrapped or roster.spec.independent
         wanted = roster.policy == "replace" and joinable and not leaves
         return wanted and job.allowance > 0 and not job.ended and job.stopping is None

@@ -5,17 +5,21 @@ from __future__ import annotations
 import asyncio
 import os
 import platform
+import re
 import resource
 import shutil
 import stat
+import subprocess
 import sys
 from collections.abc import Iterable
-from importlib.metadata import PackageNotFoundError, version
+from contextlib import suppress
+from importlib.metadata import PackageNotFoundError, requires, version
 from pathlib import Path
 
 import psutil
 import zmq
 
+from seamark.inprocess.nccl import why_too_old
 from seamark.system_calls import why_unsupported
 from seamarkd.agent.health import Finding, probe
 from seamarkd.cli.checks.check import Check, Level
@@ -161,6 +165,28 @@ def versions() -> list[Check]:
         checks.append(package_check(name, installed, oldest))
     checks.append(Check("ok", f"libzmq {zmq.zmq_version()}"))
     return checks
+
+
+def nccl(found: str) -> list[Check]:
+    """Whether this version of NCCL allows restarts in process; no check if torch has none."""
+    if not found:
+        return []
+    if why := why_too_old(numbers(found)):
+        return [Check("warning", why, "upgrade torch; until then each fault restarts all processes of a job on GPUs")]
+    return [Check("ok", f"NCCL {found}")]
+
+
+def nccl_of_torch(gpus: Gpus) -> str:
+    """The version of NCCL that torch was built with; empty if it has none, or if that does not matter here."""
+    with suppress(PackageNotFoundError):
+        for requirement in requires("torch") or ():
+            if pinned := re.match(r"nvidia-nccl-cu\d+ *\(?== *([\d.]+)", requirement):
+                return pinned[1]
+    if not gpus.installed:
+        return ""
+    # Builds of conda or from source tell it only when they are imported, which takes seconds.
+    command = [sys.executable, "-c", "import torch; print(*torch.cuda.nccl.version()[:3], sep='.')"]
+    return subprocess.run(command, capture_output=True, text=True).stdout.strip()
 
 
 def package_check(name: str, installed: str | None, oldest: tuple[int, ...]) -> Check:
