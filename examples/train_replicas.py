@@ -15,6 +15,7 @@ import torch
 from torch import nn
 
 import seamark
+from seamark.torchft import ProcessGroupNCCL
 
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 parser.add_argument("--replica-id", required=True)
@@ -24,11 +25,13 @@ parser.add_argument("--min-replicas", type=int, default=2)
 parser.add_argument("--pause", type=float, default=0.0, help="extra seconds for each step")
 parser.add_argument("--async-quorum", action="store_true", help="ask for the quorum during the forward pass")
 parser.add_argument("--report", type=Path, help="append a JSON line per step to this file")
+parser.add_argument("--gpu", type=int, help="train on this GPU, over NCCL; each replica group needs its own")
 options = parser.parse_args()
+device = torch.device("cpu") if options.gpu is None else torch.device("cuda", options.gpu)
 
 torch.set_num_threads(1)
 torch.manual_seed(sum(options.replica_id.encode()))  # different weights, which the first quorum makes equal
-model = nn.Sequential(nn.Linear(32, 64), nn.Tanh(), nn.Linear(64, 8))
+model = nn.Sequential(nn.Linear(32, 64), nn.Tanh(), nn.Linear(64, 8)).to(device)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
 
 
@@ -44,7 +47,7 @@ def load_state_dict(state):
 def digest():
     momenta = [optimizer.state[one]["momentum_buffer"] for one in model.parameters() if one in optimizer.state]
     tensors = [*(one.detach() for one in model.parameters()), *momenta]
-    return hashlib.sha256(b"".join(one.numpy().tobytes() for one in tensors)).hexdigest()
+    return hashlib.sha256(b"".join(one.cpu().numpy().tobytes() for one in tensors)).hexdigest()
 
 
 def report(**fields):
@@ -60,6 +63,7 @@ def last_step():
 
 
 manager = seamark.Manager(
+    pg=None if options.gpu is None else ProcessGroupNCCL(),
     replica_id=options.replica_id,
     state_dict=state_dict,
     load_state_dict=load_state_dict,
@@ -79,7 +83,7 @@ with manager:
             )
         # Each replica group has its part of the step's batch, which depends only on step and rank.
         random = torch.Generator().manual_seed(step << 8 | (manager.participating_rank() or 0))
-        inputs = torch.randn(16, 32, generator=random)
+        inputs = torch.randn(16, 32, generator=random).to(device)
         loss = nn.functional.mse_loss(model(inputs), inputs[:, :8].sin())
         loss.backward()
         gradient = torch.cat([one.grad.flatten() for one in model.parameters()])

@@ -36,7 +36,7 @@ say() { printf '\n== %s\n' "$*"; }
 # start NAME: starts the example as job NAME in the background.
 start() {
     seamark run --name "$1" --nnodes 2 --nproc-per-node 2 --checkpoint-dir "$place/$1" --log-dir "$place/logs-$1" \
-        examples/train_bytes.py --steps "$steps" >"$place/$1.out" 2>&1 &
+        examples/train_bytes.py --cpu --steps "$steps" >"$place/$1.out" 2>&1 &
     run_pid=$!
 }
 
@@ -57,7 +57,7 @@ digest() { sed -n 's/^final parameters sha256 //p' "$place/logs-$1/rank_0.log" |
 say "0. start the daemons: seamark up --agents 2"
 seamark up --agents 2
 
-say "1. train without failures: four ranks, DDP over Gloo, $steps steps"
+say "1. train without failures: four ranks on the CPU, DDP over Gloo, $steps steps"
 start undisturbed
 finish undisturbed
 
