@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-import pytest
+from gpu_jobs import printed
 from standalone import HERE, standalone
 
 from seamark.inprocess import nccl
@@ -54,17 +54,6 @@ def train(call: seamark.CallWrapper):
 
 train()
 """
-
-
-@pytest.fixture
-def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Short, because sockets are in it."""
-    return tmp_path_factory.mktemp("g")
-
-
-def printed(home: Path) -> str:
-    """All that the ranks of a job have written."""
-    return "".join(path.read_text() for path in home.glob("state/seamark/*/job/logs/rank_*.log"))
 
 
 def test_two_ranks_on_one_gpu_restart_in_process_and_are_replaced(home: Path) -> None:

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import _thread
-import json
 import os
 import signal
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -16,10 +13,10 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
 import torch
 import torch.distributed as dist
+from replica_training import train_through_kills
 from standalone import wait_for
 
 import seamark
@@ -30,7 +27,6 @@ from seamark.protocol.messages import REPLICAS, Acknowledged, InjectFailure, Lig
 
 pytestmark = pytest.mark.replicas
 
-TRAINING = Path(__file__).parents[2] / "examples" / "train_replicas.py"
 HEARTBEAT_TIMEOUT = 2.0
 FAILURE_TICK = 0.1
 SLOW_MACHINE = 10.0
@@ -497,93 +493,6 @@ def test_arguments_that_can_not_work(arguments: dict[str, Any], sentence: str, m
         seamark.Manager(**{"lighthouse_addr": "tcp://127.0.0.1:1", "rank": 0, "world_size": 1} | arguments)
 
 
-# --- training ----------------------------------------------------------------------------------------------
-
-
-class Training:
-    """Three replica groups of examples/train_replicas.py, a process each."""
-
-    def __init__(self, home: Path, served: seamarkd.lighthouse.Served) -> None:
-        self.home = home
-        self._env = {name: value for name, value in os.environ.items() if not name.startswith(("SEAMARK", "MASTER"))}
-        self._env["SEAMARK_LIGHTHOUSE_ADDRESS"] = served.address
-        self.processes = {name: self._start(name) for name in "abc"}
-
-    def _start(self, name: str) -> psutil.Popen:
-        command = [sys.executable, str(TRAINING), "--replica-id", name, "--pause", "0.05"]
-        command += ["--report", str(self.home / f"{name}.jsonl"), "--until", str(self.home / "last")]
-        with (self.home / f"{name}.out").open("a") as output:
-            return psutil.Popen(command, env=self._env, stdout=output, stderr=subprocess.STDOUT)
-
-    def reports(self, name: str, event: str) -> list[dict[str, Any]]:
-        path = self.home / f"{name}.jsonl"
-        lines = path.read_text().split("\n")[:-1] if path.exists() else []
-        return [report for report in map(json.loads, lines) if report["event"] == event]
-
-    def commits(self, name: str, participants: int, after: float) -> list[dict[str, Any]]:
-        return [
-            report
-            for report in self.reports(name, "commit")
-            if report["participants"] == participants and report["at"] > after
-        ]
-
-    def wait_commits(self, names: str, participants: int, after: float) -> None:
-        wait_for(
-            f"commits of {names} with {participants} participants",
-            lambda: all(self.commits(name, participants, after) for name in names) or self._ended(names),
-        )
-        assert not self._ended(names), self.output()
-
-    def _ended(self, names: str) -> bool:
-        return any(self.processes[name].poll() is not None for name in names)
-
-    def kill(self, name: str) -> float:
-        process = self.processes[name]
-        process.send_signal(signal.SIGKILL)
-        at = time.monotonic()
-        process.wait()
-        return at
-
-    def restart(self, name: str) -> None:
-        self.processes[name] = self._start(name)
-
-    def finish(self, further: int) -> None:
-        last = max(report["step"] for name in "abc" for report in self.reports(name, "commit")) + further
-        (self.home / "last.tmp").write_text(str(last))
-        (self.home / "last.tmp").rename(self.home / "last")
-        for process in self.processes.values():
-            assert process.wait(60.0) == 0, self.output()
-
-    def output(self) -> str:
-        return "\n".join(f"--- {path.name}\n{path.read_text()[-2000:]}" for path in self.home.glob("*.out"))
-
-    def close(self) -> None:
-        for process in self.processes.values():
-            if process.poll() is None:
-                process.kill()
-                process.wait()
-
-
 @pytest.mark.proof
 def test_replicas_outlive_kill_and_end_with_equal_parameters(tmp_path: Path) -> None:
-    # Nobody waits for it: a test that did would not end in time.
-    with lighthouse(heartbeat_timeout=600.0) as served:
-        training = Training(tmp_path, served)
-        try:
-            training.wait_commits("abc", 3, 0.0)
-            for number in range(KILLS):
-                victim = "abc"[number % 3]
-                others = "abc".replace(victim, "")
-                killed_at = training.kill(victim)
-                training.wait_commits(others, 2, killed_at)
-                training.restart(victim)
-                training.wait_commits("abc", 3, time.monotonic())
-            training.finish(further=30)
-        finally:
-            training.close()
-        digests: dict[int, set[str]] = {}
-        for name in "abc":
-            for report in training.reports(name, "quorum"):
-                digests.setdefault(report["step"], set()).add(report["digest"])
-        assert [step for step, found in digests.items() if len(found) > 1] == []
-        assert len({report["digest"] for name in "abc" for report in training.reports(name, "done")}) == 1
+    train_through_kills(tmp_path, KILLS)

@@ -43,6 +43,7 @@ parser.add_argument("--backend", default="gloo")
 options = parser.parse_args()
 torch.set_num_threads(1)
 send = transfer._send
+EVERY = 10
 SAMPLES = torch.randn(100, 32, generator=torch.Generator().manual_seed(0))
 
 
@@ -99,7 +100,9 @@ class Faults:
                 if moment in ("update", "any") and chance.random() < 0.3
                 else set()
             )
-            self._by_step[1 + (options.steps - 2) * number // max(1, options.faults)] = (moment, {first} | second)
+            step = 1 + (options.steps - 2) * number // max(1, options.faults)
+            # At the begin of such a step, rank 0 saves the one before in the background.
+            self._by_step[step] = (moment, {first} | second) if step % EVERY else ("any", {0})
         if options.total_loss_at >= 0:
             self._by_step[options.total_loss_at] = ("update", {0, 1, 2, 3})
 
@@ -169,7 +172,7 @@ def train(call: seamark.CallWrapper) -> str:
     dist.init_process_group(options.backend)
     faults = Faults()
     faults.during_restart(call)
-    live = call.live(build, str(options.out / "ckpt"), every=10)
+    live = call.live(build, str(options.out / "ckpt"), every=EVERY)
     report("entered", step=live.step, memory=os.environ.get("SEAMARK_SNAPSHOT_DIR"))
     model = (
         live.model

@@ -1,8 +1,8 @@
 """A tiny data-parallel training whose end is comparable bit by bit, and which says on the way what it does.
 
 Each rank appends a JSON line per event to ``<out>/rank_<initial rank>.jsonl``: entered, step, done. Faults are asked
-for by the test from outside (kill, SIGUSR1 for an exception, SIGUSR2 for a hang, SIGRTMIN for exit code 43) or by
-``--raise-at RANK:STEP`` (an exception, in one iteration only).
+for by the test from outside (kill, SIGUSR1 for an exception, SIGUSR2 for a hang, SIGRTMIN for exit code 43,
+SIGURG for a kill during the next save) or by ``--raise-at RANK:STEP`` (an exception, in one iteration only).
 """
 
 from __future__ import annotations
@@ -12,7 +12,9 @@ import hashlib
 import itertools
 import json
 import os
+import random
 import signal
+import threading
 import time
 from datetime import timedelta
 from pathlib import Path
@@ -90,6 +92,8 @@ def digest(model: nn.Module) -> str:
 asked: set[int] = set()
 signal.signal(signal.SIGUSR1, lambda signum, frame: asked.add(signum))
 signal.signal(signal.SIGUSR2, lambda signum, frame: asked.add(signum))
+dies_in_save: list[int] = []
+signal.signal(signal.SIGURG, lambda signum, frame: dies_in_save.append(signum))
 signal.signal(signal.SIGRTMIN, lambda signum, frame: os._exit(43))
 
 
@@ -149,6 +153,8 @@ def train(call: seamark.CallWrapper) -> str:
         say(event="step", iteration=call.iteration, rank=rank, step=step, **counts)
         if rank == 0 and step % options.every == 0:
             state = {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
+            if dies_in_save:
+                threading.Timer(random.uniform(0.0, 0.01), os.kill, (os.getpid(), signal.SIGKILL)).start()
             checkpoints.save(options.out / "checkpoints", step, state)
         while (left := until - time.monotonic()) > 0.0:
             time.sleep(min(left, 0.02))  # An exception from outside comes between two of them.
