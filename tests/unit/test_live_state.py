@@ -289,3 +289,17 @@ def test_each_step_has_random_numbers_of_its_own_which_a_repetition_has_again(ca
 def _drawn(step: int) -> float:
     set_random_numbers(0, step, 0)
     return float(torch.rand(1))
+
+
+def test_a_backup_of_the_parameters_is_put_back_only_once(call: Any) -> None:
+    """After it, a rank may have to apply its last update, and then meet one more fault."""
+    state = live_of(call).state
+    weight = next(state.all_parameters()).data
+    right = weight.clone()
+    state.back_up_parameters()
+    weight.zero_()
+    state.restore_parameters()
+    assert torch.equal(weight, right)
+    weight += 1.0
+    state.restore_parameters()
+    assert torch.equal(weight, right + 1.0)

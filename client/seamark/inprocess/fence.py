@@ -13,7 +13,7 @@ from __future__ import annotations
 import functools
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -24,6 +24,8 @@ from seamark.inprocess.interrupt import Interrupter
 ABORT_DELAY = 0.1
 """Seconds from the news of a failure to the abort, in which the other ranks get the news too. A rank that aborts may
 pass wrong bytes on to them, and free memory that the others on its host still use."""
+NEWS_PATIENCE = 1.0
+"""Seconds that a rank which has failed waits for the news of its own failure."""
 
 
 class SpoiledError(RuntimeError):
@@ -77,11 +79,6 @@ class Fence:
         """Whether the main thread is in an atomic block that nothing may disturb."""
         return self._before_block is not None and not self.is_spoiled()
 
-    @property
-    def is_block_spoiled(self) -> bool:
-        """Whether the main thread is in an atomic block that must not complete."""
-        return self._before_block is not None and self.is_spoiled()
-
     def is_spoiled(self) -> bool:
         """Whether tensors may have wrong bytes, now or as soon as the groups are aborted. Once True, it stays so.
 
@@ -100,17 +97,32 @@ class Fence:
                 self._is_spoiled = True
             return self._is_spoiled
 
-    def until_abort(self) -> float:
-        """Seconds until the groups may be aborted."""
-        if self._given_up_at is None:
-            return 0.0
-        return max(0.0, self._given_up_at + ABORT_DELAY - time.monotonic())
+    def abort_when_safe(self, abort: Callable[[], None]) -> None:
+        """Free the main thread from NCCL; for the monitor thread, which calls this until the function has ended."""
+        if not self.is_spoiled():
+            return
+        if self._before_block is not None:
+            self._interrupter.force(self._iteration)
+        # First, so that a main thread that the abort wakes is interrupted before it goes on with wrong values.
+        self._interrupter.interrupt(0.0)
+        if self._until_abort() == 0.0:
+            abort()
 
-    def spoil(self) -> float:
-        """Note a fault, even if the news of it has not come back. Returns the seconds until the abort."""
-        self.is_spoiled()
+    def abort_after_fault(self, abort: Callable[[], None]) -> None:
+        """Abort once all ranks know of the fault; for the main thread, when a fault has ended the function."""
+        if nccl.groups():
+            self._interrupter.wait_aborted(self._iteration, NEWS_PATIENCE)
+            if self.is_spoiled():
+                time.sleep(self._until_abort())
+            self.spoil()
+            abort()
+
+    def spoil(self) -> None:
+        """Refuse all saves from now on."""
         self._is_spoiled = True
-        return self.until_abort()
+
+    def _until_abort(self) -> float:
+        return max(0.0, (self._given_up_at or 0.0) + ABORT_DELAY - time.monotonic())
 
     def check(self, refusal: str) -> None:
         """Raise a SpoiledError that begins with this text, if the iteration is spoiled."""

@@ -57,8 +57,6 @@ log = logging.getLogger("seamark.inprocess.wrapper")
 
 T = TypeVar("T")
 
-NCCL_PATIENCE = 1.0
-"""Seconds that a failed rank keeps its NCCL groups, until all ranks hear of the failure (``fence.ABORT_DELAY``)."""
 STORE_TIMEOUT = 10.0
 """Seconds to connect to the job's TCPStore."""
 
@@ -327,10 +325,7 @@ class Restarter:
     def _after_fault(self, iteration: int, error: BaseException | None) -> None:
         forget_open_sections()
         self._page.enter(Phase.WORKING)
-        if nccl.groups():
-            self._interrupter.wait_aborted(iteration, NCCL_PATIENCE)
-            time.sleep(self.call.fence.spoil())
-            self._abort_nccl()
+        self.call.fence.abort_after_fault(self._abort_nccl)
         self._report_timeline()
         self._ended_iteration = iteration
         made_progress = self._pinged == iteration or time.monotonic() - self._entered_at >= SHORT_LIFE
@@ -425,7 +420,7 @@ class Restarter:
             if inside:
                 self._spare_store.free()
                 self._groups.cut()
-                self._free_from_nccl(quorum.iteration)
+                self.call.fence.abort_when_safe(self._abort_nccl)
         if first:
             stamps["aborted"] = time.monotonic()
             self._stillness.restart()
@@ -436,17 +431,6 @@ class Restarter:
         if self._is_stuck():
             self._ask_for_replacement()
         return False
-
-    def _free_from_nccl(self, iteration: int) -> None:
-        """Abort the NCCL groups as soon as the fence allows it."""
-        if not self.call.fence.is_spoiled():
-            return
-        if self.call.fence.is_block_spoiled:
-            self._interrupter.force(iteration)
-        # First, so that a main thread that the abort wakes is interrupted before it goes on with wrong values.
-        self._interrupter.interrupt(0.0)
-        if self.call.fence.until_abort() == 0.0:
-            self._abort_nccl()
 
     def _is_stuck(self) -> bool:
         """Whether the main thread will never leave the function."""

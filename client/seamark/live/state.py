@@ -102,9 +102,10 @@ class TrainingState:
         self._backup = [(one, one.detach().to("cpu", copy=True)) for one in whole]
 
     def restore_parameters(self) -> None:
-        """Puts the backup back, if there is one."""
+        """Puts the backup back, if there is one, and frees it: an update may follow, which it must not undo."""
         for parameter, values in self._backup:
             parameter.data.copy_(values)
+        self.drop_backup()
 
     def drop_backup(self) -> None:
         """Frees the backup."""
