@@ -614,10 +614,10 @@ PROBE = """
     print(json.dumps({
         **file,
         "names": sorted(main),
-        "values": {name: main[name] for name in ("__name__", "__doc__", "__file__", "__package__", "__cached__")},
+        "values": {name: main.get(name) for name in ("__name__", "__doc__", "__file__", "__package__", "__cached__")},
         "loader": [type(__loader__).__name__, __loader__.name, __loader__.path],
         "builtins": type(__builtins__).__name__,
-        "annotations": str(__annotations__),
+        "annotations": str(__main__.__annotations__),
         "argv": sys.argv, "orig_argv": sys.orig_argv, "path": sys.path, "executable": sys.executable,
         "flags": str(sys.flags), "env": dict(os.environ), "cwd": os.getcwd(),
         "leads": [os.getsid(0) == os.getpid(), os.getpgid(0) == os.getpid()],

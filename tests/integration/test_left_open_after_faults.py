@@ -47,7 +47,8 @@ def train(call: seamark.CallWrapper) -> dict[str, int]:
     }
 
 
-(out / "result").write_text(json.dumps(train()))
+if __name__ == "__main__":
+    (out / "result").write_text(json.dumps(train()))
 """
 
 

@@ -20,6 +20,13 @@ for module in (fcntl, os, signal):
     for name in dir(module):
         if re.search("pidfd|PIDFD|memfd|^MFD_|_SEAL|^RWF_|copy_file_range", name):
             delattr(module, name)
+
+def posix_spawn(*arguments, usual=os.posix_spawn, setsid=False, **more):
+    if setsid:
+        raise NotImplementedError("posix_spawn: setsid unavailable on this platform")
+    return usual(*arguments, **more)
+
+os.posix_spawn = posix_spawn
 """
 WITHOUT_CALL = """
 import ctypes, os, struct, sys
@@ -58,6 +65,16 @@ def test_a_job_survives_a_kill_on_a_python_without_the_calls(tmp_path: Path) -> 
         assert run.finish() == 0, run.text() + run.logs()
         assert run.pid(0) == survivor
         assert len(run.incidents()) == len(run.digests()) == 1
+
+
+@pytest.mark.usefixtures("like_conda_forge")
+def test_a_worker_that_can_not_be_forked_starts_on_such_a_python(tmp_path: Path) -> None:
+    (tmp_path / "site" / "threaded.py").write_text("import threading\nthreading.Timer(600, print).start()\n")
+    script = tmp_path / "leads.py"
+    script.write_text("import os\nassert os.getsid(0) == os.getpid()\n")
+    with standalone(tmp_path / "job", "--preload", "threaded", script=script) as run:
+        assert run.finish() == 0, run.text() + run.logs()
+        assert "started by exec" in run.logs()
 
 
 @pytest.mark.usefixtures("like_conda_forge")

@@ -113,7 +113,10 @@ def reseed() -> None:
 
 
 def spawn(spec: ChildSpec) -> int:
-    """Start the process by exec, which is safe while threads run. Its command line names the task."""
+    """Start the process by exec, which is safe while threads run. Its command line names the task.
+
+    The process makes its session itself: in conda-forge's Pythons, `posix_spawn` can't do that.
+    """
     # In the keeper, 3 and 4 are its own sockets. So none of these descriptors is overwritten before it is duplicated.
     actions: list[tuple[Any, ...]] = [
         (os.POSIX_SPAWN_OPEN, 0, "/dev/null", os.O_RDONLY, 0),
@@ -130,7 +133,6 @@ def spawn(spec: ChildSpec) -> int:
         [sys.executable, PROGRAM, *arguments(spec.task, held=spec.gate is not None)],
         with_huge_pages(spec.env) | {PROGRESS_FD: "3"},
         file_actions=actions,
-        setsid=True,
         setsigmask=(),
         setsigdef=signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP},
     )

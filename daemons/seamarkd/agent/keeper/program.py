@@ -25,9 +25,6 @@ PR_SET_CHILD_SUBREAPER = 36
 
 def keep(options: argparse.Namespace) -> Task:
     """Run the keeper. Returns only in its forked children, with what each has to run."""
-    # It fails if a shell has made this process the leader of a group, which serves as well.
-    with contextlib.suppress(PermissionError):
-        os.setsid()
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     # An agent may send SIGHUP, to have the socket restored, while the modules are still being imported.
     signal.signal(signal.SIGHUP, lambda *_: None)
@@ -73,6 +70,9 @@ def main(argv: list[str]) -> Task:
 
 def run(argv: list[str]) -> NoReturn:
     """Run what the command line says, in this process and in every process forked from it."""
+    # It fails if this process leads a group already, which serves as well.
+    with contextlib.suppress(PermissionError):
+        os.setsid()
     restore(os.environ)
     task = main(argv)
     show_command_line(task.command_line())

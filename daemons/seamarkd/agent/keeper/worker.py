@@ -81,7 +81,8 @@ class Worker:
         if not sys.flags.safe_path:
             sys.path.insert(0, os.path.dirname(os.path.realpath(path)))
         loader = importlib.machinery.SourceFileLoader("__main__", path)
-        prepare_main(main, {"__file__": path, "__cached__": None, "__loader__": loader})
+        cached = {"__cached__": None} if sys.version_info < (3, 15) else {}
+        prepare_main(main, {"__file__": path, "__loader__": loader, **cached})
         exec(compile(source, path, "exec", dont_inherit=True), main.__dict__)
 
 
