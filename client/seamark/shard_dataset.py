@@ -16,11 +16,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from multiprocessing.context import get_spawning_popen
+from multiprocessing.reduction import DupFd
 from typing import TYPE_CHECKING, Any, Self
 
 from torch.utils.data import IterableDataset, get_worker_info
 
 from seamark import sharding
+from seamark.failures.exceptions import export_mappings, import_mappings
 from seamark.progress import InHand
 from seamark.protocol.messages import CheckpointShard, CompleteShard, Dataset, ShardLease
 from seamark.sharded import in_hand
@@ -196,6 +199,19 @@ class ShardDataset(IterableDataset[ShardBatch]):  # type: ignore[misc]
         sharding.watch_exceptions()
         in_hand.loaders = in_hand.LoaderMemory()
         _trainers[name] = Shards(self.spec, "trainer", "process" if again else "", inputs)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Adds what a forked worker of a DataLoader inherits. Since Python 3.14 they are not forked by default."""
+        if get_spawning_popen() is None or in_hand.loaders is None:
+            return self.__dict__
+        return self.__dict__ | {"_inherited": (export_mappings(), DupFd(in_hand.loaders.fd))}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.__dict__.update(state)
+        if inherited := self.__dict__.pop("_inherited", None):
+            mappings, memory = inherited
+            import_mappings(mappings)
+            in_hand.loaders = in_hand.LoaderMemory(memory.detach())
 
     def __iter__(self) -> Iterator[ShardBatch]:
         worker = get_worker_info()

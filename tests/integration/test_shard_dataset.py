@@ -92,8 +92,19 @@ def test_who_is_told_that_its_host_goes_away_ends_and_does_not_restart_in_proces
         assert (failure["kind"], failure["cause"]["kind"], failure["cause"]["status"]) == ("lost", "exit", 143)
 
 
-def test_a_sample_that_can_t_be_read_is_left_out_with_its_batch(tmp_path: Path) -> None:
-    with run_of(tmp_path, "--poison", "57") as run:
+def test_a_worker_of_a_fork_server_that_dies_is_known_by_its_batch(tmp_path: Path) -> None:
+    with run_of(tmp_path, "--poison", "57", "--crash", "--start", "forkserver") as run:
+
+        def decisions() -> list[dict[str, Any]]:
+            return run.why()["decisions"] if said(run, "done") else []
+
+        first = wait_for("a decision", decisions)[0]
+    assert first["batch"] >= 0, first
+
+
+@pytest.mark.parametrize("start", ["fork", "forkserver"])
+def test_a_sample_that_can_t_be_read_is_left_out_with_its_batch(tmp_path: Path, start: str) -> None:
+    with run_of(tmp_path, "--poison", "57", "--start", start) as run:
         run.finish()
         missing = set(range(120)) - set(trained(run))
         assert 57 in missing

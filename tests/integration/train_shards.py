@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import multiprocessing
 import os
 import signal
 import time
@@ -40,10 +41,13 @@ def main() -> None:
     )
     parser.add_argument("--break-every", type=int, default=0, help="begin a new pass after so many batches")
     parser.add_argument("--poison", type=int, default=-1, help="a sample that can't be read")
+    parser.add_argument("--crash", action="store_true", help="that sample kills the worker that reads it")
+    parser.add_argument("--start", default="fork", help="how the DataLoader starts its workers")
     parser.add_argument("--wrapped", action="store_true")
     arguments = parser.parse_args()
     arguments.out.mkdir(parents=True, exist_ok=True)
     seamark.map_failure(Bad, "poison_input")
+    multiprocessing.set_start_method(arguments.start)
     trainer = Trainer(arguments)
     if arguments.wrapped:
         seamark.Wrapper()(trainer.train)()
@@ -77,7 +81,7 @@ class Trainer:
             size=given.size,
             shard_size=given.shard_size,
             batch_size=given.batch_size,
-            load=Reader(given.poison),
+            load=Reader(given.poison, given.crash),
             shuffle_seed=3,
             epochs=given.epochs,
         ) as dataset:
@@ -135,11 +139,14 @@ class Trainer:
 class Reader:
     """Reads samples, but one."""
 
-    def __init__(self, poison: int) -> None:
+    def __init__(self, poison: int, crash: bool) -> None:
         self.poison = poison
+        self.crash = crash
 
     def __call__(self, indices: NDArray[np.int64]) -> torch.Tensor:
         if self.poison in indices:
+            if self.crash:
+                os.kill(os.getpid(), signal.SIGKILL)
             raise Bad(f"sample {self.poison} can't be read")
         return torch.from_numpy(indices)
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import pickle
 import re
 import traceback
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Literal
 
 from seamark.failures.kinds import KINDS, MESSAGES, Kind, is_kind
@@ -44,6 +46,23 @@ def map_failure(exception_type: type[BaseException], kind: str) -> None:
     if not is_kind(kind):
         raise ValueError(f"{kind!r} is not a kind of failure: choose one of {', '.join(KINDS)}")
     _mapped[exception_type] = kind
+
+
+def export_mappings() -> list[bytes]:
+    """What ``map_failure`` was told, for a child process that is not forked."""
+    exported = []
+    for mapping in _mapped.items():
+        # A local class can't be pickled, and the child can't have it either.
+        with suppress(pickle.PicklingError, AttributeError):
+            exported.append(pickle.dumps(mapping))
+    return exported
+
+
+def import_mappings(exported: list[bytes]) -> None:
+    """Take over the parent's mappings, as far as this process has their classes."""
+    for mapping in exported:
+        with suppress(ImportError, AttributeError):
+            map_failure(*pickle.loads(mapping))
 
 
 def kind_of(error: BaseException) -> Kind | Literal[""]:

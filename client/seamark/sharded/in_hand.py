@@ -8,11 +8,13 @@ from __future__ import annotations
 import mmap
 import multiprocessing
 import os
+import weakref
 
 from seamark.canaries import worker_page
 from seamark.environment import WorkerEnvironment
 from seamark.hangs.stacks import offer_stacks
 from seamark.progress import InHand, ProgressPage
+from seamark.system_calls import sealed_memfd
 
 MAX_LOADERS = 100
 _WORDS = 5
@@ -36,10 +38,17 @@ def set_in_hand(what: InHand | None) -> None:
 
 
 class LoaderMemory:
-    """What each worker of a DataLoader loads. Create it before the DataLoader forks its workers."""
+    """What each worker of a DataLoader loads. Create it before the DataLoader starts its workers.
 
-    def __init__(self) -> None:
-        self._words = memoryview(mmap.mmap(-1, 8 * _WORDS * MAX_LOADERS)).cast("Q")
+    Args:
+        fd: in a worker that was not forked, the descriptor of the trainer's memory.
+    """
+
+    def __init__(self, fd: int | None = None) -> None:
+        size = 8 * _WORDS * MAX_LOADERS
+        self.fd = sealed_memfd("seamark-loaders", size) if fd is None else fd
+        weakref.finalize(self, os.close, self.fd)
+        self._words = memoryview(mmap.mmap(self.fd, size)).cast("Q")
 
     def set(self, loader: int, what: InHand | None) -> None:
         """Note what this process, the DataLoader's worker with this number, loads now; None for nothing."""
@@ -70,4 +79,5 @@ def _has_ended(pid: int) -> bool:
         # WNOWAIT leaves the exit status to the DataLoader.
         return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
     except ChildProcessError:
-        return True
+        # It was reaped, or it is the child of a fork server.
+        return not os.path.exists(f"/proc/{pid}")
