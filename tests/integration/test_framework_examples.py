@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
+import textwrap
 from pathlib import Path
 
 import pytest
-from framework_examples import ANY_FAILED, EXAMPLES, NO_CHANCE, old_accelerate_loop, trained, unported_accelerate
+from framework_examples import ANY_FAILED, EXAMPLES, NO_CHANCE, PAGE, old_accelerate_loop, trained, unported_accelerate
 
 pytestmark = pytest.mark.inprocess
 
@@ -32,6 +34,15 @@ def test_accelerate_trains_the_bits_of_the_unported_script(tmp_path: Path) -> No
     """Its schedule steps once for each rank."""
     digest, _ = unported_accelerate()
     assert trained(tmp_path, "Accelerate:kill", changes=NO_CHANCE)["Accelerate"] == {digest}
+
+
+@pytest.mark.proof
+def test_accelerate_adds_up_gradients_as_the_unported_script_does(tmp_path: Path) -> None:
+    """An epoch has 8 batches, so its last step has only two."""
+    plain, adding = re.findall(r"^ *for step in live.steps.*?live.commit.*?\n", PAGE.read_text(), re.M | re.S)
+    changes = {plain: textwrap.indent(adding, "    "), "(cpu=True)": "(cpu=True, gradient_accumulation_steps=3)"}
+    digest, _ = unported_accelerate("--accumulate")
+    assert trained(tmp_path, "Accelerate:kill", changes=NO_CHANCE | changes)["Accelerate"] == {digest}
 
 
 def test_a_schedule_in_the_accelerate_loop_of_release_0_2_0_is_refused(tmp_path: Path) -> None:
