@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from gpu_jobs import printed, run_job
+from gpu_jobs import run_job
 
 pytestmark = pytest.mark.gpus(2)
 
@@ -156,5 +156,4 @@ def test_with_an_old_nccl_a_fault_costs_one_restart_of_all_processes(home: Path)
     job = run_job(home, ONE_FAULT, "old", "nccl", ranks=4, options=("--max-restarts", "1"))
     assert [job.said(rank, "result") for rank in range(4)] == [[64.0]] * 4
     assert [len(job.said(rank, "process")) for rank in range(4)] == [2] * 4
-    assert "NCCL 2.21.5 is too old for restarts in process" in printed(home, 0)
-    assert "NCCL is too old" in job.terminal
+    assert "note: NCCL 2.21.5 is too old for restarts in process" in job.terminal

@@ -74,11 +74,11 @@ def unported_accelerate(*arguments: str) -> tuple[str, list[int]]:
     return tuple(json.loads(result))
 
 
-def old_accelerate_loop(home: Path, *kinds: str) -> str:
-    """What the terminal says when it refuses the loop from the manual of release 0.2.0."""
+def old_accelerate_loop(home: Path, *kinds: str, refused: bool = True) -> str:
+    """What the terminal says about the loop from the manual of release 0.2.0."""
     script = home / "script.py"
     script.write_text(OLD_ACCELERATE_LOOP)
     with standalone(home, *TWO_RANKS, script=script, arguments=(str(home / "ckpt"), *kinds)) as run:
-        assert run.finish() == 3, run.text() + run.logs()
-        assert not list(home.glob("ckpt/step*")), "a wrong step was saved"
+        assert run.finish() == (3 if refused else 0), run.text() + run.logs()
+        assert bool(list(home.glob("ckpt/step*"))) != refused
         return " ".join(run.text().split())

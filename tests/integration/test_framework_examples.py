@@ -45,8 +45,8 @@ def test_accelerate_adds_up_gradients_as_the_unported_script_does(tmp_path: Path
     assert trained(tmp_path, "Accelerate:kill", changes=NO_CHANCE | changes)["Accelerate"] == {digest}
 
 
-def test_a_schedule_in_the_accelerate_loop_of_release_0_2_0_is_refused(tmp_path: Path) -> None:
-    terminal = old_accelerate_loop(tmp_path, "cpu", "schedule")
+def test_a_schedule_in_the_accelerate_loop_of_release_0_2_0_is_named_on_the_terminal(tmp_path: Path) -> None:
+    terminal = old_accelerate_loop(tmp_path, "cpu", "schedule", refused=False)
     assert "Accelerate steps a prepared schedule 2 times" in terminal
     assert "live_state(" in terminal
 

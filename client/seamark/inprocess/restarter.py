@@ -46,6 +46,7 @@ from seamark.inprocess.rendezvous import EnvRendezvous
 from seamark.inprocess.session import Session
 from seamark.inprocess.spare_store import SpareStore
 from seamark.inprocess.state import NODE_KEY, Mode, State, export, place
+from seamark.notices import tell_user
 from seamark.progress import Phase, Timeouts
 from seamark.protocol.messages import QuorumAnswer, Stamps
 from seamark.sections import forget_open_sections
@@ -240,8 +241,7 @@ class Restarter:
 
     def _abort_nccl(self) -> None:
         """Begin to abort the NCCL groups; from any thread. If NCCL is too old for that, end this process."""
-        if why := nccl.why_too_old():
-            log.error("%s: all processes are restarted", why)
+        if _name_old_nccl():
             # So the agent waits for the exit code, and does not replace this process alone.
             self._page.say_goodbye()
             _exit_at_once(RESTART_ALL_EXIT_CODE)
@@ -311,8 +311,8 @@ class Restarter:
             self.call.ping = self._page.ping
             self._report_timeline()
             self._left_open.after_setup()
-            if self._state.active_rank == 0 and (why := nccl.why_too_old()):
-                log.warning("%s: after a fault, all processes are restarted", why)
+            if self._state.active_rank == 0:
+                _name_old_nccl()
             if self._quorum is not None:
                 self._spare_store.prepare(self._quorum.store, self._clear_up)
 
@@ -450,6 +450,13 @@ class Restarter:
             self._ask_for_replacement_at = now + STUCK_AFTER
             log.warning("this process is blocked in a collective that can't be interrupted: asking for a replacement")
             self._session.stuck()
+
+
+def _name_old_nccl() -> bool:
+    """Tell the user if this process uses an NCCL that it can't abort; returns whether it does."""
+    if why := nccl.why_too_old():
+        tell_user(f"{why}: each fault restarts all processes")
+    return bool(why)
 
 
 def _exit_at_once(code: int) -> NoReturn:

@@ -1,4 +1,4 @@
-"""Refuses loops with Accelerate whose result would differ from that of the script without Seamark."""
+"""Refuses loops with Accelerate whose result would differ from that without Seamark, and names those where it may."""
 
 from __future__ import annotations
 
@@ -6,11 +6,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import torch
+import torch.distributed as dist
 from torch.optim.lr_scheduler import LRScheduler
 
 from seamark.inprocess import frameworks
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.live.state import TrainingState
+from seamark.notices import tell_user
 
 PORT = (
     "get the state from seamark.integrations.accelerate.live_state(accelerator, call, build, ...), pass the optimizer "
@@ -21,7 +23,7 @@ SHARDING = ("FSDP", "DEEPSPEED", "MEGATRON_LM")
 
 
 class WrongAccelerateLoop(RestartAbort, RuntimeError):
-    """Ends the job. It would succeed with a wrong result, and a warning would only reach the log of a rank."""
+    """Ends the job. It would succeed with a wrong result."""
 
 
 class AccelerateRules:
@@ -56,8 +58,10 @@ class AccelerateRules:
             )
         objects = self._state.objects.values()
         ranks = accelerator["num_processes"]
-        if not self.is_ported and ranks > 1 and any(isinstance(one, LRScheduler) for one in objects):
-            raise WrongAccelerateLoop(
+        has_schedule = any(isinstance(one, LRScheduler) for one in objects)
+        if has_schedule and not self.is_ported and ranks > 1 and dist.get_rank() == 0:
+            # No error, because the script may have divided the lengths of its schedule already.
+            tell_user(
                 f"Accelerate steps a prepared schedule {ranks} times in each step, once for each rank, so the learning "
                 f"rates of this loop may differ from those without Seamark: {PORT}"
             )

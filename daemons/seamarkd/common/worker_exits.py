@@ -6,7 +6,6 @@ import re
 import signal
 from collections.abc import Iterable, Sequence
 
-from seamark.environment import RESTART_ALL_EXIT_CODE
 from seamark.protocol.messages import Cause
 from seamark.shortening import shortened, without_full_stop
 
@@ -64,8 +63,6 @@ def exit_cause(status: int, log_tail: Sequence[str] = (), *, oom_kill: bool = Fa
     if status < 0:
         why = f", {NO_MEMORY}" if oom_kill else ""
         return Cause(kind="signal", status=-status, text=f"killed by {signal_name(-status)}{why}")
-    if status == RESTART_ALL_EXIT_CODE:
-        return Cause(kind="exit", status=status, text="ended: NCCL is too old for restarts in process")
     recorded = next((line for line in log_tail[-2:] if line.startswith(RECORDED_ERROR)), "")
     error = recorded.removeprefix(RECORDED_ERROR).strip()
     if not error and status == UNCAUGHT_EXCEPTION:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 
-from seamark.environment import RESTART_ALL_EXIT_CODE
 from seamark.protocol.messages import WorkerExited
 from seamarkd.common.worker_exits import ABORT_EXIT_CODE, UNKNOWN_STATUS, failure
 from seamarkd.coordinator.cluster import Cluster
@@ -61,8 +60,6 @@ class Failures:
             node = next(slot.node for slot in job.slots if slot.member == report.member)
             return self.node_lost(now, job, node, drains=report.drains)
         job.failed.add(report.member)
-        if report.status == RESTART_ALL_EXIT_CODE:
-            job.notice = "NCCL is too old for restarts in process, so each fault restarts all processes: upgrade torch"
         if not has_progressed(job):
             hopeless = job.startup_failures.failed(now, report.status, report.log_tail)
             if hopeless:

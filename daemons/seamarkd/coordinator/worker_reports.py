@@ -176,7 +176,10 @@ class WorkerReports:
         return [persist(job)]
 
     def shared_state(self, now: float, job: Job, report: SharedState) -> list[Effect]:
-        """The workers have changed their shared state (``call.state_dict``)."""
+        """The workers have changed their shared state (``call.state_dict``), or have a warning for the user."""
+        if report.notice:
+            job.notice = report.notice
+            return self._cluster.notify_followers(job)
         if report.version <= job.state_version:
             return []
         job.state_version, job.state_text = report.version, report.text

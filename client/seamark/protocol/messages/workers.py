@@ -191,6 +191,8 @@ class SharedState(Message, frozen=True):
     incarnation: Name
     version: Count
     text: SharedText
+    notice: Text = ""
+    """A warning for the user's terminal."""
 
 
 class MemberStuck(Message, frozen=True):
