@@ -112,7 +112,7 @@ def die_late(*_):
 
 @seamark.Wrapper()
 def train(call: seamark.CallWrapper):
-    moment = sys.argv[1] if (RANK, call.state.restarts) == (0, 1) else ""
+    moment = sys.argv[1] if (RANK, call.state.restarts) == (int(sys.argv[2]), 1) else ""
     torch.cuda.set_device(GPU)
     if moment == "device_id":
         die_late()
@@ -140,10 +140,12 @@ train()
 
 @pytest.mark.parametrize("moment", ["device_id", "before live", "communicator", "broadcast"])
 def test_a_second_fault_during_a_restart_costs_no_state_and_no_process(moment: str, home: Path) -> None:
-    job = run_job(home, SECOND_FAULT, moment)
+    # Rank 0 is the source of DDP's broadcast. While a communicator is made, it is the rank that waits inside NCCL.
+    victim, survivor = (0, 1) if moment == "broadcast" else (1, 0)
+    job = run_job(home, SECOND_FAULT, moment, str(victim))
     assert job.said(0, "weight") == job.said(1, "weight") == [[[38.0, 38.0]]]
-    assert (len(job.said(0, "process")), len(job.said(1, "process"))) == (2, 1)
-    steps = job.said(1, "step")
+    assert (len(job.said(victim, "process")), len(job.said(survivor, "process"))) == (2, 1)
+    steps = job.said(survivor, "step")
     assert steps == sorted(set(steps)), "a step was repeated"
 
 

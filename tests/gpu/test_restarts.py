@@ -116,6 +116,42 @@ def test_a_backward_pass_that_spins_hangs_and_one_that_runs_python_does_not(
     assert [incident["failures"][0]["cause"]["kind"] for incident in job.incidents] == causes
 
 
+STICKY_ERROR = """
+broken = False
+
+def build():
+    model = torch.nn.Linear(2, 2).to(GPU)
+    return {"model": model, "optimizer": torch.optim.AdamW(model.parameters())}
+
+def call_cuda():
+    if broken:
+        raise RuntimeError("CUDA error: uncorrectable NVLink error detected during the execution")
+
+@seamark.Wrapper()
+def train(call: seamark.CallWrapper):
+    global broken
+    call_cuda()
+    dist.init_process_group("nccl")
+    live = call.live(build)
+    say("continues", [live.step, os.getpid()])
+    ddp = DistributedDataParallel(live.model)
+    for step in live.steps(8):
+        broken = broken or (step, RANK, call.state.restarts) == (4, 0, 0)
+        call_cuda()
+        ddp(torch.ones(2, device=GPU)).sum().backward()
+        live.commit(live.optimizer.step, live.optimizer.zero_grad)
+
+train()
+"""
+
+
+def test_after_a_hardware_error_one_process_is_replaced_and_no_step_is_lost(home: Path) -> None:
+    job = run_job(home, STICKY_ERROR)
+    for rank, processes in enumerate((2, 1)):
+        steps, pids = zip(*job.said(rank, "continues"), strict=True)
+        assert (steps, len(set(pids))) == ((0, 4), processes)
+
+
 ONE_FAULT = """
 if sys.argv[1] == "old":
     torch.cuda.nccl.version = lambda: (2, 21, 5)
