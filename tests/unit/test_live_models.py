@@ -360,3 +360,31 @@ def test_a_state_of_an_earlier_version_opens(call, tmp_path: Path, kind) -> None
     call.kept_live = None
     again = Live(call, lambda: objects_of(kind), str(tmp_path / "old"), every=2, seed=0)
     assert (again.step, values_of(again.model.layers)) == (4, values_of(first.model.layers))
+
+
+@pytest.mark.parametrize("kind", ["float32 in the state of a bfloat16 model", "channels_last and fused"])
+def test_a_loaded_optimizer_computes_as_the_one_that_was_saved(kind: str) -> None:
+    from seamark.live.state import TrainingState
+    from seamark.replicas.state_format import pack, unpack
+
+    def build() -> TrainingState:
+        torch.manual_seed(0)
+        model = torch.nn.Conv2d(3, 4, 2)
+        if "bfloat16" in kind:
+            return TrainingState({"model": model.bfloat16(), "optimizer": torch.optim.NAdam(model.parameters())})
+        model.to(memory_format=torch.channels_last)
+        return TrainingState({"model": model, "optimizer": torch.optim.AdamW(model.parameters(), fused=True)})
+
+    def step(state: TrainingState) -> list[object]:
+        model, optimizer = state.objects.values()
+        model(torch.arange(27.0).view(1, 3, 3, 3).to(model.weight.dtype)).square().sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        tensors = [model.weight, *optimizer.state[model.weight].values()]
+        return [(one.dtype, one.stride(), one.tolist()) for one in tensors]
+
+    sender, receiver = build(), build()
+    step(sender)
+    skeleton, tensors = pack(sender.packed())
+    receiver.load(unpack(skeleton, lambda empty: empty.copy_(tensors.pop(0))))
+    assert step(receiver) == step(sender)

@@ -82,6 +82,39 @@ def for_optimizer(state: Any, optimizer: torch.optim.Optimizer) -> Any:
     return {**state, "state": entries}
 
 
+def load_exactly(optimizer: torch.optim.Optimizer, state: Any, *, types: bool, devices: bool) -> None:
+    """Loads an optimizer's state so that it computes as it did where the state comes from.
+
+    torch gives each tensor the type and the device of its parameter, which would round master weights. And tensors
+    travel without their strides, on which fused optimizers rely.
+
+    Args:
+        optimizer: gets the state.
+        state: plain, as `to_plain` returns it.
+        types, devices: whether the tensors of the state have the right ones.
+    """
+    state = for_optimizer(state, optimizer)
+    optimizer.load_state_dict(state)
+
+    def exact(loaded: Any, given: Any, parameter: torch.Tensor) -> Any:
+        if isinstance(loaded, dict) and isinstance(given, dict):
+            loaded.update({key: exact(loaded[key], given[key], parameter) for key in loaded.keys() & given.keys()})
+        elif type(loaded) in (list, tuple) and isinstance(given, list | tuple) and len(loaded) == len(given):
+            return type(loaded)(exact(*pair, parameter) for pair in zip(loaded, given, strict=True))
+        elif isinstance(loaded, torch.Tensor) and isinstance(given, torch.Tensor) and loaded.shape == given.shape:
+            dtype, device = (given if types else loaded).dtype, (given if devices else loaded).device
+            if loaded.shape == parameter.shape and loaded.stride() != parameter.stride():
+                return torch.empty_like(parameter, dtype=dtype, device=device).copy_(given)
+            if (loaded.dtype, loaded.device) != (dtype, device):
+                return given.to(device, dtype)
+        return loaded
+
+    indexes = (index for group in state["param_groups"] for index in group["params"])
+    for index, parameter in zip(indexes, parameters_of(optimizer), strict=False):
+        if index in state["state"] and parameter in optimizer.state:
+            exact(optimizer.state[parameter], state["state"][index], parameter)
+
+
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[nn.Parameter]:
     """The parameters of all groups, in the order of the ``state_dict``."""
     return [one for group in optimizer.param_groups for one in group["params"]]

@@ -12,7 +12,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils._pytree import tree_leaves
 
 from seamark.live.buffers import Buffers
-from seamark.live.plain import for_optimizer, from_plain, is_sharded, local, on_gpu, parameters_of, to_gpu, to_plain
+from seamark.live.plain import from_plain, is_sharded, load_exactly, local, on_gpu, parameters_of, to_gpu, to_plain
 from seamark.live.resharding import OFFSETS, OPTIMIZED, offsets
 from seamark.live.settings import Settings
 
@@ -61,8 +61,8 @@ class TrainingState:
         self._versions: list[int] = []
         self._committed_steps: dict[str, int] = {}
         self._backup: list[tuple[nn.Parameter, torch.Tensor]] = []
-        self._loaded_on: list[torch.device] | None = None
-        """The devices of the parameters at the last `load`."""
+        self._loaded_into: list[tuple[torch.device, tuple[int, ...]]] | None = None
+        """The devices and strides of the parameters at the last `load`."""
         self._not_on_gpu_yet: Mapping[str, list[str]] = {}
         """Loaded tensors that wait for the script to move the models to a GPU."""
         for _, _, parameter in self._all_parameters():
@@ -213,31 +213,35 @@ class TrainingState:
         self.settings.keep()
 
     def follow_models(self) -> None:
-        """Moves the loaded states after their models, if the script has moved these to another device since."""
-        if self._loaded_on not in (None, self._devices()):
+        """Moves the loaded states after their models, if the script has changed their device or layout since."""
+        if self._loaded_into not in (None, self._layouts()):
             self._load_others(self.packed())
 
     def _load_others(self, state: Mapping[str, Any]) -> None:
         """Loads all but parameters and buffers. What was on a GPU goes to that of the models."""
-        self._loaded_on, self._not_on_gpu_yet = self._devices(), state.get(ON_GPU, {})
-        if gpus := [device for device in self._loaded_on if device.type == "cuda"]:
+        self._loaded_into, self._not_on_gpu_yet = self._layouts(), state.get(ON_GPU, {})
+        moved = {}
+        if gpus := [one.device for one in self.all_parameters() if one.is_cuda]:
             moved = {name: to_gpu(state[name], paths, gpus[0]) for name, paths in self._not_on_gpu_yet.items()}
             state, self._not_on_gpu_yet = {**state, **moved}, {}
+        # A training may continue in another precision, and then the optimizers follow the parameters.
+        saved = (state.get(name, {}).get(key, one) for name, key, one in self._all_parameters())
+        same_types = [one.dtype for one in saved] == [one.dtype for one in self.all_parameters()]
         for name, one in self._others():
             if isinstance(one, torch.optim.Optimizer):
                 # The script may have added groups during the training.
                 for group in state[name]["param_groups"][len(one.param_groups) :]:
                     names = [state[name + OPTIMIZED][index] for index in group["params"]]
                     one.add_param_group({"params": [self.parameters[model][key] for model, key in names]})
-                one.load_state_dict(for_optimizer(state[name], one))
+                load_exactly(one, state[name], types=same_types, devices=name in moved)
             else:
                 one.load_state_dict(from_plain(state[name], one.state_dict()))
         if FLAGS in state:
             for name, module in self._with_extra_state.items():
                 module.set_extra_state(state[name])
 
-    def _devices(self) -> list[torch.device]:
-        return [one.device for one in self.all_parameters()]
+    def _layouts(self) -> list[tuple[torch.device, tuple[int, ...]]]:
+        return [(one.device, one.stride()) for one in self.all_parameters()]
 
 
 def _check(objects: object) -> None:
