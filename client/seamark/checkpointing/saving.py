@@ -11,8 +11,9 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, Literal
+from typing import TYPE_CHECKING, Any, BinaryIO, Literal
 
 from seamark.checkpointing.digests import digest_of, identity, remember
 from seamark.checkpointing.files import (
@@ -46,6 +47,7 @@ memory."""
 
 Occupant = Literal["nothing", "the same content", "this checkpoint"]
 
+_is_saving = ContextVar("_is_saving", default=False)
 _log = logging.getLogger("seamark.checkpoints")
 
 
@@ -218,7 +220,9 @@ def _wait(path: Path, until: float) -> None:
 def _torch_save(payload: object, content: Content) -> None:
     import torch
 
+    _leave_out_gpu_numbers()
     handled = sys.exception()
+    token = _is_saving.set(True)
     try:
         torch.save(payload, content)
     except RuntimeError as error:
@@ -227,12 +231,25 @@ def _torch_save(payload: object, content: Content) -> None:
         while cause.__context__ is not None and cause.__context__ is not handled:
             cause = cause.__context__
         raise cause from None
+    finally:
+        _is_saving.reset(token)
     content.flush()
     if refused := torch.serialization.get_unsafe_globals_in_checkpoint(content.path):
         raise CheckpointError(
             f"The payload holds {', '.join(sorted(refused))}, which `load` refuses: unpickling can run code. "
             "Convert it to tensors, numbers, strings, lists or dicts."
         )
+
+
+@functools.cache
+def _leave_out_gpu_numbers() -> None:
+    """Make a checkpoint say "cuda" where torch would write "cuda:1": ranks that save one state then write one file."""
+    import torch
+
+    def tag(storage: Any) -> str | None:
+        return "cuda" if _is_saving.get() and storage.device.type == "cuda" else None
+
+    torch.serialization.register_package(-71, tag, lambda storage, location: None)
 
 
 def _publish(path: Path, content: Content, marker: Content) -> None:
