@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import queue
 import sys
 import threading
 from types import FrameType
@@ -44,17 +45,21 @@ def synchronize() -> None:
 
 def finishes_within(seconds: float) -> bool:
     """Whether the GPUs do all their work in this time, without an error."""
-    finished = threading.Event()
+    result: queue.SimpleQueue[bool] = queue.SimpleQueue()
 
     def wait() -> None:
         try:
             synchronize()
         except RuntimeError:
-            return
-        finished.set()
+            result.put(False)
+        else:
+            result.put(True)
 
     threading.Thread(target=wait, name="seamark-gpu-wait", daemon=True).start()
-    return finished.wait(seconds)
+    try:
+        return result.get(timeout=seconds)
+    except queue.Empty:
+        return False
 
 
 def empty_cache() -> None:

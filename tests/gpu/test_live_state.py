@@ -36,7 +36,7 @@ class Average:
 def build(device):
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.BatchNorm1d(4)).to(device)
-    return {"model": model, "optimizer": torch.optim.AdamW(model.parameters(), lr=0.1), "average": Average()}
+    return {"model": model, "optimizer": torch.optim.NAdam(model.parameters(), lr=0.1), "average": Average()}
 
 def backward(ddp, step):
     inputs = torch.randn(8, 4, generator=torch.Generator().manual_seed(2 * step + RANK))
@@ -96,6 +96,37 @@ def test_a_state_on_several_devices_travels_and_is_loaded_without_set_device(
     assert job.said(1, "continues") == [0, 2, 6]
     assert str(job.said(0, "result")[0]) == under_torchrun
     assert job.said(1, "result") == job.said(0, "result")
+
+
+CHECKED_COLLECTIVES = """
+def build():
+    model = torch.nn.Linear(2, 2).to(GPU)
+    return {"model": model, "optimizer": torch.optim.AdamW(model.parameters())}
+
+@seamark.Wrapper()
+def train(call: seamark.CallWrapper):
+    torch.cuda.set_device(GPU)
+    dist.init_process_group("nccl")
+    live = call.live(build)
+    ddp = DistributedDataParallel(live.model)
+    for step in live.steps(4):
+        if (step, RANK, call.state.restarts) == (2, 2, 0):
+            die()
+        ddp(torch.ones(2, device=GPU)).sum().backward()
+        live.commit(live.optimizer.step, live.optimizer.zero_grad)
+    for rank in range(3):
+        if rank == RANK:
+            seamark.checkpoints.save(OUT / "same", 4, live.model.state_dict())
+        dist.barrier()
+
+train()
+"""
+
+
+@pytest.mark.gpus(3)
+def test_torch_finds_no_mismatch_of_collectives_and_all_ranks_save_the_same_file(home: Path) -> None:
+    job = run_job(home, CHECKED_COLLECTIVES, ranks=3, options=("--env", "TORCH_DISTRIBUTED_DEBUG=DETAIL"))
+    assert len(job.incidents) == 1
 
 
 SECOND_FAULT = """

@@ -40,6 +40,7 @@ parser.add_argument("--hold", type=int, nargs="*", default=[], help="steps in wh
 parser.add_argument("--total-loss-at", type=int, default=-1, help="the step in which all ranks are killed")
 parser.add_argument("--device", default="cpu", help="cpu or cuda")
 parser.add_argument("--backend", default="gloo")
+parser.add_argument("--device-id", action="store_true", help="so that torch splits new groups from the first one")
 options = parser.parse_args()
 torch.set_num_threads(1)
 send = transfer._send
@@ -169,7 +170,8 @@ def report_whole(model: nn.Module) -> None:
 def train(call: seamark.CallWrapper) -> str:
     if options.device == "cuda":
         torch.cuda.set_device(call.state.local_rank % torch.cuda.device_count())
-    dist.init_process_group(options.backend)
+    device = torch.device("cuda", torch.cuda.current_device()) if options.device_id else None
+    dist.init_process_group(options.backend, device_id=device)
     faults = Faults()
     faults.during_restart(call)
     live = call.live(build, str(options.out / "ckpt"), every=EVERY)

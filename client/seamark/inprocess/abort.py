@@ -2,7 +2,7 @@
 
 Gloo has no abort that wakes a collective, but a closed connection does. So another thread shuts down the connections of
 the process groups, and the one to the store in which their ranks meet. ``restarter.py`` decides when an iteration ends,
-``interrupt.py`` tells the main thread, and ``nccl.py`` aborts the collectives on GPUs.
+``interrupt.py`` tells the main thread, and ``communicators.py`` aborts the collectives on GPUs.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any
 
 from seamark import gpu
-from seamark.inprocess import nccl
+from seamark.inprocess import communicators, nccl
 from seamark.inprocess.base import Component
 from seamark.inprocess.gloo_sockets import Creation, GlooLoop, GroupWatch, Socket
 from seamark.inprocess.state import State
@@ -91,16 +91,23 @@ class ProcessGroups:
         """Groups of the last iteration, which are destroyed when there is time for it."""
         self._dropping: list[threading.Thread] = []
         self._ready_at: float | None = None
-        self._watch = GroupWatch(begins=self._begins, ends=self._ends, given_up=lambda: self._aborted)
+        self._watch = GroupWatch(begins=self._begins, ends=self._ends)
+        self._hooks = ExitStack()
 
     @property
     def ready_at(self) -> float | None:
         """The monotonic time at which the last group was successfully created; None before that."""
         return self._ready_at
 
+    @property
+    def is_creating(self) -> bool:
+        """Whether a group is being created."""
+        return bool(self._under_way)
+
     def install(self) -> None:
         """Notice every group that is created from now on; older ones are never cut. Raises RuntimeError if active."""
         self._watch.install()
+        self._hooks.enter_context(communicators.interruptible(lambda: self._aborted))
 
     def uninstall(self) -> None:
         """Stop noticing groups, and wait a moment for those that are being destroyed.
@@ -108,6 +115,7 @@ class ProcessGroups:
         If the interpreter ends while a thread is in Gloo's destructor, the process aborts.
         """
         self._watch.uninstall()
+        self._hooks.close()
         self.settle()
         deadline = time.monotonic() + _DROP_TIMEOUT
         for dropping in self._dropping:

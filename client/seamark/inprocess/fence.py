@@ -155,4 +155,4 @@ def guard_torch_save() -> None:
             check("torch.save() does not save this tensor")
 
     # torch asks these functions for the device of each tensor, by priority, until one answers. These two never do.
-    torch.serialization.register_package(0, tag, lambda storage, location: None)
+    torch.serialization.register_package(-72, tag, lambda storage, location: None)

@@ -16,13 +16,10 @@ import os
 import re
 import socket
 import stat
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
-
-from seamark.inprocess import nccl
 
 _WATCHED = re.compile(r"^tfd:\s*(\d+) .*\bino:([0-9a-f]+)", re.MULTILINE)
 # SOCK_NONBLOCK keeps Python from applying socket.setdefaulttimeout() to a descriptor that belongs to Gloo.
@@ -125,14 +122,10 @@ class GroupWatch:
     """Notices every process group that is created, in any thread.
 
     ``begins`` is called before each creation, and may raise to refuse it. ``ends`` is called after each creation, also
-    if it failed or was refused. An interrupt of the thread can come between the end of a creation and ``ends``. A
-    group with a ``device_id`` stops waiting for its NCCL communicator when ``given_up`` returns True.
+    if it failed or was refused. An interrupt of the thread can come between the end of a creation and ``ends``.
     """
 
-    def __init__(
-        self, begins: Callable[[Creation], None], ends: Callable[[Creation, Any], None], given_up: Callable[[], bool]
-    ) -> None:
-        self._given_up = given_up
+    def __init__(self, begins: Callable[[Creation], None], ends: Callable[[Creation, Any], None]) -> None:
         self._begins = begins
         self._ends = ends
         self._undo: list[Callable[[], None]] = []
@@ -148,25 +141,11 @@ class GroupWatch:
         # Older versions can split only NCCL groups, which are found in torch's registry.
         if hasattr(c10d.ProcessGroup, "split_group"):
             self._hook(c10d.ProcessGroup, "split_group", lambda parent, ranks, *_, **__: len(ranks))
-        self._hook_eager_connect(sys.modules["torch"]._C._distributed_c10d.Backend)
 
     def uninstall(self) -> None:
         """Restore torch's own constructors. Existing groups are left alone."""
         while self._undo:
             self._undo.pop()()
-
-    def _hook_eager_connect(self, owner: Any) -> None:
-        original = vars(owner)["eager_connect_single_device"]
-
-        def connect(backend: Any, device: Any) -> None:
-            make = functools.partial(original, backend, device)
-            if "nccl" in backend.name():
-                nccl.connect(backend, device, make, self._given_up)
-            else:
-                make()
-
-        owner.eager_connect_single_device = connect
-        self._undo.append(lambda: setattr(owner, "eager_connect_single_device", original))
 
     def _hook(self, owner: Any, name: str, size: Callable[..., int]) -> None:
         original = getattr(owner, name)

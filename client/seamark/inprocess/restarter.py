@@ -29,8 +29,8 @@ from seamark.failures.repeats import may_pass
 from seamark.hangs.frames import main_frame
 from seamark.hangs.signs_of_life import Signs, interval
 from seamark.hangs.stacks import StacksOnSignal, explain, in_collective
-from seamark.hangs.stillness import STUCK_AFTER, Stillness
-from seamark.inprocess import fence, nccl
+from seamark.hangs.stillness import GPU_STUCK_AFTER, STUCK_AFTER, Stillness
+from seamark.inprocess import communicators, fence, nccl
 from seamark.inprocess.abort import ProcessGroups
 from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.inprocess.components import ABORT_TIMEOUT, Components
@@ -245,7 +245,7 @@ class Restarter:
             # So the agent waits for the exit code, and does not replace this process alone.
             self._page.say_goodbye()
             _exit_at_once(RESTART_ALL_EXIT_CODE)
-        nccl.abort(nccl.backends())
+        communicators.abort(nccl.backends())
 
     def _call(self, function: Callable[[], object]) -> object:
         if self._components.initialize is not None:
@@ -326,6 +326,7 @@ class Restarter:
         forget_open_sections()
         self._page.enter(Phase.WORKING)
         self.call.fence.abort_after_fault(self._abort_nccl)
+        self._wait_for_gpu()
         self._report_timeline()
         self._ended_iteration = iteration
         made_progress = self._pinged == iteration or time.monotonic() - self._entered_at >= SHORT_LIFE
@@ -338,7 +339,7 @@ class Restarter:
         self._begin_user_abort(iteration)
         forget_process_group()
         self._leave()
-        self._free_gpu_memory()
+        gpu.empty_cache()
         self._left_open.name_processes()
         self._stamps["left"] = time.monotonic()
         self._reported = False
@@ -348,12 +349,10 @@ class Restarter:
         self._session.check()
         self._components.clean_up(replace(self._state, fn_exception=self._fn_exception))
 
-    def _free_gpu_memory(self) -> None:
-        try:
-            gpu.empty_cache()
-        except RuntimeError as error:
-            # The function may have been interrupted before it saw this error.
-            log.error("rank %d can't use its GPU", self._state.rank, exc_info=error)
+    def _wait_for_gpu(self) -> None:
+        """Wait for the end of the aborted work, before any tensor is freed: an abort that hangs blocks that, too."""
+        if gpu.is_used() and not gpu.finishes_within(GPU_STUCK_AFTER):
+            log.error("the GPU reports an error, or still works %g s after the fault", GPU_STUCK_AFTER)
             self._exit_without_gpu()
 
     def _begin_user_abort(self, iteration: int) -> None:
@@ -370,7 +369,7 @@ class Restarter:
         self.call.state_dict.unbind()
         with self._cut_lock:
             self._groups.cut()
-            nccl.abort(nccl.backends(), nccl.ABORT_TIMEOUT)
+            communicators.abort(nccl.backends(), communicators.ABORT_TIMEOUT)
             self._groups.release()
             self._inside = -1
         gc.collect()
@@ -434,7 +433,7 @@ class Restarter:
 
     def _is_stuck(self) -> bool:
         """Whether the main thread will never leave the function."""
-        uses_nccl = bool(nccl.groups())
+        uses_nccl = bool(nccl.groups()) or (gpu.is_used() and self._groups.is_creating)
         uses_gpu = uses_nccl or gpu.is_used() or gpu.is_starting(main_frame())
         if not self._stillness.is_blocked(self._interrupter.handled, uses_gpu=uses_gpu, uses_nccl=uses_nccl):
             return False

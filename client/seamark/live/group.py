@@ -14,7 +14,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from seamark.inprocess import nccl
+from seamark.inprocess import communicators, nccl
 
 DESCRIPTION = "seamark"
 TIMEOUT = timedelta(days=1)
@@ -23,12 +23,19 @@ TIMEOUT = timedelta(days=1)
 
 def host_group() -> Any:
     """The default group if it takes tensors on the CPU, otherwise one of Seamark's own. All ranks make it together."""
-    if "cpu:" in dist.get_backend_config():
+    # At this level, torch compares the ranks' counts of operations, which differ once two ranks have sent a state.
+    checks_counts = dist.get_debug_level() == dist.DebugLevel.DETAIL
+    if "cpu:" in dist.get_backend_config() and not checks_counts:
         return dist.group.WORLD
     for group in dist.distributed_c10d._world.pg_map:
         if group.group_desc == DESCRIPTION:
             return group
-    return dist.new_group(backend="gloo", timeout=TIMEOUT, group_desc=DESCRIPTION)
+    level = dist.get_debug_level()
+    try:
+        dist.set_debug_level(dist.DebugLevel.INFO if checks_counts else level)
+        return dist.new_group(backend="gloo", timeout=TIMEOUT, group_desc=DESCRIPTION)
+    finally:
+        dist.set_debug_level(level)
 
 
 def gather(value: Any) -> list[Any]:
@@ -59,4 +66,4 @@ def connect_ahead(parameters: Iterable[Any], given_up: Callable[[], bool]) -> No
     for group in dict.fromkeys(groups):
         if group in nccl.groups() and group.size() > 1:
             first_collective = functools.partial(dist.all_reduce, number, group=group)
-            nccl.connect(nccl.backend_of(group), number.device, first_collective, given_up)
+            communicators.connect(nccl.backend_of(group), number.device, first_collective, given_up)

@@ -16,7 +16,7 @@ from typing import Any, Literal
 import torch
 import torch.distributed as dist
 
-from seamark.inprocess import nccl
+from seamark.inprocess import communicators, nccl
 from seamark.inprocess.abort import cut_growing, end_reading, shut_down
 from seamark.inprocess.gloo_sockets import Creation, GlooLoop, Socket
 from seamark.inprocess.resolver import no_name_server
@@ -37,6 +37,30 @@ CALL_AGAIN = 0.02
 
 class GroupUnavailable(RuntimeError):
     """There is no process group: none was created yet, or it was cut."""
+
+
+class _NcclGroup:
+    """An NCCL backend that is made at the first allreduce, because only its tensor tells the GPU."""
+
+    def __init__(self, store: Any, rank: int, size: int, timeout: timedelta) -> None:
+        self.backend: Any = None
+        options = dist.ProcessGroupNCCL.Options()
+        options._timeout = timeout
+        self._arguments = (store, rank, size, options)
+
+    def connect(self, device: torch.device) -> None:
+        # A constructor that takes a device makes the communicator. Without one it would guess the GPU from the rank.
+        named = {"device_id": device} if "device_id" in str(dist.ProcessGroupNCCL.__init__.__doc__) else {}
+        backend = dist.ProcessGroupNCCL(*self._arguments, **named)
+        backend.eager_connect_single_device(device)
+        self.backend = backend
+
+    def allreduce(self, tensors: list[torch.Tensor], options: Any) -> Any:
+        return self.backend.allreduce(tensors, options)
+
+    def abort(self) -> None:
+        if self.backend is not None:
+            self.backend.abort()
 
 
 class ReconfigurableGroup:
@@ -60,7 +84,6 @@ class ReconfigurableGroup:
         self._connecting: StoreConnection | None = None
         self._under_way: tuple[Creation, Socket] | None = None
         self._was_cut = False
-        self._has_communicator = False
         self.size = 0
         """The number of ranks; 0 without a group."""
 
@@ -102,7 +125,6 @@ class ReconfigurableGroup:
                 self._under_way = None
                 cut = self._was_cut
                 self._group, self._loops, self.size = group, loops, size
-                self._has_communicator = False
                 if not cut:
                     held, self._held = self._held, []
             if cut:
@@ -132,9 +154,7 @@ class ReconfigurableGroup:
 
     def _make(self, store: Any, rank: int, size: int) -> Any:
         if self.backend == "nccl":
-            options = dist.ProcessGroupNCCL.Options()
-            options._timeout = self._timeout
-            return dist.ProcessGroupNCCL(store, rank, size, options)
+            return _NcclGroup(store, rank, size, self._timeout)
         return dist.ProcessGroupGloo(store, rank, size, self._timeout)
 
     def allreduce(self, tensor: torch.Tensor, op: Any = None) -> Any:
@@ -143,7 +163,7 @@ class ReconfigurableGroup:
         Raises a RuntimeError if there is no group, or if it is cut before all ranks have come to its first allreduce.
         """
         group = self._now()
-        if self.backend == "nccl" and not self._has_communicator:
+        if self.backend == "nccl" and group.backend is None:
             self._make_communicator(group, tensor.device)
         options = dist.AllreduceOptions()
         options.reduceOp = dist.ReduceOp.SUM if op is None else op
@@ -158,11 +178,12 @@ class ReconfigurableGroup:
                 self.cut()
             return self._group is not group
 
-        nccl.connect(group, device, lambda: group.eager_connect_single_device(device), given_up)
-        self._has_communicator = True
+        communicators.connect(group, device, lambda: group.connect(device), given_up)
 
     def _now(self) -> Any:
         group = self._group
+        if group is None and self._was_cut:
+            raise GroupUnavailable("the process group across replicas was cut: the next quorum makes a new one")
         if group is None:
             raise GroupUnavailable("there is no process group across replicas: start a quorum first")
         return group
@@ -181,7 +202,7 @@ class ReconfigurableGroup:
             self._cut_creation()
             return
         if self.backend == "nccl":
-            nccl.abort([group])
+            communicators.abort([group])
             return
         for loop in loops:
             for one in loop.connections():
@@ -227,7 +248,7 @@ class ReconfigurableGroup:
         for thread in self._dropping:
             thread.join(DROP_TIMEOUT)
         if self.backend == "nccl":
-            nccl.abort([], DROP_TIMEOUT)
+            communicators.abort([], DROP_TIMEOUT)
 
 
 def _wait_for_listener(host: str, port: int, timeout: float, gone: Callable[[], bool]) -> None:

@@ -126,7 +126,28 @@ void join(ncclComm_t comm) {
     }
 }
 
-ncclResult_t make(ncclComm_t* made, std::string name, int rank, int size, bool is_blocking) {
+// As in NCCL, an abort of the parent reaches a communicator that is being split from it (init.cc, childAbortFlag).
+void join_as_child(ncclComm_t comm, ncclComm_t parent) {
+    if (!parent) {
+        return join(comm);
+    }
+    parent->unfinished_child = comm;
+    if (parent->is_aborted) {
+        comm->is_aborted = true;
+    }
+    join(comm);
+    parent->unfinished_child = nullptr;
+}
+
+void set_abort_flags(ncclComm_t comm) {
+    comm->is_aborted = true;
+    if (ncclComm_t child = comm->unfinished_child) {
+        child->is_aborted = true;
+    }
+}
+
+ncclResult_t make(ncclComm_t* made, std::string name, int rank, int size, bool is_blocking,
+                  ncclComm_t parent = nullptr) {
     // This makes the context, and fails if it is lost.
     if (cudaFree(nullptr) != cudaSuccess) {
         return ncclUnhandledCudaError;
@@ -136,10 +157,10 @@ ncclResult_t make(ncclComm_t* made, std::string name, int rank, int size, bool i
     comm->staging.resize(size);
     auto in_use = use(comm);
     if (is_blocking) {
-        join(comm);
+        join_as_child(comm, parent);
         return comm->state;
     }
-    std::thread([comm, in_use] { join(comm); }).detach();
+    std::thread([comm, parent, in_use] { join_as_child(comm, parent); }).detach();
     return ncclInProgress;
 }
 
@@ -202,7 +223,7 @@ ncclResult_t ncclCommSplit(ncclComm_t parent, int color, int key, ncclComm_t* co
             rank += other < own ? 1 : 0;
         }
     }
-    return make(comm, name, rank, size, config ? config->blocking != 0 : parent->is_blocking);
+    return make(comm, name, rank, size, config ? config->blocking != 0 : parent->is_blocking, parent);
 }
 
 // The kernels end at once. The call returns later: NCCL joins a thread that looks at the flag every 500 ms (proxy.cc).
@@ -210,13 +231,13 @@ ncclResult_t ncclCommAbort(ncclComm_t comm) {
     if (!comm) {
         return ncclSuccess;
     }
-    comm->is_aborted = true;
+    set_abort_flags(comm);
     std::this_thread::sleep_for(std::chrono::duration<double>(setting("SIMULATED_NCCL_ABORT_SECONDS", 0.5)));
     return release(comm);
 }
 
 ncclResult_t ncclCommRevoke(ncclComm_t comm, int) {
-    comm->is_aborted = true;
+    set_abort_flags(comm);
     return ncclSuccess;
 }
 

@@ -31,6 +31,7 @@ struct ncclComm {
     std::vector<std::vector<char>> staging;
 
     std::atomic<bool> is_aborted{false};
+    std::atomic<ncclComm*> unfinished_child{nullptr};
     std::atomic<uint64_t> launched_kernels{0};
     std::atomic<uint64_t> finished_kernels{0};
     // The kernels and calls that have not ended.
