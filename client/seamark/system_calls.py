@@ -51,7 +51,7 @@ def memfd_create(name: str) -> int:
 
 
 def sealed_memfd(name: str, size: int) -> int:
-    """The same with a size that nobody can change: a reader of a truncated mapping would die of SIGBUS."""
+    """The same with a fixed size: a reader of a truncated mapping would die of SIGBUS."""
     fd = memfd_create(name)
     try:
         os.ftruncate(fd, size)

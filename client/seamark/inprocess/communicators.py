@@ -42,13 +42,14 @@ def abort(doomed: Iterable[Any], patience: float = 0.0) -> None:
             backend.abort()
         finally:
             with _aborts_lock:
-                del _aborts[backend]
+                _aborts.pop(backend, None)
 
     with _aborts_lock:
         for backend in doomed:
             if backend not in _aborts:
-                _aborts[backend] = threading.Thread(target=run, args=(backend,), name="seamark-nccl-abort", daemon=True)
-                _aborts[backend].start()
+                thread = threading.Thread(target=run, args=(backend,), name="seamark-nccl-abort", daemon=True)
+                thread.start()
+                _aborts[backend] = thread
         threads = list(_aborts.values())
     deadline = time.monotonic() + patience
     for thread in threads:
@@ -89,16 +90,16 @@ def connect(backend: Any, device: Any, make: Callable[[], object], given_up: Cal
     is_made = False
     try:
         _thread.start_new_thread(run, ())
-        while not is_made:
-            try:
-                failure = errors.get(timeout=LOOK_AGAIN)
-            except queue.Empty:
-                if given_up():
-                    raise RuntimeError("NCCL communicator was aborted while it was made") from None
-            else:
-                if failure is not None:
-                    raise failure
-                is_made = True
+        results: list[Exception | None] = []
+        while not results:
+            with contextlib.suppress(queue.Empty):
+                results.append(errors.get(timeout=LOOK_AGAIN))
+            # Also after a success, because an abort just before it has found no communicator.
+            if given_up():
+                raise RuntimeError("NCCL communicator was aborted while it was made")
+        if results[0] is not None:
+            raise results[0]
+        is_made = True
     finally:
         verdict.put(is_made)
         if threads and not is_made:

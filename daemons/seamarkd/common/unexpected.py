@@ -31,7 +31,7 @@ def report_unexpected(daemon: str, report: Report) -> None:
         loop.default_exception_handler(context)
         error = context.get("exception")
         notes = getattr(error, "__notes__", [])
-        # The loop also tells of futures that nobody has waited for. Many of them fail in an expected way.
+        # The loop also tells of futures whose result was never read. Many of them fail in an expected way.
         if "handle" in context and error is not None and _QUESTION not in notes:
             job = next((note.removeprefix(_JOB) for note in notes if note.startswith(_JOB)), "")
             report(job, sentence(daemon, error))
