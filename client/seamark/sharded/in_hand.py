@@ -9,6 +9,7 @@ import mmap
 import multiprocessing
 import os
 import weakref
+from pathlib import Path
 
 from seamark.canaries import worker_page
 from seamark.environment import WorkerEnvironment
@@ -18,6 +19,8 @@ from seamark.system_calls import sealed_memfd
 
 MAX_LOADERS = 100
 _WORDS = 5
+_PF_EXITING = 0x4
+"""Among the flags in proc_pid_stat(5). A zombie has it, too."""
 
 _page: ProgressPage | None = None
 
@@ -75,9 +78,9 @@ loaders: LoaderMemory | None = None
 
 
 def _has_ended(pid: int) -> bool:
+    """Also while the process is ending: the DataLoader may see its sockets close before its exit is reported."""
     try:
-        # WNOWAIT leaves the exit status to the DataLoader.
-        return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
-    except ChildProcessError:
-        # It was reaped, or it is the child of a fork server.
-        return not os.path.exists(f"/proc/{pid}")
+        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+    except OSError:
+        return True
+    return bool(int(fields[6]) & _PF_EXITING)
