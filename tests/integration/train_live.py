@@ -103,7 +103,8 @@ class Faults:
             )
             step = 1 + (options.steps - 2) * number // max(1, options.faults)
             # At the begin of such a step, rank 0 saves the one before in the background.
-            self._by_step[step] = (moment, {first} | second) if step % EVERY else ("any", {0})
+            during_save = options.backend == "nccl" and step % EVERY == 0
+            self._by_step[step] = ("any", {0}) if during_save else (moment, {first} | second)
         if options.total_loss_at >= 0:
             self._by_step[options.total_loss_at] = ("update", {0, 1, 2, 3})
 

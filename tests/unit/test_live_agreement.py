@@ -24,10 +24,15 @@ def test_a_new_process_gets_the_part_of_its_rank() -> None:
     assert (found.committed, found.attempt) == (7, "id-0")
 
 
-@pytest.mark.parametrize(("lost", "uses_nccl", "step"), [(1, False, 8), (1, True, 7), (0, False, 7)])
-def test_an_update_that_no_rank_has_begun_needs_gloo_and_rank_0(lost: int, uses_nccl: bool, step: int) -> None:
+@pytest.mark.parametrize(
+    ("lost", "uses_nccl", "noted", "step"),
+    [(1, False, 7, 8), (1, True, 7, 8), (0, False, 8, 7), (0, True, 7, 7), (0, True, 8, 8), (0, True, 20, 7)],
+)
+def test_an_update_that_no_survivor_has_begun_needs_rank_0_or_its_note(
+    lost: int, uses_nccl: bool, noted: int, step: int
+) -> None:
     memories = [InMemory() if rank == lost else kept(rank, Phase.READY) for rank in range(4)]
-    assert agree(ranks(*memories), uses_nccl=uses_nccl).plan.step == step
+    assert agree(ranks(*memories, committed=noted), uses_nccl=uses_nccl).plan.step == step
 
 
 def test_without_a_state_the_hosts_know_the_committed_steps() -> None:

@@ -33,7 +33,7 @@ def test_the_ranks_go_on_from_the_newest_step_that_a_survivor_has(
     assert (plan.step, plan.updating, plan.sources) == (step, updating, sources)
 
 
-def test_on_nccl_complete_gradients_count_only_after_a_passed_vote() -> None:
+def test_uncertain_gradients_count_only_after_a_passed_vote() -> None:
     ready = [Report(READY, 7), Report(READY, 7)]
     assert decide(ready, gradients_are_certain=False).step == 7
     assert decide([*ready, Report(WHOLE, 8)], gradients_are_certain=False).step == 8
@@ -131,7 +131,7 @@ class World:
         return True
 
 
-@pytest.mark.parametrize("certain", [True, False], ids=["gloo", "nccl"])
+@pytest.mark.parametrize("certain", [True, False], ids=["certain", "uncertain"])
 def test_no_committed_step_is_lost_whatever_dies_when(certain: bool) -> None:
     recovered = 0
     for seed in range(HISTORIES):

@@ -62,7 +62,11 @@ def agree(ranks: Sequence[Introduction], *, uses_nccl: bool) -> Agreement:
             for one, part in zip(memories, wanted, strict=True)
         ]
         # Only rank 0 of the interrupted step knows whether it has sent all buffers that it has changed.
-        plan = decide(reports, gradients_are_certain=not uses_nccl and any(one.was_rank_0 for one in memories))
+        certain = any(one.was_rank_0 for one in memories)
+        if uses_nccl:
+            # Its host's note of the commit proves it, too. Not over Gloo, where ranks of 0.2.0 must get the same plan.
+            certain |= max(rank.committed for rank in ranks) == max(one.step for one in memories) + 1
+        plan = decide(reports, gradients_are_certain=certain)
     return Agreement(
         plan=plan,
         parts=wanted or [],

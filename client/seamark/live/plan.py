@@ -62,8 +62,8 @@ def decide(reports: Sequence[Report], *, gradients_are_certain: bool = True) -> 
 
     Args:
         reports: by rank.
-        gradients_are_certain: whether READY proves complete gradients. Gloo raises an error if a collective was cut
-            short. NCCL may not, so there an update counts only if a rank has passed the vote.
+        gradients_are_certain: whether READY proves that the step has all it needs: complete gradients, and the buffers
+            of rank 0. Otherwise an update counts only if a rank has passed the vote.
     """
     usable = {
         rank: one
