@@ -16,6 +16,7 @@ from seamark.interfaces import PEER, each_address
 from seamark.protocol.authority import KeyRole
 from seamark.protocol.messages import CoordinatorStatus
 from seamark.shortening import listed
+from seamark.system_calls import why_unsupported
 from seamarkd.cli.checks.database import database
 from seamarkd.cli.config_mismatch import address_mismatch, key_mismatch, listens_on
 from seamarkd.cli.errors import CommandError
@@ -49,6 +50,7 @@ from seamarkd.config.loading import chosen_values, load, named_file
 from seamarkd.config.settings import ROLES, USUAL_ROLES, Settings, SettingsError
 from seamarkd.config.shared_suite import no_permission, owner_of
 from seamarkd.config.web_address import page_at, web_endpoint
+from seamarkd.errors import StateError
 from seamarkd.exit_codes import CONFIGURATION, UNREACHABLE
 
 UP_TIMEOUT = 60.0
@@ -132,6 +134,8 @@ def up(
         roles = ("agent",)
     if set(roles) - {"agent", "web"}:
         check_database(settings)
+    if "agent" in roles and (why := why_unsupported()):
+        raise StateError(why)
     _check_keys(settings, roles, agents)
     who = suite_access(settings, "you")
     if who.reach == "host":
