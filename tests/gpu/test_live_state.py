@@ -198,7 +198,10 @@ def train(call: seamark.CallWrapper):
     for step in live.steps(21):
         model(torch.ones(8, 512, device=GPU)).sum().backward()
         if step == 3 * call.state.restarts + 2:
+            # ProcessGroupNCCL2 lets go of the tensors of a finished collective only when the next one begins.
             torch.cuda.synchronize()
+            for group in list(dist.distributed_c10d._world.pg_map):
+                dist.barrier(group)
             say("memory", [torch.cuda.memory_allocated(), torch.cuda.memory_reserved()])
             dist.barrier()
             if RANK == 1:
