@@ -116,6 +116,22 @@ def test_a_backward_pass_that_spins_hangs_and_one_that_runs_python_does_not(
     assert [incident["failures"][0]["cause"]["kind"] for incident in job.incidents] == causes
 
 
+GRADIENTS_LEFT_OFF = """
+@seamark.Wrapper()
+def train(call: seamark.CallWrapper):
+    say("gradients", torch.is_grad_enabled())
+    if not call.state.restarts:
+        torch.no_grad().__enter__()
+        raise ValueError("as an interrupt that comes before the block is complete")
+
+train()
+"""
+
+
+def test_a_restart_turns_gradients_on_again(home: Path) -> None:
+    assert run_job(home, GRADIENTS_LEFT_OFF, ranks=1).said(0, "gradients") == [True, True]
+
+
 STICKY_ERROR = """
 broken = False
 

@@ -103,6 +103,7 @@ class Restarter:
         self._futile_restarts = 0
         """Restarts in a row without a step of this rank in between."""
         self._quorum: QuorumAnswer | None = None
+        self._grad_enabled: bool = sys.modules["torch"].is_grad_enabled()
         self.call = CallWrapper(self._interrupter, self._page)
         self.call.stamp = self._stamp
         os.environ.update(nccl.settings(os.environ))
@@ -248,6 +249,8 @@ class Restarter:
         communicators.abort(nccl.backends())
 
     def _call(self, function: Callable[[], object]) -> object:
+        # An interrupt at the begin or the end of a ``torch.no_grad()`` block leaves gradients turned off.
+        sys.modules["torch"].set_grad_enabled(self._grad_enabled)
         if self._components.initialize is not None:
             self._components.initialize(self._state)
         result = function()
