@@ -218,8 +218,9 @@ def test_gpu_memory_does_not_grow_with_restarts(model: str, home: Path) -> None:
     for rank in range(2):
         allocated, reserved = zip(*job.said(rank, "memory"), strict=True)
         assert len(allocated) == 7
-        # The model has 4 MB, and torch reserves memory in blocks of 20 MB.
-        assert max(allocated) < allocated[0] + 1e6, allocated
+        # The model has 4 MB, so a copy that each restart leaves would add 25 MB. torch's watchdog may still hold the
+        # tensors of the last collectives, and torch reserves memory in blocks of 20 MB.
+        assert max(allocated) < allocated[0] + 10e6, allocated
         assert max(reserved) < reserved[0] + 30e6, reserved
 
 
