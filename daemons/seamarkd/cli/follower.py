@@ -87,6 +87,7 @@ class Follower:
         """The command that continues with the job's remaining shards; empty if another command submitted the job."""
         self._pids_printed = False
         self._notice = ""
+        self._notes: set[str] = set()
         self._signal_fd = -1
         """Readable when a signal has arrived."""
         self._printed = ""
@@ -194,9 +195,7 @@ class Follower:
             self._pids_printed = True
             ranks = sorted((int(member.rpartition("/")[2]), pid) for member, pid in status.pids.items())
             self._print(listed((f"rank {rank} pid {pid}" for rank, pid in ranks), PIDS_SHOWN))
-        if status.notice != self._notice:
-            self._notice = status.notice
-            self._print(status.notice and f"note: {status.notice}")
+        self._show_notes(status)
         now = time.monotonic()
         shards = self._shards.text(status.running_for, status.datasets)
         if live is not None:
@@ -204,6 +203,16 @@ class Follower:
         elif status.sentence != self._printed or now - self._printed_at >= PRINT_INTERVAL:
             self._printed, self._printed_at = status.sentence, now
             self._print(progress_line(status, shards))
+
+    def _show_notes(self, status: JobStatus) -> None:
+        if status.notice != self._notice:
+            self._notice = status.notice
+            if status.notice and status.notice not in status.notes:
+                self._print(f"note: {status.notice}")
+        for note in status.notes:
+            if note not in self._notes:
+                self._notes.add(note)
+                self._print(f"note: {note}")
 
     def _print(self, text: str | Text) -> None:
         if text:
@@ -213,6 +222,7 @@ class Follower:
         self._print(self._signals.received(time.monotonic(), signum))
 
     def _conclude(self, status: JobStatus) -> int:
+        self._show_notes(status)
         good = status.state == "SUCCEEDED"
         colour = "green" if good else "red"
         # A restart with new processes may have replaced one rank, or all.

@@ -318,8 +318,7 @@ def _jobs(report: Report, coordinator: CoordinatorStatus, waiting: dict[str, str
         report.jobs.append(Row(row, bad=bool(problem)))
         report.datasets += [_dataset(job.job, one) for one in job.datasets]
     for job in living:
-        if job.notice:
-            report.notes.append(f"job {job.job}: {job.notice}")
+        report.notes += [f"job {job.job}: {note}" for note in dict.fromkeys([*job.notes, job.notice]) if note]
         finished = set(coordinator.details.get(job.job, JobDetails()).finished)
         members = sorted(coordinator.members.get(job.job, []), key=partial(worst_first, finished))
         report.members[job.job] = [_member(member, finished) for member in members[:MEMBERS_SHOWN]]

@@ -118,6 +118,7 @@ class JobRecord(Struct, frozen=True, rename=_STORED_NAMES):
     placed_at: float = -1.0
     incident_dates: dict[int, float] = {}
     gpus: dict[str, list[str]] = {}
+    notes: list[str] = []
 
 
 class Process(Struct):
@@ -160,6 +161,8 @@ class Job(Struct):
     """Set when no restart is left: the job ends with this result, unless its nodes find a new checkpoint."""
     sentence: str = "waits for nodes"
     notice: str = ""
+    notes: list[str] = field(default_factory=list)
+    """What the ranks have told the user; see ``notes.py``."""
     slots: list[Slot] = field(default_factory=list)
     gpus: dict[str, list[str]] = field(default_factory=dict)
     """By node: the GPUs that were assigned to it (``gpus.py``). They count only where it has slots."""
@@ -342,12 +345,14 @@ def status(job: Job, now: float, request: int = 0) -> JobStatus:
         step=max(job.step.values(), default=0),
         pids={member: process.pid for member, process in job.processes.items() if process.alive},
         sentence=_sentence(job, now),
-        notice="; ".join(filter(None, (job.notice, job.shared_gpus))),
+        # The commands of earlier releases know no notes, and get the latest one here.
+        notice="; ".join(filter(None, (job.notice, job.shared_gpus))) or "".join(job.notes[-1:]),
         result=job.result if ended else "",
         log_tail=job.log_tail if ended else [],
         incidents=job.incidents.count,
         running_for=max(0.0, until - job.submitted_at),
         datasets=job.datasets if job.state in ENDED else dataset_status(job),
+        notes=job.notes.copy(),
     )
 
 

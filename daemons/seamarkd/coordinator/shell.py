@@ -29,6 +29,7 @@ from seamark.protocol.messages import (
     Decisions,
     DecisionsRequest,
     FailureEvent,
+    FollowJob,
     ForgetNode,
     Incidents,
     ListLogs,
@@ -185,6 +186,8 @@ class CoordinatorShell:
         """One save at a time: the records of a failed one must not replace newer ones."""
         self._commits = 0
         self._closing = False
+        self._first_release_followers: deque[bytes] = deque(maxlen=1_000)
+        """The latest commands of release 0.1.0 that have asked for a job's status. Each asks every few seconds."""
         self._notifying: dict[str, asyncio.TimerHandle] = {}
         self._notified_at = 0.0
         self._timer = self._loop.call_later(TICK, self._tick)
@@ -298,6 +301,8 @@ class CoordinatorShell:
         with self._refusing(route, message) if isinstance(message, SubmitJob) else nullcontext():
             effects = self.core.handle(time.monotonic(), route, message, guest)
         if not takes_new_fields(self._requests.sender_release):
+            if isinstance(message, SubmitJob | FollowJob):
+                self._first_release_followers.append(route)
             effects = [_for_first_release(one) if isinstance(one, Send) and one.to == route else one for one in effects]
         if isinstance(message, ForgetNode):
             self._run(self._forget_node(route, message, effects))
@@ -509,9 +514,9 @@ class CoordinatorShell:
         self._notified_at = self._loop.time()
         job = self.core.jobs.get(name)
         if job is not None:
-            now = time.monotonic()
+            news = status(job, time.monotonic())
             for route in job.followers:
-                self._requests.send(status(job, now), route)
+                self._requests.send(news.for_first_release() if route in self._first_release_followers else news, route)
 
 
 def _for_first_release(answer: Send) -> Send:

@@ -24,6 +24,7 @@ from seamarkd.coordinator.effects import Effect, persist
 from seamarkd.coordinator.failures import Failures
 from seamarkd.coordinator.job import ENDED, Job, Process, has_slot
 from seamarkd.coordinator.lifecycle import Lifecycle, change_state
+from seamarkd.coordinator.notes import add_note
 from seamarkd.coordinator.shard_requests import ShardRequests
 
 EXITS_KEPT = 1_000
@@ -178,8 +179,7 @@ class WorkerReports:
     def shared_state(self, now: float, job: Job, report: SharedState) -> list[Effect]:
         """The workers have changed their shared state (``call.state_dict``), or have a warning for the user."""
         if report.notice:
-            job.notice = report.notice
-            return self._cluster.notify_followers(job)
+            return [persist(job), *self._cluster.notify_followers(job)] if add_note(job.notes, report.notice) else []
         if report.version <= job.state_version:
             return []
         job.state_version, job.state_text = report.version, report.text

@@ -89,6 +89,11 @@ class JobStatus(Message, frozen=True):
     incidents: Count
     running_for: Duration
     datasets: list[DatasetStatus] = []
+    notes: list[Text] = []
+    """What the ranks have told the user, oldest first."""
+
+    def for_first_release(self) -> Self:
+        return replace(self, notes=[])
 
 
 class StopJob(Message, frozen=True):
@@ -306,7 +311,8 @@ class CoordinatorStatus(Message, frozen=True):
             replace(node, software="", state="", reason="", since=-1.0, faults=0, gpus=[], free_gpus=[])
             for node in sorted(nodes, key=lambda node: node.node)
         ]
-        return replace(self, nodes=old, users={}, absent_nodes=[], heads=[], details={}, gpus=[])
+        jobs = [job.for_first_release() for job in self.jobs]
+        return replace(self, nodes=old, jobs=jobs, users={}, absent_nodes=[], heads=[], details={}, gpus=[])
 
 
 class NodeHealth(Part, frozen=True):
