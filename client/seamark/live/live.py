@@ -286,11 +286,10 @@ class Live:
         self._saved.note(self.step)
         if host_goes_away or self.step % self._every == 0:
             self._save()
-        if host_goes_away:
-            self._saved.wait()
+        outcome = self._saved.outcome(self.step, self._computed_in) if host_goes_away else ""
         self._call.committed(self.step)
         if host_goes_away and preempted():
-            log.warning("step %d: the state is saved, and this process ends, because it got SIGTERM", self.step)
+            log.warning("step %d: %s, and this process ends, because it got SIGTERM", self.step, outcome)
             self._ends = True
             sys.exit(EXIT_CODE)
         if host_goes_away:

@@ -140,6 +140,12 @@ class SavedStates:
                 why = self._errors.get(place, f"{path_of(place, step)} is of another attempt")
         return next(filter(None, gather(why)), "")
 
+    def outcome(self, step: int, attempt: str | None) -> str:
+        """Waits for the save of this step, and says what has become of it. All ranks call this together."""
+        if why := self.why_missing(step, attempt):
+            return f"the state is not saved ({why})"
+        return "the state is saved" if self._disk else "the state is on no disk, because call.live() has no directory"
+
 
 def host_memory() -> Path | None:
     """The job's directory in this host's memory; None if there is none, or if another user owns it."""
