@@ -44,6 +44,7 @@ COMMANDS = {
     "status": "status",
     "undrain": "drain",
     "up": "up",
+    "verify": "verify",
     "why": "why",
 }
 """By sub-command, the module of ``seamarkd.cli`` that defines it."""
@@ -68,6 +69,7 @@ def cli() -> None:
     \b
     One job on this host, without any setup:
       seamark run --standalone --nproc-per-node 4 train.py --steps 1000
+      seamark verify --nproc-per-node 2 train.py      does the script really survive a fault?
       seamark why                     what failed, and how long each restart took
 
     \b

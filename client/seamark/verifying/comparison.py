@@ -1,0 +1,156 @@
+"""Lines up the steps of two runs, and finds the first object that differs. Pure rules."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from statistics import median
+from typing import NamedTuple
+
+from seamark.verifying.records import Kill, Step, Trace, Value, Values
+
+FEWEST_STEPS = 10
+"""Three kills need them, with a step between each two."""
+MARGIN = 5.0
+"""A run with kills may differ so many times as much as two runs without."""
+
+
+class Pair(NamedTuple):
+    """One object in two runs.
+
+    Attributes:
+        step: of the second run; None for the contents of a file.
+        is_restored: this is the state with which the rank went on after a kill.
+    """
+
+    name: str
+    expected: Value | None
+    found: Value | None
+    rank: int = 0
+    step: Step | None = None
+    is_restored: bool = False
+
+    @property
+    def distance(self) -> float:
+        return distance(self.expected, self.found)
+
+
+class Tolerance(NamedTuple):
+    """By name, how far an object may be from that of the first run; and the same for all other tensors."""
+
+    by_name: Mapping[str, float] = {}
+    of_tensors: float = 0.0
+
+    def allows(self, pair: Pair) -> bool:
+        is_tensor = pair.expected is not None and pair.expected.is_tensor and pair.expected.kind != "setting"
+        return pair.distance <= max(self.by_name.get(pair.name, 0.0), self.of_tensors if is_tensor else 0.0)
+
+
+def plan_kills(steps: int, ranks: int) -> list[Kill]:
+    """Kills in the second half of so many steps, when the script has had time to save.
+
+    A kill before the backward pass finds what a repeated step does twice. One at the update finds what is left out.
+    """
+    first = steps * 55 // 100 + 1
+    second = max(first + 2, steps * 68 // 100 + 1)
+    third = max(second + 2, steps * 80 // 100 + 1)
+    kills = [Kill((0,), first, "backward"), Kill((ranks - 1,), second, "update")]
+    return kills if ranks == 1 else [*kills, Kill(tuple(range(ranks)), third, "update")]
+
+
+def distance(one: Value | None, other: Value | None) -> float:
+    """0 for equal bits, else the difference in relation to the size: 1 or more if they have nothing in common."""
+    if one is None or other is None:
+        return float(one is not other)
+    if one.exact == other.exact:
+        return 0.0
+    size = max(math.hypot(*one.sums), math.hypot(*other.sums))
+    if len(one.sums) != len(other.sums) or not size:
+        return 1.0
+    return max(math.dist(one.sums, other.sums) / size, 1e-12)
+
+
+def locate(state: Values, reference: Sequence[Step], expected: int) -> int:
+    """The number of the step that begins with this state, or with the nearest one.
+
+    The parameters decide. Trainings of a sweep may begin with the same ones: then the other objects do.
+    """
+
+    def remoteness(step: Step) -> tuple[float, float, int]:
+        apart = [(one.kind == "parameter", distance(step.before.get(name), one)) for name, one in state.items()]
+        return sum(far for first, far in apart if first), sum(far for _, far in apart), abs(step.number - expected)
+
+    return min(reference, key=remoteness).number if reference else expected
+
+
+def pairs(reference: Trace, run: Trace) -> Iterator[Pair]:
+    """All objects that both runs should have in common, rank by rank in the order of time, and then the files."""
+    for rank, steps in run.ranks.items():
+        known = {step.number: step for step in reference.ranks.get(rank, ())}
+        kills = 0
+        for step in steps:
+            is_first, kills = step.kills != kills, step.kills
+            if (twin := known.get(step.number)) is None:
+                continue
+            for name in twin.before | step.before:
+                yield Pair(name, twin.before.get(name), step.before.get(name), rank, step, is_first)
+            earlier = {} if is_first or step.number == 1 else known[step.number - 1].after
+            for name, value in (step.after | twin.after).items():
+                # A model that is neither trained nor tracked may be a copy that the script fills before each use. So it
+                # counts only when it has just changed, as an average of the weights does in each step.
+                if value.kind != "other model" or (name in step.after and earlier.get(name, value) != value):
+                    yield Pair(name, twin.after.get(name), step.after.get(name), rank, step)
+    if reference.stop and run.stop:
+        for path, expected in reference.stop.files.items():
+            found = run.stop.files.get(path)
+            for key in () if found is None else expected | found:
+                yield Pair(f"file {path}{key and f' ({key})'}", expected.get(key), (found or {}).get(key))
+
+
+def first_difference(reference: Trace, run: Trace, tolerance: Tolerance) -> Pair | None:
+    """The earliest object that is further from the reference than the tolerance allows."""
+
+    def time(pair: Pair) -> tuple[float, ...]:
+        return (pair.step.kills, pair.step.number, not pair.is_restored) if pair.step else (math.inf,)
+
+    return min((pair for pair in pairs(reference, run) if not tolerance.allows(pair)), key=time, default=None)
+
+
+def tolerance_of(reference: Trace, second: Trace) -> Tolerance:
+    """The tolerance for a script whose two runs without kills are these.
+
+    A plain value that varies, such as a time, may be anything. A tensor may be equal in two runs by chance, so each
+    gets at least the tolerance of a typical parameter.
+    """
+    by_name: dict[str, float] = {}
+    parameters = set()
+    for pair in pairs(reference, second):
+        if pair.distance:
+            is_tensor = pair.expected and pair.found and pair.expected.is_tensor
+            by_name[pair.name] = max(by_name.get(pair.name, 0.0), MARGIN * pair.distance if is_tensor else math.inf)
+            if pair.expected and pair.expected.kind == "parameter":
+                parameters.add(pair.name)
+    return Tolerance(by_name, median(by_name[name] for name in parameters) if parameters else 0.0)
+
+
+def typical_step(reference: Trace) -> float:
+    """How far one step moves a parameter. A wider tolerance would hide a lost step."""
+    moves = (
+        distance(step.before.get(name), value)
+        for steps in reference.ranks.values()
+        for step in steps
+        for name, value in step.after.items()
+        if value.kind == "parameter"
+    )
+    return median(filter(None, moves))
+
+
+def resumed_at(run: Trace, kills: int) -> int | None:
+    """The earliest step with which a rank went on after so many kills; None if none made another step."""
+    firsts = (next((step.number for step in steps if step.kills == kills), None) for steps in run.ranks.values())
+    return min(filter(None, firsts), default=None)
+
+
+def last_steps(run: Trace) -> dict[int, int]:
+    """By rank, the number of its last step."""
+    return {rank: steps[-1].number for rank, steps in run.ranks.items() if steps}

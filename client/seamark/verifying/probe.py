@@ -1,0 +1,190 @@
+"""Records each step of each optimizer in a rank, and kills the rank when the plan says so.
+
+The script's own number of a step is not known. So after each restart, the probe looks up the state in the run without
+kills, and counts on from there.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import os
+import signal
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Literal
+
+import torch
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+from seamark.inprocess.call_wrapper import CallWrapper
+from seamark.verifying.comparison import locate
+from seamark.verifying.guard import Guard
+from seamark.verifying.objects import Objects, after_call, written_files
+from seamark.verifying.records import Kill, Moment, Plan, RunFiles, Step, Stop, Values
+
+MEETING = 5.0
+"""Seconds that a rank waits for the others. The stages of a pipeline can't all be at the same point."""
+
+
+class Probe:
+    """The hooks in one process."""
+
+    def __init__(self, plan: Plan, files: RunFiles, guard: Guard) -> None:
+        self._plan, self._files, self._guard = plan, files, guard
+        self._pid = os.getpid()
+        self._rank, self._ranks = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+        files.put("world-size", self._ranks)
+        self._objects = Objects()
+        self._call: CallWrapper | None = None
+        self._live: Callable[[], Any] = lambda: None
+        self._attempt: object = ()
+        """Changes with each call of a wrapped function."""
+        self._done = 0
+        """The number of the last step."""
+        self._is_located = False
+        self._kills = 0
+        """Those that have happened before this attempt."""
+        self._next_kill: Kill | None = None
+        self._open: list[Values] = []
+        """The states before the steps that have begun: an optimizer may contain another one."""
+        register_optimizer_step_pre_hook(lambda optimizer, *_: self._before_step(optimizer))
+        register_optimizer_step_post_hook(lambda optimizer, *_: self._after_step(optimizer))
+        after_call(CallWrapper, "__init__", lambda call: setattr(self, "_call", call))
+        _before_call(torch.autograd, "backward", lambda *_, **__: self._reach("backward"))
+        _before_call(torch, "save", self._before_save)
+        after_call(Optimizer, "load_state_dict", lambda optimizer: guard.before_resume() if optimizer.state else None)
+        self._watch_live()
+
+    def _before_save(self, obj: object, f: object, *_: object, **__: object) -> None:
+        if isinstance(f, str | os.PathLike):
+            self._guard.before_write(f)
+
+    def _watch_live(self) -> None:
+        original = CallWrapper.live
+
+        @functools.wraps(original)
+        def live(*args: Any, **kwargs: Any) -> Any:
+            given = inspect.signature(original).bind(*args, **kwargs)
+            given.apply_defaults()
+            if given.arguments["directory"]:
+                self._guard.before_write(given.arguments["directory"])
+            if self._plan.kills:
+                # A save is complete when the next one begins. So each kill finds one, whatever the script has chosen.
+                given.arguments["every"] = min(given.arguments["every"], (self._plan.kills[0].step - 1) // 2)
+            made = original(*given.args, **given.kwargs)
+            self._live = weakref.ref(made)
+            return made
+
+        CallWrapper.live = live  # type: ignore[method-assign]
+
+    def _is_rank(self) -> bool:
+        """Whether this is the rank's own process, and no child. Also notices that the script was restarted."""
+        if os.getpid() != self._pid:
+            return False
+        state = getattr(self._call, "state", None)
+        if state is not self._attempt:
+            self._attempt, self._open, self._kills = state, [], len(self._files.kills())
+            self._is_located = not self._kills
+            self._next_kill = next(iter(self._plan.kills[self._kills :]), None)
+            if state is not None and state.restarts and not self._kills:
+                self._stop(Stop("fault"))
+        return True
+
+    def _before_step(self, optimizer: Optimizer) -> None:
+        if not self._is_rank():
+            return
+        if not self._open:
+            if self._is_located and self._done >= self._plan.steps:
+                self._meet("end", MEETING)
+                self._finish("limit")
+                threading.Event().wait()
+            self._reach("update")
+        self._open.append(self._objects.before_step(optimizer, self._live()))
+
+    def _after_step(self, optimizer: Optimizer) -> None:
+        if not self._is_rank() or not self._open:
+            return
+        before = self._open.pop()
+        if self._open:
+            self._open[-1] |= before
+            return
+        after = self._objects.after_step(optimizer, self._live())
+        if all(before.get(name) == value for name, value in after.items() if value.kind == "parameter"):
+            # This is no step of the training. torch.distributed.checkpoint makes one to get an optimizer's state.
+            return
+        if self._is_located:
+            self._done += 1
+        else:
+            reference = RunFiles(Path(self._plan.reference)).steps(self._rank)
+            self._done, self._is_located = locate(before, reference, self._plan.kills[self._kills - 1].step), True
+        self._files.add(self._rank, Step(self._done, self._kills, before, after))
+        self._files.put("progress", self._done)
+        if self._kills and self._done == 1:
+            self._stop(Stop("again"))
+
+    def _reach(self, moment: Moment) -> None:
+        """Kills this rank if it is time. A step without a backward pass has its kill at the update."""
+        kill = self._next_kill if self._is_rank() and self._is_located else None
+        if kill is None or self._done + 1 < kill.step or moment not in (kill.moment, "update"):
+            return
+        self._next_kill = None
+        # With all ranks at the same point, each verification of a script has the same result.
+        self._meet(f"kill-{kill.step}", MEETING, then=lambda: self._die(kill))
+        _wait_until(lambda: self._call is not None and self._call.is_given_up, MEETING)
+
+    def _die(self, kill: Kill) -> None:
+        if self._rank in kill.ranks:
+            self._files.put(f"killed-{kill.step}-{self._rank}", True)
+            os.kill(self._pid, signal.SIGKILL)
+
+    def _meet(self, place: str, seconds: float, then: Callable[[], None] = lambda: None) -> bool:
+        """Whether all ranks have come to this place in time. ``then`` is called even if a fault interrupts the wait."""
+        try:
+            self._files.put(f"at-{place}-{self._rank}", True)
+            paths = [self._files.directory / f"at-{place}-{rank}" for rank in range(self._ranks)]
+            return _wait_until(lambda: all(path.exists() for path in paths), seconds)
+        finally:
+            then()
+
+    def _finish(self, why: Literal["limit", "end"]) -> None:
+        """The first rank that calls this reads the script's files."""
+        try:
+            (self._files.directory / "finishing").touch(exist_ok=False)
+        except FileExistsError:
+            return
+        self._files.stop(Stop(why, files=written_files(self._plan.work, self._plan.cwd)))
+
+    def _stop(self, stop: Stop) -> None:
+        """Waits for ``seamark verify`` to end the job."""
+        self._files.stop(stop)
+        threading.Event().wait()
+
+    def script_has_ended(self) -> None:
+        """Called when the script has ended without an error. The files are complete when it has on all ranks."""
+        if os.getpid() == self._pid and self._meet("end", 0.0):
+            self._finish("end")
+
+
+def _before_call(owner: Any, name: str, first: Callable[..., object]) -> None:
+    function = getattr(owner, name)
+
+    @functools.wraps(function)
+    def preceded(*args: Any, **kwargs: Any) -> Any:
+        first(*args, **kwargs)
+        return function(*args, **kwargs)
+
+    setattr(owner, name, preceded)
+
+
+def _wait_until(condition: Callable[[], bool], seconds: float) -> bool:
+    deadline = time.monotonic() + seconds
+    while not condition():
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(0.005)
+    return True

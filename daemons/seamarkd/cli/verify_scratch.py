@@ -1,0 +1,81 @@
+"""The scratch directory of ``seamark verify``: the user's files as links, without the outputs of the script.
+
+It has the whole path of the working directory, so that ``../data`` leads to the data too.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+
+from seamark.verifying.guard import is_within
+
+
+class Scratch:
+    """Makes ``root`` look like ``/`` from the working directory ``cwd``.
+
+    Args:
+        outputs: each run begins without these files, and with these directories empty.
+        inputs: they stay, also within an output.
+    """
+
+    def __init__(self, root: Path, cwd: Path, outputs: Collection[Path], inputs: Collection[Path]) -> None:
+        self.root = root
+        self.cwd = cwd
+        self.outputs = set(outputs)
+        self._inputs = {cwd / "-", *inputs}
+
+    def inside(self, path: Path) -> Path:
+        """The place of a path of the user."""
+        return self.root / path.relative_to("/")
+
+    def build(self) -> None:
+        """Makes the directories on the way to each output and input, and links all else that is in them."""
+        for directory in sorted(self._opened()):
+            self.inside(directory).mkdir(parents=True, exist_ok=True)
+        for path in (*(one for directory in self._opened() for one in _entries(directory)), *self._inputs):
+            is_hidden = is_within(path, self.outputs) and not is_within(path, self._inputs)
+            if not is_hidden and os.path.lexists(path) and not os.path.lexists(self.inside(path)):
+                self.inside(path).symlink_to(path)
+
+    def _opened(self) -> set[Path]:
+        ways = {parent for path in (*self.outputs, *self._inputs) for parent in path.parents}
+        return ways | {path for path in self.outputs if path.is_dir()}
+
+    def output_for(self, written: str) -> set[Path]:
+        """What to leave out so that the script can write to this path; empty if it is not in the scratch directory.
+
+        This is the path's directory, where the script may also look for a checkpoint. In a directory that has to stay,
+        such as the working directory, it is the path and those that differ from it by a number.
+        """
+        if not is_within(written, [self.root]):
+            return set()
+        path = Path("/", Path(written).relative_to(self.root))
+        directory = next(one for one in (path, *path.parents) if one.is_dir())
+        found = _alike(path) if directory in self._opened() else {directory}
+        return {one for one in found - self.outputs if not is_within(one, self._inputs)}
+
+    def overlooked(self) -> set[Path]:
+        """Files of the user that are named as those which the last run has written beside them."""
+        made = (
+            directory / path.name
+            for directory in self._opened()
+            for path in _entries(self.inside(directory))
+            if not path.is_symlink() and directory / path.name not in self._opened()
+        )
+        found = {one for path in made for one in _alike(path)}
+        return {one for one in found - self._opened() if not is_within(one, self.outputs | self._inputs)}
+
+
+def _alike(path: Path) -> set[Path]:
+    pattern = re.sub(r"\d+", "0", path.name)
+    return {one for one in _entries(path.parent) if re.sub(r"\d+", "0", one.name) == pattern}
+
+
+def _entries(directory: Path) -> list[Path]:
+    with suppress(OSError):
+        return list(directory.iterdir())
+    return []
