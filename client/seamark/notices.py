@@ -1,4 +1,4 @@
-"""What a rank says to the user: ``seamark run`` prints each note once, and ``seamark status`` shows those of a job."""
+"""What a rank says through ``seamark run`` and ``seamark status``: notes, and what becomes of its saves."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ import logging
 import os
 import secrets
 import sys
+from pathlib import Path
+from typing import Any
 
 from seamark.environment import WorkerEnvironment
 from seamark.inprocess.exceptions import MissingEnvironmentError
@@ -16,6 +18,12 @@ from seamark.passwords import without_passwords
 log = logging.getLogger("seamark")
 
 ANSWER_TIMEOUT_MS = 1_000
+AWAY_TIMEOUT_MS = 20
+"""For the report of a save if the last message got no answer: a missing agent must not slow the training down."""
+
+_agent_is_away = False
+_failing: set[str] = set()
+"""The directories in which the last save of this process has failed."""
 
 
 @functools.cache
@@ -26,7 +34,40 @@ def tell_user(text: str) -> None:
     tell a new one at each step.
     """
     _warn(text)
-    _send(without_passwords(text))
+    _send(notice=without_passwords(text))
+
+
+def report_save(
+    directory: Path | None, step: int, error: str = "", *, part: int = 0, parts: int = 1, attempt: str = ""
+) -> None:
+    """Report that a step is on the disk, or why it is not. A failure is a problem of the job until a save succeeds.
+
+    Args:
+        directory: where the step belongs; None if only the script knows that.
+        step: its number.
+        error: why it is not saved.
+        part: the number of the part that this process has written.
+        parts: how many parts the step has.
+        attempt: a text that all parts of the step have in common.
+    """
+    name = _name(directory)
+    if not error:
+        _failing.discard(name)
+    elif name in _failing:
+        log.info("step %d is not saved: %s", step, error)
+    else:
+        _failing.add(name)
+        _warn(f"step {step} is not saved: {error}")
+    _send(directory=name, step=step, error=without_passwords(error), part=part, parts=parts, attempt=attempt)
+
+
+def report_found(directory: Path | None, step: int | None) -> None:
+    """Report the newest complete step in a directory, which an earlier run may have saved; None if it has none."""
+    _send(directory=_name(directory), step=-1 if step is None else step, found=True)
+
+
+def _name(directory: Path | None) -> str:
+    return os.path.abspath(directory) if directory else ""
 
 
 def _warn(text: str) -> None:
@@ -40,8 +81,9 @@ def _warn(text: str) -> None:
             print(f"seamark: {text}", file=sys.stderr, flush=True)
 
 
-def _send(notice: str) -> None:
-    """Sends a message to the coordinator, if there is one, from any thread or process of a rank."""
+def _send(notice: str = "", **save: Any) -> None:
+    """Sends a note or the fields of a ``SaveReport`` to the coordinator, if there is one, from any thread."""
+    global _agent_is_away
     try:
         worker = WorkerEnvironment.read()
     except MissingEnvironmentError:
@@ -52,7 +94,7 @@ def _send(notice: str) -> None:
     import zmq
 
     from seamark.protocol.codec import encode
-    from seamark.protocol.messages import SharedState, WorkerHello
+    from seamark.protocol.messages import SaveReport, SharedState, WorkerHello
     from seamark.protocol.sockets import check_address, make_socket
 
     me = worker.job, worker.member, worker.incarnation
@@ -63,8 +105,9 @@ def _send(notice: str) -> None:
     ):
         socket.connect(check_address(worker.address))
         # Version 0 changes no shared state, also in a coordinator that knows no notices.
-        socket.send_multipart(encode(SharedState(*me, 0, "", notice=notice)), zmq.NOBLOCK)
+        message = SharedState(*me, 0, "", notice, SaveReport(**save) if save else None)
+        socket.send_multipart(encode(message), zmq.NOBLOCK)
         # An agent of any release answers a greeting, and this one has no other effect, because it is not from the
-        # worker's own socket. After the answer, neither a later note nor the end of this process can overtake the note.
+        # worker's own socket. After the answer, neither a later message nor the end of this process can overtake it.
         socket.send_multipart(encode(WorkerHello(*me, os.getpid(), wrapped=False)), zmq.NOBLOCK)
-        socket.poll(ANSWER_TIMEOUT_MS)
+        _agent_is_away = not socket.poll(AWAY_TIMEOUT_MS if save and _agent_is_away else ANSWER_TIMEOUT_MS)

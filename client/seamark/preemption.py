@@ -19,6 +19,7 @@ from contextlib import AbstractContextManager, nullcontext
 from types import FrameType
 
 from seamark.inprocess.exceptions import RestartInterrupt
+from seamark.notices import tell_user
 
 EXIT_CODE = 143
 """128 + SIGTERM, as a shell reports it."""
@@ -148,6 +149,7 @@ def _save_and_exit() -> None:
     try:
         assert _save is not None
         _save()
-    except (Exception, RestartInterrupt):
+    except (Exception, RestartInterrupt) as error:
         log.exception("the checkpoint could not be saved")
+        tell_user(f"the function of on_preemption() has failed, and its state is not saved: {error!r}")
     sys.exit(EXIT_CODE)

@@ -13,6 +13,7 @@ from typing import Any
 from seamark.checkpointing.digests import digest_of
 from seamark.checkpointing.files import marker_of, names_in, path_of, step_of, steps
 from seamark.checkpointing.marks import MARKER_LIMIT, CheckpointError, Marker, parse
+from seamark.notices import report_found, tell_user
 
 _log = logging.getLogger("seamark.checkpoints")
 
@@ -49,7 +50,7 @@ def latest(directory: str | os.PathLike[str]) -> Checkpoint | None:
         if newest is not None:
             state = seamark.checkpoints.load(newest)
 
-    If a newer one is damaged, a warning is logged.
+    If a newer one is damaged, the terminal and the log say so.
 
     Returns:
         The checkpoint; None if there is none.
@@ -66,7 +67,8 @@ def latest(directory: str | os.PathLike[str]) -> Checkpoint | None:
         refused.append(finding)
     instead = f"Using {found.path.name} instead." if found else f"{directory} holds no valid checkpoint."
     for error in refused:
-        _log.warning("%s %s", error, instead)
+        tell_user(f"{error} {instead}")
+    report_found(Path(directory), found.step if found else None)
     return found
 
 

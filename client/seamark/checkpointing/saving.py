@@ -36,6 +36,7 @@ from seamark.checkpointing.tidying import remove_lone_marker
 from seamark.environment import INCARNATION
 from seamark.inprocess import fence
 from seamark.inprocess.fence import Fence, SpoiledError
+from seamark.notices import report_save
 
 if TYPE_CHECKING:
     from seamark.progress import ProgressPage
@@ -72,7 +73,15 @@ def save(directory: str | os.PathLike[str], step: int, payload: object, *, keep:
             checkpoints are untouched.
         ValueError: `step` is negative or `keep` is less than 1.
     """
-    return save_behind(fence.current, directory, step, payload, keep=keep)
+    try:
+        path = save_behind(fence.current, directory, step, payload, keep=keep)
+    except CheckpointError as error:
+        # A script may catch the error, or save in a thread. A save that a fault has spoiled comes again by itself.
+        if not isinstance(error.__context__, SpoiledError):
+            report_save(Path(directory), step, str(error))
+        raise
+    report_save(Path(directory), step)
+    return path
 
 
 def save_behind(guard: Fence | None, directory: str | os.PathLike[str], step: int, payload: object, keep: int) -> Path:

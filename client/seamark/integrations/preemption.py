@@ -10,6 +10,7 @@ from contextlib import contextmanager
 import torch.distributed as dist
 
 from seamark.live.group import total
+from seamark.notices import report_save
 from seamark.preemption import EXIT_CODE, end_at_sigterm, preempted
 
 log = logging.getLogger("seamark")
@@ -41,6 +42,7 @@ def a_rank_has_to_end() -> bool:
 def end_if_told(step: int) -> None:
     """End this process if it has received SIGTERM. Call it once all ranks have saved this step."""
     if preempted():
+        report_save(None, step)
         log.warning("step %d: the state is saved, and this process ends, because it got SIGTERM", step)
         sys.exit(EXIT_CODE)
     # A signal that comes before the next step finds everything saved.

@@ -24,6 +24,7 @@ from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.integrations.first_checkpoint import check_first_checkpoint, has_restarted
 from seamark.integrations.preemption import a_rank_has_to_end, end_if_told, sigterm_asks_to_save
 from seamark.integrations.saved_steps import is_torn, newest_of_trainer, remove_torn_random_state
+from seamark.notices import report_found, report_save, tell_user
 
 log = logging.getLogger("seamark")
 
@@ -71,9 +72,11 @@ def train(trainer: Trainer, call: CallWrapper, **options: Any) -> Any:
     newest, stopped = found
     if newest is not None:
         remove_torn_random_state(newest, trainer.args.process_index)
-        if trainer.is_world_process_zero():
-            log.warning("the training continues from %s", newest)
         state = TrainerState.load_from_json(str(newest / "trainer_state.json"))
+        if trainer.is_world_process_zero():
+            report_found(directory, state.global_step)
+            # After a fault that is expected, and a job may have many.
+            (log.warning if has_restarted(call) else tell_user)(f"the training continues from {newest}")
         if stopped or _has_ended(state, trainer.args):
             return _load_trained(trainer, state, newest)
         options["resume_from_checkpoint"] = str(newest)
@@ -119,6 +122,8 @@ class SeamarkCallback(TrainerCallback):  # type: ignore[misc] # transformers has
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Called on each rank when it has written its part of a checkpoint."""
         self._call.saved(state.global_step)
+        if state.is_world_process_zero:
+            report_save(Path(args.output_dir), state.global_step)
         if self._a_host_goes_away:
             self._a_host_goes_away = False
             if dist.is_initialized():

@@ -21,13 +21,14 @@ import torch
 import torch.distributed as dist
 
 from seamark import checkpoints
-from seamark.checkpointing.files import path_of
+from seamark.checkpointing.files import path_of, steps
 from seamark.checkpointing.reading import examine
 from seamark.checkpointing.saving import remove, save_behind
 from seamark.environment import SNAPSHOT_DIR
 from seamark.live.agreement import Shard
 from seamark.live.group import gather
 from seamark.live.transfer import Arrival, send_state
+from seamark.notices import report_found, report_save, tell_user
 
 log = logging.getLogger("seamark.live")
 
@@ -45,6 +46,8 @@ COMMITTED = "committed"
 
 WRITER = "seamark-live"
 """The name of the thread that saves a state."""
+
+WITHOUT_MEMORY = "if all ranks with a part of the model are lost, the training goes back to a step on the disk"
 
 
 class SavedStates:
@@ -65,8 +68,14 @@ class SavedStates:
         self._disk = Path(directory) if directory else None
         self._memory = memory
         self._note = str(memory / COMMITTED) if memory and hosts.index(hosts[self._rank]) == self._rank else ""
-        self._errors: dict[Path, str] = {}
-        """By directory: why the last save has failed there."""
+        is_writer = parts.index(parts[self._rank]) == self._rank
+        self._own_disk = directory_of(self._disk, parts[self._rank]) if self._disk and is_writer else None
+        """Where this rank writes its part to the disk; None if it does not."""
+        self._last = (-1, "")
+        """The step that this rank has last written to the disk, and why that has failed."""
+        if self._rank == 0 and not committed_steps(memory):
+            # The job begins, and may be stopped before it saves anything.
+            report_found(self._disk, _newest_step(self._disk) if self._disk else None)
 
     def note(self, step: int) -> None:
         """Notes in the host's memory how many steps are committed, also for the case that all ranks are lost."""
@@ -81,6 +90,8 @@ class SavedStates:
 
     def save(self, step: int, state: dict[str, Any]) -> None:
         """Saves a packed state in the background. All ranks call this together."""
+        if self._disk and len(set(self._parts)) > 1:
+            self._remove_incomplete_step()
         state = {**state, PARTS: self._parts}
         if not self._parts[self._rank]:
             del state[ATTEMPT]
@@ -89,8 +100,8 @@ class SavedStates:
         jobs: list[tuple[Path, Any]] = []
         if self._memory and places.index(own) == self._rank:
             jobs.append((directory_of(self._memory, own[0]), state))
-        if self._disk and self._parts.index(own[0]) == self._rank:
-            jobs.append((directory_of(self._disk, own[0]), state))
+        if self._own_disk:
+            jobs.append((self._own_disk, state))
         if jobs:
             copy = _copied(state)
             jobs = [(place, copy) for place, _ in jobs]
@@ -107,18 +118,24 @@ class SavedStates:
             threading.Thread(target=self._write, args=(step, jobs), name=WRITER).start()
 
     def _write(self, step: int, jobs: list[tuple[Path, Any]]) -> None:
-        self._errors.clear()
         for place, state in jobs:
-            try:
-                if ATTEMPT in state and (earlier := _saved_part(place, step)) is not None:
-                    if earlier.get(ATTEMPT) == state[ATTEMPT]:
-                        continue
-                    remove(place, step)
-                # A committed state is right, even if a fault has aborted collectives since.
-                save_behind(None, place, step, state, KEPT)
-            except (checkpoints.CheckpointError, OSError) as error:
-                log.error("the state of step %d is not saved: %s", step, error)
-                self._errors[place] = str(error)
+            error = _write_part(place, step, state)
+            if place == self._own_disk:
+                self._last = step, error
+                parts = sorted(set(self._parts))
+                part, attempt = parts.index(self._parts[self._rank]), state.get(ATTEMPT) or ""
+                report_save(self._disk, *self._last, part=part, parts=len(parts), attempt=attempt)
+            elif error:
+                log.error("the state of step %d is not in this host's memory: %s", step, error)
+                tell_user(f"a state could not be kept in {self._memory}: {WITHOUT_MEMORY}")
+
+    def _remove_incomplete_step(self) -> None:
+        """Removes the parts of the last step if one of them has failed: they would push the complete steps out."""
+        self.wait()
+        failed = {step for step, error in gather(self._last) if error}
+        if self._own_disk and self._last[0] in failed:
+            with contextlib.suppress(OSError):
+                remove(self._own_disk, self._last[0])
 
     def wait(self) -> None:
         """Waits until the last state is saved, also one from before a restart."""
@@ -130,14 +147,13 @@ class SavedStates:
         """Why a part of this step is not on the disk; empty if all are. All ranks call this together."""
         self.wait()
         part, why = self._parts[self._rank], ""
-        if self._disk and self._parts.index(part) == self._rank:
-            place = directory_of(self._disk, part)
+        if place := self._own_disk:
             try:
                 examine(path_of(place, step))
             except checkpoints.CheckpointError as error:
-                why = self._errors.get(place, str(error))
+                why = self._last[1] or str(error)
             if part and not why and ((saved := _saved_part(place, step)) is None or saved.get(ATTEMPT) != attempt):
-                why = self._errors.get(place, f"{path_of(place, step)} is of another attempt")
+                why = self._last[1] or f"{path_of(place, step)} is of another attempt"
         return next(filter(None, gather(why)), "")
 
     def outcome(self, step: int, attempt: str | None) -> str:
@@ -156,7 +172,7 @@ def host_memory() -> Path | None:
     for one in (path.parents[1], path.parents[0], path):
         one.mkdir(mode=0o700, exist_ok=True)
         if one.stat().st_uid != os.geteuid():
-            log.warning("another user owns %s: no state is kept in this host's memory", one)
+            tell_user(f"another user owns {one}, so no state is kept there: {WITHOUT_MEMORY}")
             return None
     return path
 
@@ -181,6 +197,36 @@ def copies(parts: Sequence[Shard], hosts: Sequence[str]) -> dict[int, int]:
                 [one for one, name in enumerate(hosts) if name == host].index(rank) % len(neighbours)
             ]
     return found
+
+
+def _write_part(place: Path, step: int, state: dict[str, Any]) -> str:
+    """Writes a part, unless it is there already. Returns why that has failed, or an empty text."""
+    try:
+        if ATTEMPT in state and (earlier := _saved_part(place, step)) is not None:
+            if earlier.get(ATTEMPT) == state[ATTEMPT]:
+                return ""
+            remove(place, step)
+        # A committed state is right, even if a fault has aborted collectives since.
+        save_behind(None, place, step, state, KEPT)
+    except Exception as error:  # in a thread, nobody else would hear of it
+        return str(error) or repr(error)
+    return ""
+
+
+def _newest_step(disk: Path) -> int | None:
+    """The newest step of which one attempt has left all parts. Their tensors are not read."""
+    markers = [*disk.glob("step_*.done"), *disk.glob("shard-*/step_*.done")]
+    places = {marker.parent for marker in markers}
+    for step in sorted(steps([marker.name for marker in markers], ".done"), reverse=True):
+        origins: dict[Path, tuple[str | None, list[Shard]]] = {}
+        for path in (path_of(place, step) for place in places):
+            with contextlib.suppress(Exception):  # torch has many errors for a damaged file
+                state = torch.load(path, map_location="cpu", mmap=True, weights_only=True)
+                origins[path.parent] = state.get(ATTEMPT), state.get(PARTS) or [()]
+        for origin in origins.values():
+            if all(origins.get(directory_of(disk, part)) == origin for part in origin[1]):
+                return step
+    return None
 
 
 def _saved_part(place: Path, step: int) -> dict[str, Any] | None:

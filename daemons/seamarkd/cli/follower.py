@@ -238,6 +238,10 @@ class Follower:
             self._print(f"{done} of {total} shards are done: {self._continue_hint} continues with the others")
         if status.incidents:
             self._print(f"what failed, and how long each restart took: seamark why {status.job}")
+        # A job with shards has said above what is left of it.
+        if status.unsaved or (self._signals.terminated and not good and not status.datasets):
+            self._print(status.unsaved if status.unsaved not in self._notes else "")
+            self._print(status.saved)
         # SIGTERM may have come after all ranks had completed.
         return TERMINATED if self._signals.terminated and not good else RESULT_CODES[status.state]
 

@@ -357,7 +357,7 @@ def job_problem(job: JobStatus, sentence: str, finished: int) -> str:
         return f"job {job.job} runs with {job.alive} of {job.world_size} ranks: {sentence}"
     if job.sentence.startswith(NO_PROGRESS):
         return f"job {job.job} {job.sentence}"
-    return ""
+    return f"job {job.job}: {job.unsaved}" if job.unsaved and job.state not in ENDED else ""
 
 
 def worst_first(finished: Collection[str], member: MemberStatus) -> tuple[bool, int, int]:

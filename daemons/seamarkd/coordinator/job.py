@@ -27,6 +27,7 @@ from seamarkd.coordinator.incidents import IncidentLog
 from seamarkd.coordinator.policy import JobHealth
 from seamarkd.coordinator.repeated_failures import RepeatedFailures
 from seamarkd.coordinator.restart_budget import RestartBudget
+from seamarkd.coordinator.saves import Disks, Incomplete, newest_saved, unsaved
 from seamarkd.coordinator.shards import JobShards
 from seamarkd.coordinator.startup_failures import StartupFailures
 
@@ -119,6 +120,7 @@ class JobRecord(Struct, frozen=True, rename=_STORED_NAMES):
     incident_dates: dict[int, float] = {}
     gpus: dict[str, list[str]] = {}
     notes: list[str] = []
+    disks: Disks = {}
 
 
 class Process(Struct):
@@ -163,6 +165,8 @@ class Job(Struct):
     notice: str = ""
     notes: list[str] = field(default_factory=list)
     """What the ranks have told the user; see ``notes.py``."""
+    disks: Disks = field(default_factory=dict)
+    incomplete_saves: Incomplete = field(default_factory=dict)
     slots: list[Slot] = field(default_factory=list)
     gpus: dict[str, list[str]] = field(default_factory=dict)
     """By node: the GPUs that were assigned to it (``gpus.py``). They count only where it has slots."""
@@ -353,6 +357,8 @@ def status(job: Job, now: float, request: int = 0) -> JobStatus:
         running_for=max(0.0, until - job.submitted_at),
         datasets=job.datasets if job.state in ENDED else dataset_status(job),
         notes=job.notes.copy(),
+        unsaved=unsaved(job.disks),
+        saved=newest_saved(job.disks, job.checkpoint) if ended else "",
     )
 
 

@@ -42,7 +42,7 @@ FOLLOW_FOR = 10.0
 INCIDENTS_BYTES = MAX_BODY // 2
 """Size of the incidents in one answer. If there are more, the oldest are left out."""
 LISTED_TEXT = MAX_BODY // 8
-"""Characters of each of four texts in a list of all jobs. A message of this size takes milliseconds."""
+"""Characters of each of five texts in a list of all jobs. A message of this size takes milliseconds."""
 ENDED_KEPT = 1_000
 """Ended jobs that are kept; the oldest are deleted first."""
 
@@ -207,9 +207,9 @@ def _node_status(now: float, name: str, node: Node, used: int, gpus: GpuUses) ->
 
 def _listed(job: JobStatus, room: int) -> JobStatus:
     """The status for a list of jobs: without log lines, and with long texts shortened."""
-    texts = {name: shortened(getattr(job, name), room) for name in ("sentence", "notice", "result")}
+    texts = {name: shortened(getattr(job, name), room) for name in ("sentence", "notice", "result", "unsaved")}
     notes = [shortened(note, room // len(job.notes)) for note in job.notes if job.state not in ENDED]
-    return replace(job, log_tail=[], notes=notes, **texts)
+    return replace(job, log_tail=[], notes=notes, saved="", **texts)
 
 
 def _with_grace(effect: Effect, grace: float) -> Effect:

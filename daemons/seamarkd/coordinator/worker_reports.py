@@ -10,6 +10,7 @@ from seamark.protocol.messages import (
     AbortJob,
     Acknowledged,
     JobProgress,
+    SaveReport,
     SharedState,
     Timeline,
     WorkerExited,
@@ -25,6 +26,7 @@ from seamarkd.coordinator.failures import Failures
 from seamarkd.coordinator.job import ENDED, Job, Process, has_slot
 from seamarkd.coordinator.lifecycle import Lifecycle, change_state
 from seamarkd.coordinator.notes import add_note
+from seamarkd.coordinator.saves import outage_note, take_report, unsaved
 from seamarkd.coordinator.shard_requests import ShardRequests
 
 EXITS_KEPT = 1_000
@@ -177,13 +179,23 @@ class WorkerReports:
         return [persist(job)]
 
     def shared_state(self, now: float, job: Job, report: SharedState) -> list[Effect]:
-        """The workers have changed their shared state (``call.state_dict``), or have a warning for the user."""
-        if report.notice:
-            return [persist(job), *self._cluster.notify_followers(job)] if add_note(job.notes, report.notice) else []
+        """The workers have changed their shared state (``call.state_dict``), or have a note or a save to report."""
+        if report.notice or report.save:
+            is_news = _take_save(job, report.save) if report.save else add_note(job.notes, report.notice)
+            return [persist(job), *self._cluster.notify_followers(job)] if is_news else []
         if report.version <= job.state_version:
             return []
         job.state_version, job.state_text = report.version, report.text
         return [persist(job)]
+
+
+def _take_save(job: Job, report: SaveReport) -> bool:
+    """Returns whether the job's record has changed."""
+    before = unsaved(job.disks)
+    changed = take_report(job.disks, job.incomplete_saves, report)
+    if note := outage_note(job.notes, before, report, unsaved(job.disks)):
+        add_note(job.notes, note)
+    return changed
 
 
 def _is_current(job: Job, report: WorkerExited) -> bool:

@@ -91,9 +91,13 @@ class JobStatus(Message, frozen=True):
     datasets: list[DatasetStatus] = []
     notes: list[Text] = []
     """What the ranks have told the user, oldest first."""
+    unsaved: Text = ""
+    """Why a save has failed, until a later one succeeds."""
+    saved: Text = ""
+    """When the job has ended: a sentence on the newest step that is on the disk."""
 
     def for_first_release(self) -> Self:
-        return replace(self, notes=[])
+        return replace(self, notes=[], unsaved="", saved="")
 
 
 class StopJob(Message, frozen=True):

@@ -181,6 +181,22 @@ class Timeline(Message, frozen=True):
         return replace(self, stamps=replace(self.stamps, state_agreed=-1.0, state_ready=-1.0, repeated_steps=-1))
 
 
+class SaveReport(Part, frozen=True):
+    """A rank has written one of the ``parts`` of a step to a directory, or has failed with this ``error``.
+
+    Parts belong together if they have the same ``attempt``. ``found``: nothing was written, and this is the newest
+    complete step in the directory, -1 if it has none.
+    """
+
+    directory: Text
+    step: Iteration
+    error: Text = ""
+    found: bool = False
+    part: Count = 0
+    parts: Count = 1
+    attempt: Short = ""
+
+
 class SharedState(Message, frozen=True):
     """A worker passes on the job's shared state as JSON, so that the coordinator has a copy if the TCPStore is lost."""
 
@@ -193,6 +209,10 @@ class SharedState(Message, frozen=True):
     text: SharedText
     notice: Text = ""
     """A warning for the user's terminal."""
+    save: SaveReport | None = None
+
+    def for_first_release(self) -> Self:
+        return replace(self, notice="", save=None)
 
 
 class MemberStuck(Message, frozen=True):
