@@ -6,20 +6,28 @@ import itertools
 import random
 import warnings
 from collections.abc import Callable, Iterable
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, RandomSampler
 
+from seamark.live.batch_digest import digest_of_batch
 from seamark.live.data import Batches, Position
-from seamark.live.positions import Positions
+from seamark.live.positions import Division, Positions, _fitted
+from seamark.notices import tell_user
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     from torchdata.stateful_dataloader import StatefulDataLoader
 
 SAMPLES = list(range(10))
+
+
+@pytest.fixture(autouse=True)
+def nothing_told_yet() -> None:
+    tell_user.cache_clear()
 
 
 def generator() -> torch.Generator:
@@ -72,7 +80,7 @@ def taken(one: Batches[object], count: int) -> list[object]:
 
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("make", LOADERS.values(), ids=LOADERS)
-def test_a_position_continues_where_it_was_taken(make: Callable[[], Iterable[object]]) -> None:
+def test_a_position_continues_where_it_was_taken(make: Callable[[], Iterable[object]], caplog) -> None:
     expected = taken(batches(make), 12)
     one = batches(make)
     # Also the last batch of an epoch, and a position that nothing was taken from.
@@ -81,6 +89,7 @@ def test_a_position_continues_where_it_was_taken(make: Callable[[], Iterable[obj
         assert taken(one, count) == expected[before : before + count]
         one = batches(make, one.position())
     assert taken(one, 5) == expected[7:]
+    assert "live.data" not in caplog.text
 
 
 def test_each_epoch_has_another_order_and_each_sample_once() -> None:
@@ -113,11 +122,6 @@ def test_two_loaders_shuffle_differently(call) -> None:
     positions = Positions(None, None)
     first, second = (taken(positions.open(LOADERS["plain"](), 0, 0), 4) for _ in range(2))
     assert first != second
-
-
-def test_a_stream_whose_order_a_fault_may_change_is_named(caplog) -> None:
-    batches(lambda: DataLoader(Shuffled(), num_workers=1, persistent_workers=True))
-    assert "if Shuffled shuffles, a fault changes its order" in caplog.text
 
 
 def test_a_loader_without_batches_is_named() -> None:
@@ -156,3 +160,186 @@ def test_a_fault_does_not_change_random_augmentations(kind: type[DataLoader]) ->
         return found
 
     assert steps(faults=True) == steps(faults=False)
+
+
+MANY = list(range(40))
+
+
+class Stream(IterableDataset):
+    """Its state has the place in the source, but not the samples that wait in its buffer."""
+
+    def __init__(self, buffer: int) -> None:
+        self.buffer, self.read, self.loaded = buffer, 0, 0
+
+    def __iter__(self):
+        waiting: list[int] = []
+        while waiting or self.read < len(MANY):
+            while len(waiting) < self.buffer and self.read < len(MANY):
+                waiting.append(MANY[self.read])
+                self.read, self.loaded = self.read + 1, self.loaded + 1
+            yield waiting.pop(random.randrange(len(waiting)))
+        self.read = 0
+
+    def state_dict(self) -> dict[str, int]:
+        return {"read": self.read}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self.read = state["read"]
+
+
+class Unloadable(Stream):
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        raise IndexError("no such shard")
+
+
+class OwnGenerator(list):
+    def __init__(self, seed: int | None) -> None:
+        super().__init__(MANY)
+        self.numbers, self.loaded = random.Random(seed), 0
+
+    def __getitem__(self, index: int) -> float:
+        self.loaded += 1
+        return index + self.numbers.random()
+
+
+def run(make: Callable[[], Iterable[object]], steps: int, *faults: int) -> list[object]:
+    """The batches of these steps, with a new loader before some of them."""
+    one, found = batches(make), []
+    for step in range(steps):
+        position = one.position()
+        if step in faults:
+            one = batches(make, position)
+        found += taken(one, 1)
+    return found
+
+
+REPLAYED = {
+    "shuffle buffer": lambda: StatefulDataLoader(Stream(6), batch_size=2),
+    "shuffle buffer in a worker": lambda: StatefulDataLoader(Stream(6), batch_size=2, num_workers=1),
+    "state that can't be loaded": lambda: Unloadable(1),
+    "augmentation in workers": lambda: StatefulDataLoader(Augmented(MANY), batch_size=2, num_workers=2),
+}
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("make", REPLAYED.values(), ids=REPLAYED)
+def test_a_loader_whose_state_does_not_restore_its_batches_is_replayed(make, caplog) -> None:
+    assert run(make, 45, 2, 11, 19, 20, 21, 33) == run(make, 45)
+    assert "does not restore its batches" in caplog.text
+    assert "other batches" not in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_a_loader_with_a_good_state_loads_only_a_few_batches_again(caplog) -> None:
+    streams: list[Stream] = []
+
+    def make() -> StatefulDataLoader:
+        streams.append(Stream(1))
+        return StatefulDataLoader(streams[-1])
+
+    assert run(make, 36, 35) == [[one] for one in MANY[:36]]
+    assert streams[-1].loaded <= 9
+    assert not caplog.text
+
+
+DIFFERENT = {
+    "persistent_workers=False": lambda: DataLoader(Augmented(MANY), 2, num_workers=1, persistent_workers=True),
+    "set persistent_workers": lambda: DataLoader(Shuffled(), num_workers=1, persistent_workers=True),
+    "global generators": lambda: DataLoader(OwnGenerator(1), 2),
+    "generators of torch": lambda: StatefulDataLoader(OwnGenerator(None), 2),
+}
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(("cure", "make"), DIFFERENT.items(), ids=DIFFERENT)
+def test_a_loader_that_gives_other_batches_after_a_fault_is_named(cure: str, make, caplog) -> None:
+    run(make, 36, 35)
+    assert "gives other batches than before the restart" in caplog.text
+    assert cure in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_an_epoch_is_not_loaded_again_if_its_first_batch_differs() -> None:
+    sets: list[OwnGenerator] = []
+
+    def make() -> StatefulDataLoader:
+        sets.append(OwnGenerator(None))
+        return StatefulDataLoader(sets[-1])
+
+    assert [int(sample) for (sample,) in run(make, 36, 35)] == MANY[:36]
+    assert sets[-1].loaded <= 18
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("kind", [DataLoader, StatefulDataLoader])
+def test_a_position_of_release_0_2_0_continues(kind: type[DataLoader], call, caplog) -> None:
+    def make() -> DataLoader:
+        return kind(MANY, batch_size=2, sampler=DistributedSampler(MANY, 1, 0))
+
+    loader = make()
+    one = Batches(loader, Position(), 0, 0)
+    one.skip(27)
+    positions = Positions(None, None)
+    positions.saved = 27, [[(1, 7, 27, loader.state_dict() if kind is StatefulDataLoader else None, None)]]
+    continued = positions.open(make(), 27, 0)
+    assert taken(continued, 2) == taken(one, 2)
+    assert taken(Batches(make(), continued.position(), 0, 0), 20) == taken(one, 20)
+    assert not caplog.text
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("kind", [DataLoader, StatefulDataLoader])
+@pytest.mark.parametrize(
+    ("before", "steps", "after", "repeated"), [(1, 12, 2, 0), (4, 3, 2, 0), (2, 3, 4, 4), (4, 5, 1, 0), (1, 1, 4, 2)]
+)
+def test_other_ranks_leave_out_no_sample_and_count_the_repeated_ones(
+    kind: type[DataLoader], before: int, steps: int, after: int, repeated: int, caplog
+) -> None:
+    seen: list[int] = []
+    position = Position()
+    for ranks, count in ((before, steps), (after, None)):
+        begin = position
+        for rank in range(ranks):
+            loader = kind(MANY, batch_size=2, sampler=DistributedSampler(MANY, ranks, rank))
+            one = Batches(loader, _fitted(begin, loader, Division.of(loader, ranks)), 0, rank)
+            for batch in itertools.takewhile(lambda _, one=one: one.epoch == 0, itertools.islice(one, count)):
+                seen += batch.tolist()
+            position = one.position()
+    assert sorted(set(seen)) == MANY
+    assert len(seen) == len(MANY) + repeated
+    assert f"from {before} to {after}: in epoch 0 of live.data(), {repeated or 'no'} samples are rep" in caplog.text
+
+
+def test_other_ranks_with_an_order_of_their_own_are_told_the_most_that_is_lost(call, caplog) -> None:
+    positions = Positions(None, None)
+    positions.saved = 3, [[(0, 3, 3, None, None)]] * 2
+    assert taken(positions.open(DataLoader(MANY, batch_size=2), 3, 0), 1) == [[12, 13]]
+    assert "from 2 to 1: in epoch 0 of live.data(), up to 12 samples are repeated, and up to 12 are left" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda seed: DataLoader(MANY, shuffle=True, generator=torch.Generator().manual_seed(seed)),
+        lambda seed: DataLoader(MANY, sampler=DistributedSampler(MANY, 1, 0, seed=seed)),
+        lambda seed: DataLoader(MANY, sampler=RandomSampler(MANY, generator=torch.Generator().manual_seed(seed))),
+    ],
+)
+def test_the_seed_of_a_loader_decides_its_order(make: Callable[[int], DataLoader]) -> None:
+    first, same, other = (run(lambda seed=seed: make(seed), 50)[40:] for seed in (1, 1, 2))
+    assert first == same != other
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda one: torch.full((64, 3, 32, 32), one, dtype=torch.bfloat16).permute(0, 2, 3, 1),
+        lambda one: {"mask": [[1] * 500] * 32, "text": [f"sample {one}"], "none": None},
+        lambda one: [{"ids": [one] * 500}] * 1000,
+        lambda one: (np.array([one]), torch.empty(0), torch.eye(2).to_sparse(), torch.empty(2, device="meta")),
+        lambda one: np.array([[one], "x"], dtype=object),
+        lambda one: SimpleNamespace(inner=SimpleNamespace(x=torch.tensor(one)), other=object()),
+    ],
+)
+def test_the_digest_of_a_batch_depends_on_its_values_alone(make: Callable[[int], object]) -> None:
+    assert digest_of_batch(make(1)) == digest_of_batch(make(1)) != digest_of_batch(make(2))

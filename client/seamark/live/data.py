@@ -1,31 +1,42 @@
-"""The batches of a rank, epoch after epoch, and its position in them."""
+"""The batches of a rank, epoch after epoch, and its position in them.
+
+No loader is trusted to come back to a position. It has to give the last batches before it once more, and these are
+compared with what it gave the first time.
+"""
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+import copy
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import torch
 from torch.utils.data import IterableDataset
 
+from seamark.live.batch_digest import digest_of_batch
 from seamark.live.random_numbers import mixed_seed, own_random_numbers
-
-log = logging.getLogger("seamark.live")
+from seamark.notices import tell_user
 
 Batch = TypeVar("Batch")
 
+COMPARED = 4
+"""At least so many batches lie between a state of the loader and a position that is reached from it."""
+
 
 class Position(NamedTuple):
-    """Where the next batch of a loader begins.
+    """Where the next batch of a loader begins. It is saved as a tuple, so new fields come last.
 
     Attributes:
         epoch: counted from 0.
         taken: the batches that were taken in this epoch.
         total: the batches that were taken in all epochs.
-        loader: the loader's own state, if it has one.
+        loader: the loader's own state at this position, if release 0.2.0 has saved it.
         generator: the first seed of the loader's random number generator, if it has one.
+        states: by ``taken``, the loader's own state at the begin of the epoch, and its two latest ones.
+        digests: by ``taken``, those of the epoch's first batch and of the latest ones.
+        rank: whose position it is; None if release 0.2.0 has saved it.
+        division: the fields of a ``positions.Division``; empty if release 0.2.0 has saved it.
     """
 
     epoch: int = 0
@@ -33,36 +44,44 @@ class Position(NamedTuple):
     total: int = 0
     loader: Any = None
     generator: int | None = None
+    states: dict[int, Any] = {}  # noqa: RUF012 - it is replaced, never changed
+    digests: dict[int, int] = {}  # noqa: RUF012
+    rank: int | None = None
+    division: tuple[Any, ...] = ()
 
 
 class Batches(Generic[Batch]):
     """The batches of a loader, epoch after epoch. Made by `Live.data`.
 
     Args:
-        loader: a DataLoader, or any other iterable. One with ``state_dict`` continues at once; of others, this rank
-            loads the batches of the epoch again and leaves them out.
+        loader: a DataLoader, or any other iterable. One with a ``state_dict`` that restores its order continues at
+            once; of others, this rank loads the batches of the epoch again and leaves them out.
         position: where to begin.
         seed: with the rank, it decides the random numbers that the loader draws for each batch; None leaves them alone.
         rank: this rank.
+        on_all_ranks: tells whether its argument is true on all ranks. They have to come back to their positions in the
+            same way, because a loader may communicate.
     """
 
-    def __init__(self, loader: Iterable[Batch], position: Position, seed: int | None, rank: int) -> None:
+    def __init__(
+        self,
+        loader: Iterable[Batch],
+        position: Position,
+        seed: int | None,
+        rank: int,
+        on_all_ranks: Callable[[bool], bool] = bool,
+    ) -> None:
         self._loader = loader
         self._seed = seed
         self._rank = rank
         self._generator = _generator_of(loader)
         if self._generator is not None and position.generator is None:
             position = position._replace(generator=self._generator.initial_seed() % 2**63)
-        self._position = position
-        """Where the next batch begins. Its ``loader`` is the state that this loader began with."""
-        self._batches: Iterator[Batch] | None = None
         if position.loader is not None:
-            loader.load_state_dict(position.loader)  # type: ignore[attr-defined]
-            return
-        self._start_persistent_workers()
-        if position.taken:
-            self._position = position._replace(taken=0, total=position.total - position.taken)
-            self.skip(position.taken)
+            position = position._replace(loader=None, states={position.taken: position.loader})
+        self._position = position
+        self._batches: Iterator[Batch] | None = None
+        self._return_to(position, on_all_ranks)
 
     @property
     def epoch(self) -> int:
@@ -74,15 +93,13 @@ class Batches(Generic[Batch]):
 
     def __next__(self) -> Batch:
         try:
-            batch = self._begin_epoch() if self._batches is None else self._take(self._batches)
+            return self._next_in_epoch()
         except StopIteration:
             if not self._position.taken:
                 raise ValueError(f"{self._loader!r} gives no batches") from None
-            self._position = self._position._replace(epoch=self._position.epoch + 1, taken=0)
-            self._batches = None
-            return next(self)
-        self._position = self._position._replace(taken=self._position.taken + 1, total=self._position.total + 1)
-        return batch
+        self._position = self._position._replace(epoch=self._position.epoch + 1, taken=0, states={}, digests={})
+        self._batches = None
+        return next(self)
 
     def skip(self, count: int) -> None:
         """Leaves out so many batches."""
@@ -91,9 +108,93 @@ class Batches(Generic[Batch]):
 
     def position(self) -> Position:
         """Where the next batch begins."""
-        if self._batches is None or not _has_state(self._loader):
-            return self._position
-        return self._position._replace(loader=self._loader.state_dict())  # type: ignore[attr-defined]
+        taken, states = self._position.taken, self._position.states
+        latest = max(states, default=0)
+        if self._batches is not None and _has_state(self._loader) and (not latest or taken >= latest + COMPARED):
+            kept = {one: state for one, state in states.items() if one in (0, latest)}
+            self._position = self._position._replace(states={**kept, taken: self._state()})
+        return self._position
+
+    def _state(self) -> Any:
+        # The loader may go on changing what it has returned.
+        return copy.deepcopy(self._loader.state_dict())  # type: ignore[attr-defined]
+
+    def _return_to(self, wanted: Position, on_all_ranks: Callable[[bool], bool]) -> None:
+        """Brings the loader to a position in the fastest way that gives the same batches, or says that none does."""
+        states, name = wanted.states, type(getattr(self._loader, "dataset", self._loader)).__name__
+        near = max((one for one in states if one <= wanted.taken - COMPARED), default=min(states, default=0))
+        has_choice = _has_state(self._loader) and wanted.taken > 0
+
+        def reaches(until: int, start: tuple[int, Any] | None, *, is_last: bool = False) -> bool:
+            try:
+                if start is not None:
+                    self._rewind(*start)
+                return self._advance(until, wanted)
+            except Exception:
+                # Some loaders can't load each of their own states.
+                if is_last:
+                    raise
+                return False
+
+        is_same = reaches(wanted.taken, (near, states[near] if near else None), is_last=not has_choice)
+        if on_all_ranks(is_same):
+            return
+        # A loader may still have the state that it got above, and then needs that of the epoch's begin.
+        for state in (None, states.get(0)):
+            # If the first batch differs already, it is not worth the time to load the others.
+            stages = (1, (0, state)), (wanted.taken, None)
+            if all(on_all_ranks(reaches(*stage) if has_choice else is_same) for stage in stages):
+                if near:
+                    tell_user(
+                        f"the state of the loader of {name} does not restore its batches, so after each restart "
+                        "live.data() takes the time to load the earlier batches of the epoch again"
+                    )
+                return
+        if has_choice:
+            is_same = reaches(wanted.taken, (near, states.get(near)), is_last=True)
+        if not is_same:
+            tell_user(
+                f"the loader of {name} in live.data() gives other batches than before the restart: the result differs "
+                "from that of an undisturbed run, and samples of this epoch may be repeated or left out. To avoid "
+                f"that, {self._cure()}"
+            )
+
+    def _cure(self) -> str:
+        if getattr(self._loader, "persistent_workers", False):
+            return "set persistent_workers=False: such workers keep their random numbers from epoch to epoch"
+        if self._seed is None:
+            return "leave out seed=None in call.live()"
+        return "keep the data as it is, and shuffle and augment with the global generators of torch, numpy or random"
+
+    def _rewind(self, taken: int, state: Any) -> None:
+        """Gives the loader the state that it had after so many batches. With None it begins the epoch by itself."""
+        self._batches, self._position = None, self._position._replace(taken=taken)
+        if state is None:
+            self._start_persistent_workers()
+        else:
+            self._loader.load_state_dict(copy.deepcopy(state))  # type: ignore[attr-defined]
+
+    def _advance(self, until: int, before: Position) -> bool:
+        """Leaves out batches until so many of the epoch are taken. Returns whether they are those of before."""
+        is_same = True
+        try:
+            while self._position.taken < until:
+                self._next_in_epoch()
+                digest = self._position.digests[self._position.taken]
+                is_same = is_same and before.digests.get(self._position.taken, digest) == digest
+        except StopIteration:
+            is_same = not before.digests
+        self._position = self._position._replace(taken=until, total=before.total)
+        return is_same
+
+    def _next_in_epoch(self) -> Batch:
+        batch = self._begin_epoch() if self._batches is None else self._take(self._batches)
+        before = self._position
+        taken = before.taken + 1
+        digests = {one: digest for one, digest in before.digests.items() if one == 1 or one > taken - 2 * COMPARED}
+        digests[taken] = digest_of_batch(batch)
+        self._position = before._replace(taken=taken, total=before.total + 1, digests=digests)
+        return batch
 
     def _begin_epoch(self) -> Batch:
         epoch = self._position.epoch
@@ -108,6 +209,11 @@ class Batches(Generic[Batch]):
                 self._generator.manual_seed(mixed_seed(self._position.generator or 0, epoch, 0))
             self._batches = iter(self._loader)
             if not self._position.taken:
+                if _has_state(self._loader) and not self._position.states:
+                    # Without this entry, a later state would count as the first one, and not be compared.
+                    self._position = self._position._replace(states={0: None})
+                    with suppress(Exception):  # some loaders have no state before their first batch
+                        self._position = self._position._replace(states={0: self._state()})
                 # A sampler without a generator takes its seed with the first batch.
                 return next(self._batches)
         return self._take(self._batches)
@@ -126,18 +232,10 @@ class Batches(Generic[Batch]):
 
     def _start_persistent_workers(self) -> None:
         """Their start draws a random number. In the epoch of a restart, that would change how the sampler shuffles."""
-        if not getattr(self._loader, "persistent_workers", False):
-            return
-        dataset = getattr(self._loader, "dataset", None)
-        if not isinstance(dataset, IterableDataset):
+        is_stream = isinstance(getattr(self._loader, "dataset", None), IterableDataset)
+        if getattr(self._loader, "persistent_workers", False) and not is_stream:
             with self._random_numbers(-1):
                 iter(self._loader)
-        elif not hasattr(dataset, "state_dict") and not self._position.total:
-            log.warning(
-                "if %s shuffles, a fault changes its order, because persistent workers keep their random numbers: "
-                "set persistent_workers=False",
-                type(dataset).__name__,
-            )
 
 
 def _has_state(loader: object) -> bool:
