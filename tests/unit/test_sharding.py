@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader
 import seamark
 from seamark import sharding
 from seamark.environment import WorkerEnvironment
+from seamark.notices import tell_user
 from seamark.protocol.messages import CompleteShard, Dataset, LeaseShard, ShardLease
 from seamark.sharding import Line, Shard, ShardError
 
@@ -302,13 +303,15 @@ def test_the_loop_ends_with_the_lease(door: Door) -> None:
 
 
 def test_who_completes_a_shard_in_the_middle_is_told_so(door: Door, caplog: pytest.LogCaptureFixture) -> None:
+    tell_user.cache_clear()
     for one in seamark.shards("set", size=16, shard_size=8):
         for batch in one.batches(2):
             if (one.number, batch.index) == (1, 2):
                 break
         assert one.complete()
-    (warning,) = caplog.messages
+    warning, note = caplog.messages
     assert "samples 8..16> is completed without its last 2 samples" in warning
+    assert note.startswith("data set set: samples are left out")
 
 
 def test_who_forgets_to_complete_is_told_so(door: Door, caplog: pytest.LogCaptureFixture) -> None:

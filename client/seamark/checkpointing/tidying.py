@@ -15,6 +15,7 @@ from seamark.checkpointing.files import claimed, fsync, marker_of, move, names_i
 from seamark.checkpointing.marks import CheckpointError
 from seamark.checkpointing.places import places
 from seamark.checkpointing.reading import DamagedError, OverwrittenError, examine, find_marker
+from seamark.notices import tell_user
 
 QUARANTINED_KEPT = 2
 
@@ -128,6 +129,7 @@ def _set_damaged_aside(folder: Path, deadline: float | None, report: list[str]) 
             with claimed(path) as file, claimed(marker_of(path)) as marker:
                 if file == marker == "locked" and identity(os.lstat(path)) == identity(found):
                     report.append(_set_aside(path, str(error)))
+                    tell_user(f"{path} is damaged, so its step is lost: check the disk")
         except CheckpointError as error:
             if marker_of(path).exists():
                 left.append(str(error))

@@ -8,6 +8,8 @@ import re
 import zipfile
 from pathlib import Path
 
+from seamark.notices import tell_user
+
 log = logging.getLogger("seamark")
 
 OF_TRAINER = r"checkpoint-(\d+)"
@@ -40,7 +42,10 @@ def remove_torn_random_state(checkpoint: Path, rank: int) -> None:
     """
     path = checkpoint / f"rng_state_{rank}.pth"
     if path.exists() and not zipfile.is_zipfile(path):
-        log.warning("%s is not complete: this rank continues with other random numbers", path)
+        tell_user(
+            f"a rank's random numbers in {checkpoint} are not complete: it continues with others, so the result may "
+            "differ from that of an undisturbed run"
+        )
         path.unlink()
 
 

@@ -12,6 +12,7 @@ from typing import Any, Literal, Self
 from msgspec.structs import replace
 
 from seamark.environment import WorkerEnvironment
+from seamark.notices import tell_user
 from seamark.progress import InHand
 from seamark.protocol.codec import UnsendableError
 from seamark.protocol.messages import (
@@ -150,6 +151,10 @@ class Shards:
                 "release() would give them to another process",
                 shard,
                 shard.never_given,
+            )
+            tell_user(
+                f"data set {self.spec.name}: samples are left out, because complete() was called for a shard before "
+                "the loop over its batches had ended. The logs of the ranks name these shards"
             )
         self.settle()
         answer = self._line.ask(
