@@ -149,4 +149,4 @@ def test_two_wrapped_calls_one_after_the_other(tmp_path: Path) -> None:
         assert [one["iteration"] for one in lines] == [0, 1, 2, 3]
         assert [one["restarts"] for one in lines] == [0, 1, 1, 2], "a new call is no restart"
         result = json.loads((tmp_path / f"result-{rank}").read_text())
-        assert result == (None if rank == 2 else 1), "who was replaced has not seen the first call's end"
+        assert result == 1, "the rank that was replaced gets the value of the first call, too"

@@ -22,7 +22,7 @@ from typing import Any, NoReturn, TypeVar
 
 from seamark import gpu, preemption
 from seamark.canaries import worker_page
-from seamark.environment import RESTART_ALL_EXIT_CODE, WorkerEnvironment
+from seamark.environment import RESTART_ALL_EXIT_CODE, STORE, WorkerEnvironment
 from seamark.failures.backoff import SHORT_LIFE, pause
 from seamark.failures.cuda import loses_context
 from seamark.failures.repeats import may_pass
@@ -30,12 +30,18 @@ from seamark.hangs.frames import main_frame
 from seamark.hangs.signs_of_life import Signs, interval
 from seamark.hangs.stacks import StacksOnSignal, explain, in_collective
 from seamark.hangs.stillness import GPU_STUCK_AFTER, STUCK_AFTER, Stillness
-from seamark.inprocess import communicators, fence, nccl
+from seamark.inprocess import communicators, fence, nccl, returned
 from seamark.inprocess.abort import ProcessGroups
 from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.inprocess.components import ABORT_TIMEOUT, Components
 from seamark.inprocess.error_report import clear_frames, describe, forget_recorded_error, is_communication_error
-from seamark.inprocess.exceptions import RankDiscarded, RestartAbort, RestartInterrupt
+from seamark.inprocess.exceptions import (
+    RankDiscarded,
+    RestartAbort,
+    RestartError,
+    RestartInterrupt,
+    StoreUnreachableError,
+)
 from seamark.inprocess.fence import Fence
 from seamark.inprocess.frameworks import forget_process_group
 from seamark.inprocess.initialize import limits_itself
@@ -48,7 +54,7 @@ from seamark.inprocess.spare_store import SpareStore
 from seamark.inprocess.state import NODE_KEY, Mode, State, export, place
 from seamark.notices import tell_user
 from seamark.progress import Phase, Timeouts
-from seamark.protocol.messages import QuorumAnswer, Stamps
+from seamark.protocol.messages import QuorumAnswer, Stamps, StoreAddress
 from seamark.sections import forget_open_sections
 from seamark.store import counters
 from seamark.store.state_dict import ENVIRONMENT as SHARED_STATE
@@ -60,6 +66,10 @@ T = TypeVar("T")
 
 STORE_TIMEOUT = 10.0
 """Seconds to connect to the job's TCPStore."""
+NOT_RUN = (
+    "the wrapped function returns None on ranks that did not run it, such as spares, and their script goes on after "
+    "the call: let it write no results there"
+)
 
 
 class Restarter:
@@ -103,6 +113,8 @@ class Restarter:
         self._futile_restarts = 0
         """Restarts in a row without a step of this rank in between."""
         self._quorum: QuorumAnswer | None = None
+        self._client: Any = None
+        """The iteration's client of the job's TCPStore."""
         self._grad_enabled: bool = sys.modules["torch"].is_grad_enabled()
         self.call = CallWrapper(self._interrupter, self._page)
         self.call.stamp = self._stamp
@@ -161,13 +173,15 @@ class Restarter:
 
     def _iterate(self, function: Callable[[], object]) -> object:
         after_fault = False
-        result: object = None
+        result: object = returned.ABSENT
         while True:
             self._back_off()
             self._stamps["joined"] = time.monotonic()
             self._page.enter(Phase.WAITING)
             quorum = self._session.join(self._keys, after_fault=after_fault)
             if quorum is None:
+                if result is returned.ABSENT:
+                    result = self._recall()
                 break
             self._quorum = quorum
             self._stamps["answered"] = time.monotonic()
@@ -179,9 +193,12 @@ class Restarter:
                     self._enter(quorum)
                     result = self._interrupter.run(quorum.iteration, lambda: self._call(function))
                     self._report_timeline()
+                    with suppress(RuntimeError, KeyError):  # the function's work is done, also without a store
+                        returned.keep(self._client, self._worker, self._session.call, quorum.iteration, result)
                 else:
                     # The other ranks train on without this one. Its state and gradients must not count later.
                     self.call.kept_live = None
+                    result = returned.ABSENT
                 self._page.enter(Phase.WAITING)
                 if self._session.complete(quorum.iteration):
                     self._leave()
@@ -210,6 +227,28 @@ class Restarter:
             after_fault = True
         if self._components.completion is not None:
             self._components.completion(self._state)
+        if result is returned.ABSENT:
+            tell_user(NOT_RUN)
+            return None
+        return result
+
+    def _recall(self) -> object:
+        """What the function has returned in the process that this one replaces. Without that, all begin again."""
+        what = f"rank {self._worker.rank} was replaced after the wrapped function had returned"
+        host, _, port = os.environ[STORE].rpartition(":")
+        try:
+            client, _ = self._spare_store.take(StoreAddress(host=host, port=int(port)))
+            result = returned.recall(client, self._worker, self._session.call)
+        except (LookupError, RuntimeError, StoreUnreachableError) as error:
+            if self._worker.alone:
+                raise RestartError(f"{what}, and {error}: start the job again") from None
+            tell_user(f"{what}, and {error}: all processes are restarted")
+            raise SystemExit(RESTART_ALL_EXIT_CODE) from None
+        if result is not returned.ABSENT:
+            tell_user(
+                f"{what}. Its new process gets the same return value, but does not run the function: "
+                "changes that the function made to other objects are missing there"
+            )
         return result
 
     def _steps(self, error: Exception) -> int | None:
@@ -298,7 +337,7 @@ class Restarter:
         store = PrefixStore(counters.process_group_prefix(quorum.iteration), client)
         export(state)
         self._rendezvous.offer(store, state)
-        self.call.store = store
+        self._client, self.call.store = client, store
         self.call.ping = self._first_ping
 
     def _first_ping(self) -> None:
@@ -368,7 +407,7 @@ class Restarter:
     def _leave(self) -> None:
         """Cut and destroy the iteration's process groups and store clients."""
         self._rendezvous.offer(None, None)
-        self.call.store = None
+        self._client = self.call.store = None
         self.call.state_dict.unbind()
         with self._cut_lock:
             self._groups.cut()

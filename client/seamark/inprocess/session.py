@@ -107,7 +107,8 @@ class Session:
     ) -> None:
         self._worker = environment
         self._me = (environment.job, environment.member, environment.incarnation)
-        self._call = next(_process.calls)
+        self.call = next(_process.calls)
+        """The number of this call among the wrapped calls of the script."""
         self._on_failure = on_failure
         self._on_turn = on_turn
         self._turn = turn
@@ -174,7 +175,7 @@ class Session:
     def _about_call(self) -> dict[str, Any]:
         who = self._worker
         about = {"job": who.job, "member": who.member, "incarnation": who.incarnation, "generation": who.generation}
-        return {**about, "group": RANKS, "request": next(_process.requests), "call": self._call}
+        return {**about, "group": RANKS, "request": next(_process.requests), "call": self.call}
 
     def faulted(self, iteration: int, cause: Cause, at: float) -> None:
         """Report that the function has raised. The report has been sent when this returns."""

@@ -12,6 +12,7 @@ from seamark.inprocess.rank_assignment import assign
 from seamark.inprocess.ranks import Assignment, Place
 from seamark.protocol.messages import Member
 
+EXPORTED = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
 NODE_KEY = "node"
 """The key with a member's host name, for jobs in which each rank has its own agent, and so its own node."""
 
@@ -147,9 +148,5 @@ def _host(member: Member) -> str:
 
 def export(state: State) -> None:
     """Set RANK, WORLD_SIZE and so on for a rank that takes part."""
-    os.environ.update(
-        RANK=str(state.active_rank),
-        WORLD_SIZE=str(state.active_world_size),
-        LOCAL_RANK=str(state.local_rank),
-        LOCAL_WORLD_SIZE=str(state.local_world_size),
-    )
+    numbers = (state.active_rank, state.active_world_size, state.local_rank, state.local_world_size)
+    os.environ.update(zip(EXPORTED, map(str, numbers), strict=True))

@@ -47,6 +47,8 @@ class Session:
         if roster.running:
             # In case no node remembers more. A failure event with too high an iteration still ends the current one.
             self.iteration = max(self.iteration, roster.base_iteration)
+        # New processes begin the script again: none of them has what an earlier call returned.
+        self.call, self.done, self.fresh = 0, False, False
         if self.previous is not None:
             # The members of the last quorum ended with their generation.
             self.previous = PreviousQuorum(self.previous.quorum_id)

@@ -1,0 +1,64 @@
+"""What a wrapped function has returned on each rank, for a process that replaces the rank after the call.
+
+The values are in the job's TCPStore, which any process that reaches it can write to. So they are literals, not pickles.
+"""
+
+from __future__ import annotations
+
+import ast
+import os
+from typing import Any
+
+from seamark.environment import WorkerEnvironment
+from seamark.inprocess.state import EXPORTED
+
+MOST_CHARACTERS = 65_536
+ABSENT = object()
+"""Stands for the value of a member that did not run the function."""
+
+
+def keep(store: Any, worker: WorkerEnvironment, call: int, iteration: int, value: object) -> None:
+    """Keep the value of this rank if it is plain data, and the variables that tell the script its rank."""
+    store.set(_key(worker, call, f"{iteration}_{worker.member}"), _literal(value))
+    store.set(_key(worker, call, f"{iteration}_{worker.member}_place"), " ".join(os.environ[one] for one in EXPORTED))
+    store.set(_key(worker, call, "iteration"), str(iteration))
+
+
+def recall(store: Any, worker: WorkerEnvironment, call: int) -> object:
+    """The value of this member in a call that is complete, or ``ABSENT``. It also sets the variables as they were.
+
+    Raises:
+        LookupError: the value was not kept.
+    """
+    last = _key(worker, call, "iteration")
+    if not store.check([last]):
+        raise LookupError("the TCPStore with its return value was lost")
+    key = _key(worker, call, f"{int(store.get(last))}_{worker.member}")
+    if not store.check([key]):
+        return ABSENT
+    text = store.get(key).decode()
+    if not text:
+        raise LookupError("only small plain data (numbers, strings, tuples, lists, dicts) is kept as a return value")
+    os.environ.update(zip(EXPORTED, store.get(f"{key}_place").decode().split(), strict=True))
+    return ast.literal_eval(text)
+
+
+def _key(worker: WorkerEnvironment, call: int, name: str) -> str:
+    return f"returned_{worker.generation}_{call}_{name}"
+
+
+def _literal(value: object) -> str:
+    """The text from which ``ast.literal_eval`` makes the same value; empty if there is none."""
+    todo, seen = [value], 0
+    while todo:
+        one, seen = todo.pop(), seen + 1
+        if type(one) in (tuple, list, set, dict) and seen + len(one) < MOST_CHARACTERS:  # type: ignore[arg-type]
+            todo += one.items() if isinstance(one, dict) else one  # type: ignore[arg-type]
+        elif type(one) not in (type(None), bool, int, float, str, bytes):
+            return ""
+    try:
+        text = repr(value)
+        return text if len(text) <= MOST_CHARACTERS and ast.literal_eval(text) == value else ""
+    except (ValueError, SyntaxError, RecursionError):
+        # Such as a float that is not finite.
+        return ""
