@@ -45,6 +45,7 @@ _SECTIONS = range(32, 32 + _SECTION_WORDS * MAX_SECTIONS, _SECTION_WORDS)
 
 # The worker's identity, which the keeper writes before the worker runs: numbers, the length of a text, and the text.
 _PID, _START_TIME, _MARK, _NAMES_BYTES, _NAMES = range(160, 165)
+# Word 507 has the exit status, which a worker writes for its keeper.
 # The shard that the worker works on: its lease (0: none), the batch's number plus one (0: none), and the batch's
 # positions. The text above never gets this far.
 _LEASE, _BATCH, _START, _STOP = range(508, 512)

@@ -209,3 +209,35 @@ def test_with_an_old_nccl_a_fault_costs_one_restart_of_all_processes(home: Path)
     assert [job.said(rank, "result") for rank in range(4)] == [[64.0]] * 4
     assert [len(job.said(rank, "process")) for rank in range(4)] == [2] * 4
     assert "note: NCCL 2.21.5 is too old for restarts in process" in job.terminal
+
+
+LEFT_GROUPS = """
+class Last:
+    def __del__(self, write=os.write, file=os.open(OUT / f"freed {RANK}", os.O_WRONLY | os.O_CREAT)):
+        write(file, b"yes")
+
+def use_groups():
+    torch.cuda.set_device(GPU)
+    dist.init_process_group("nccl")
+    groups.append(dist.new_group())
+    for group in (None, groups[-1]):
+        dist.all_reduce(torch.ones(1, device=GPU), group=group)
+    torch.cuda.synchronize()
+
+@seamark.Wrapper()
+def train(call: seamark.CallWrapper):
+    use_groups()
+    if (RANK, call.state.restarts) == (1, 0):
+        raise ValueError("while the other rank is in a collective")
+    dist.all_reduce(torch.ones(1, device=GPU), group=groups[-1])
+
+groups, last = [], Last()
+train() if sys.argv[1] == "aborted" else use_groups()
+"""
+
+
+@pytest.mark.parametrize("groups", ["aborted", "never destroyed"])
+def test_a_worker_ends_with_the_groups_that_its_script_still_holds(home: Path, groups: str) -> None:
+    run_job(home, LEFT_GROUPS, groups)
+    assert [path.read_text() for path in home.rglob("freed *")] == ["yes", "yes"]
+    assert not any("a destructor hangs" in path.read_text() for path in home.rglob("keeper.log"))

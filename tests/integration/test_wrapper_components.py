@@ -256,6 +256,8 @@ def train(call: seamark.CallWrapper):
 
 kept_open.write("written, and never closed")
 train()
+# Python never frees the globals of a function that one of its own classes holds.
+SourceFileLoader.exec_module = usual
 """
 
 

@@ -4,6 +4,8 @@ The program is a keeper, the command ``seamark`` or a worker of pytest-xdist. Th
 if ``WHEN`` is "now", and otherwise for the first stand-in. It ends with its standard input.
 """
 
+import atexit
+import contextlib
 import ctypes
 import gc
 import importlib
@@ -22,6 +24,9 @@ from pathlib import Path
 del sys.path[0]
 stand_ins = socket.socket(fileno=int(sys.argv[1]))
 keeper, modules, when = sys.argv[2:5]
+workers = []
+# Registered before all others, so that it runs last.
+atexit.register(lambda: workers and end_quickly(workers[0].status))
 package = runpy.run_path(keeper)["package"](os.path.dirname(keeper))
 program = importlib.import_module(f"{package.__name__}.program")
 system_calls = importlib.import_module(f"{package.__name__}.system_calls")
@@ -97,6 +102,19 @@ def keep_modules_frozen() -> None:
     gc.freeze = gc.unfreeze = lambda: None
 
 
+def end_quickly(status: int) -> None:
+    """Frees only what the script has made. The interpreter's own end would add half a second to each worker."""
+    if status >= 0:
+        for name in reversed(list(script := vars(sys.modules["__main__"]))):
+            if not name.startswith("__"):
+                script[name] = None
+        for stream in (sys.stdout, sys.stderr):
+            with contextlib.suppress(Exception):
+                stream.flush()
+        libc.fflush(None)
+        os._exit(status)
+
+
 def run_keeper(arguments: list[str], descriptor: int) -> None:
     keep_modules_frozen()
     sys.modules[f"{package.__name__}.preload"].use_huge_pages = lambda: None  # the template has done it
@@ -106,6 +124,7 @@ def run_keeper(arguments: list[str], descriptor: int) -> None:
     select.select([listener], [], [], 10.0)
     listener.listen()
     program.listen = lambda path: listener
+    workers.append(sys.modules[f"{package.__name__}.worker"].EXIT)
     program.run(arguments)
 
 

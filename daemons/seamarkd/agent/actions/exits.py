@@ -18,6 +18,7 @@ from seamarkd.agent.host.error_files import take_error
 from seamarkd.agent.host.log_files import failure_log
 from seamarkd.agent.host.oom import OomKills
 from seamarkd.agent.rules.state import Worker
+from seamarkd.agent.rules.workers import hung_at_exit
 from seamarkd.common.worker_exits import UNKNOWN_STATUS
 
 log = logging.getLogger(__name__)
@@ -47,6 +48,9 @@ class Exits:
         if running is None or ended.status is None:
             return
         known = self._core.node.knows(job, ended.incarnation)
+        if ended.hung:
+            incomplete = ended.status == 0 and bool(ended.unfinished)
+            self._perform(hung_at_exit(job, ended.slot, ended.incarnation, ended.hung, incomplete=incomplete))
         if ended.slot == STORE_SLOT:
             self._store_exited(job, running, ended, ended.status)
         else:

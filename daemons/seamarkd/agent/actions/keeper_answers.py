@@ -65,6 +65,9 @@ class ProcessInfo(Struct, frozen=True):
         at: ``time.monotonic()`` when the keeper saw its end.
         discarded: whether the job's rank assignment had dropped this worker.
         mark: the mark of all processes that it starts (``keeper.marks``); 0: none.
+        exit_timeout: seconds for which its destructors may stand still.
+        hung: why the keeper has killed it after the end of its script. ``status`` is then that of the script.
+        unfinished: some of the files that it had open for writing then.
     """
 
     slot: str
@@ -83,6 +86,9 @@ class ProcessInfo(Struct, frozen=True):
     # Keepers of earlier releases don't send these.
     discarded: bool = False
     mark: int = 0
+    exit_timeout: float = 0.0
+    hung: str = ""
+    unfinished: tuple[str, ...] = ()
 
     @property
     def id(self) -> ProcessId:

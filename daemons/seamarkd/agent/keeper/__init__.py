@@ -20,7 +20,8 @@ descriptor comes with a short packet.
     acknowledge {slot, incarnation}                 acknowledged
     stop {grace, final}                             stopped {left}; after a final stop the keeper ends
     any                                             error {code, error}
-    (not requested)                                 exited {slot, incarnation, status, core, at, ...}
+    (not requested)                                 exited {slot, incarnation, status, core, at, ...}; for a failure
+                                                    as soon as the script is over, and again if a destructor hangs
     (not requested)                                 superseded {epoch}
     (not requested)                                 error {code: unexpected, error}; the keeper ends after it
 
@@ -40,7 +41,7 @@ never uses a GPU. On SIGHUP, it creates its socket again if that was removed.
     child_process   fork and exec
     preload         importing modules before workers start; whether workers can be forked then
     worker          running a script as `__main__`
-    open_files      completing the files that a worker has left open
+    endings         workers whose script is over, while their destructors run
     huge_pages      pages of 2 MiB for what a worker allocates
     first_import    thread counts and variables that a script sets before it imports torch
     store           the TCPStore's server

@@ -55,6 +55,10 @@ class WaitingWorkers:
         self.blocked = True
         self._kill_at = now + LEFTOVER_GRACE_SECONDS
 
+    def postpone(self, now: float) -> None:
+        """An earlier worker still ends by itself. The time for what it leaves begins after that."""
+        self._kill_at = now + LEFTOVER_GRACE_SECONDS
+
     def release(self, record: Record) -> None:
         """The agent lets the worker run."""
         self._released.add(record.mark)

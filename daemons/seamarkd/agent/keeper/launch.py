@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from .child_process import ChildSpec, ForkedChild, Task, fork, spawn
+from .endings import exit_timeout
 from .first_import import rehearse_import
 from .log import log_line
 from .marks import mark_of, put_mark
@@ -147,6 +148,7 @@ class Launcher:
                 page=page,
                 mark=mark,
                 gate=keeper_gate,
+                exit_timeout=exit_timeout(env),
             )
             undo.pop_all()
         return record

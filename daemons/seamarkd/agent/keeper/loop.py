@@ -13,12 +13,13 @@ from collections.abc import Callable
 from .child_process import ForkedChild
 from .cleanup import LEFTOVER_CHECK_SECONDS, Alive, Stop, WaitingWorkers
 from .connection import Connection, Listener
+from .endings import Ending
 from .launch import Launcher
 from .log import log_line
 from .marks import lives, marked
 from .preload import Preloaded, has_gpu
-from .processes import ReservedDescriptor, descendants, is_dying, kill, kill_group, send_signals, start_time
-from .records import Record, Records
+from .processes import ReservedDescriptor, Signal, descendants, is_dying, kill, kill_group, send_signals, start_time
+from .records import Record, Records, read_status
 from .requests import Message, Refused, explained, flag, integer, process_key, request_id, seconds, text
 
 # With --linger, how long a new keeper waits for its first agent at least.
@@ -56,6 +57,8 @@ class Keeper:
         self._agent: Connection | None = None
         self._epoch = 0
         self._records = Records()
+        self._endings: dict[int, Ending] = {}
+        """By process id. Those that have failed are not among the living records any more."""
         self._waiting = WaitingWorkers()
         self._reserved = ReservedDescriptor()
         self._stop: Stop | None = None
@@ -104,6 +107,7 @@ class Keeper:
                         return forked
             self._reap()
             now = time.monotonic()
+            self._watch_endings(now)
             self._run_ready_workers(now)
             signals, self._signals = self._signals, set()
             if signal.SIGHUP in signals:
@@ -160,6 +164,7 @@ class Keeper:
             poll.register(fd, connection.events)
         now = time.monotonic()
         pauses = [at - now for at in (self._stop_without_agent_at, self._fork_spare_at) if at is not None]
+        pauses += [one.deadline - now for one in self._endings.values() if not one.record.hung]
         if pause := self._listener.pause(now):
             pauses.append(pause)
         else:
@@ -215,11 +220,37 @@ class Keeper:
             self._has_children = True
             if pid == 0:
                 return
-            record = self._records.ended(pid, status, time.monotonic())
-            if record is not None:
-                if record.status != 0:
-                    self._waiting.failed(record)
-                self._push_exit(record)
+            ending = self._endings.pop(pid, None)
+            hung = ending if ending is not None and ending.record.hung else None
+            if pid in self._records.living:
+                code = os.waitstatus_to_exitcode(status) if hung is None else hung.status
+                self._report_exit(pid, code, core=os.WIFSIGNALED(status) and os.WCOREDUMP(status))
+            elif hung is not None:
+                self._push_exit(hung.record)
+
+    def _report_exit(self, pid: int, status: int, *, core: bool = False) -> None:
+        record = self._records.living.pop(pid)
+        record.ended(status, time.monotonic(), core=core)
+        if status != 0:
+            self._waiting.failed(record)
+        self._push_exit(record)
+
+    def _watch_endings(self, now: float) -> None:
+        """Find the workers whose script is over, report those that have failed, and kill those that hang."""
+        for pid, record in list(self._records.living.items()):
+            if pid not in self._endings and (status := read_status(record.page)) is not None:
+                self._endings[pid] = Ending(record, status, now)
+                if status != 0:
+                    self._report_exit(pid, status)
+        for pid, ending in self._endings.items():
+            if not ending.record.hung and now >= ending.deadline and ending.hangs():
+                ending.explain(now)
+                log_line(f"{ending.record.slot} {ending.record.hung}")
+                send_signals([Signal(pid, signal.SIGKILL)])
+
+    def _failed_endings(self) -> set[int]:
+        """The process ids of workers whose failure was reported, and which still run their destructors."""
+        return {pid for pid, one in self._endings.items() if one.status != 0 and not one.record.hung}
 
     def _push_exit(self, record: Record) -> None:
         if self._agent is not None:
@@ -227,8 +258,10 @@ class Keeper:
 
     def _run_ready_workers(self, now: float) -> None:
         """Let released workers run, as soon as earlier workers have left no processes."""
-        if self._waiting.blocked:
-            leftovers = self._find_leftovers()
+        if self._waiting.blocked and any(self._endings[pid].is_in_the_way() for pid in self._failed_endings()):
+            self._waiting.postpone(now)
+        elif self._waiting.blocked:
+            leftovers = [pid for pid in self._find_leftovers() if pid not in self._failed_endings()]
             send_signals(self._waiting.signals(now, leftovers))
             if not has_gpu():
                 # A killed worker runs no code while the kernel frees its memory, so the next one need not wait for
@@ -302,7 +335,10 @@ class Keeper:
         record = self._records.of(request)
         number = integer(request, "signum", 1, signal.NSIG - 1)
         whole_group = flag(request, "group")
-        if record.status is None:
+        if record.pid in self._endings and number != signal.SIGKILL:
+            # It has no handlers any more, and would end before its files are complete.
+            reached = 0
+        elif record.status is None:
             if number == signal.SIGKILL and record.kind == "worker":
                 self._waiting.failed(record)
             reached = int(kill_group(record.pid, number) if whole_group else kill(record.pid, number))
@@ -338,12 +374,19 @@ class Keeper:
             self._waiting = WaitingWorkers()
             self._search_failed = False
             self._stop = Stop(deadline, final)
-            send_signals(self._stop.first_signals(self._records.workers()))
+            send_signals(self._stop.first_signals(self._records.workers() - self._endings.keys()))
         self._stop.hasten(deadline, final)
 
     def _advance_stop(self, stop: Stop, now: float) -> bool:
         """Returns whether the stop is complete and the keeper has to end."""
-        alive = Alive(self._records.workers(), self._records.stores(), self._descendants())
+        stop.asked |= self._endings.keys()
+        workers, below, failed = self._records.workers(), self._descendants(), self._failed_endings()
+        if stop.final:
+            workers |= failed
+        elif below is not None:
+            # A restart does not wait for them here, but at the gate of the next workers.
+            below = {pid: group for pid, group in below.items() if group not in failed}
+        alive = Alive(workers, self._records.stores(), below)
         if not stop.over(now, alive):
             send_signals(stop.signals(now, alive))
             return False

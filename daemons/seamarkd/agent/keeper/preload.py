@@ -6,21 +6,23 @@ import contextlib
 import ctypes
 import gc
 import importlib
+import io
 import os
 import sys
 import time
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import compress
 from typing import Any
-
-from .open_files import note_preloaded_files
 
 # torch._dynamo is imported by the first DistributedDataParallel anyway, which takes seconds.
 SEAMARK = ("seamark.inprocess.wrapper", "seamark.live.live")
 PRELOAD = ("numpy", "torch", "torch.distributed", "torch.nn.parallel", "torch._dynamo", *SEAMARK)
 # The job's interpreter needn't have these.
 OPTIONAL = SEAMARK
+
+COMPRESSING = ("gzip", "bz2", "lzma", "zipfile", "compression.zstd")
 
 # madvise(2), since Linux 6.1; independent of the system's setting of transparent huge pages.
 MADV_COLLAPSE = 25
@@ -71,14 +73,33 @@ def preload(names: Iterable[str]) -> Preloaded:
         if done.reason:
             done.culprit = name
             break
+    done.reason = done.reason or flush_files()
     register_gloo()
     keep_operators_at_exit()
-    note_preloaded_files()
     # A worker's garbage collector does not write to frozen objects, so their memory isn't copied.
     gc.freeze()
     gc.enable()
     use_huge_pages()
     return done
+
+
+def flush_files() -> str | None:
+    """Flush the files that modules have opened: otherwise each worker would write their buffers.
+
+    Returns why workers can't share one of them. Each would write the end of a compressed file when it closes it.
+    """
+    kinds: list[type] = [io.IOBase.__base__ or io.IOBase]
+    for kind in kinds:
+        kinds += type.__subclasses__(kind)
+    # isinstance() would run the code of lazy modules, and a loop in Python takes three times as long.
+    objects = gc.get_objects()
+    reason = None
+    for file in compress(objects, map(set(map(id, kinds)).__contains__, map(id, map(type, objects)))):
+        with contextlib.suppress(Exception):
+            file.flush()
+            if type(file).__module__ in COMPRESSING and file.writable():
+                reason = f"a preloaded module has opened a {type(file).__name__}, which workers can't share"
+    return reason
 
 
 def register_gloo() -> None:

@@ -14,10 +14,10 @@ _PF_EXITING = 0x4
 _SIGKILL_PENDING = 1 << (9 - 1)
 
 
-def stat_fields(pid: int) -> list[bytes]:
-    """The fields of /proc/PID/stat from the third on: index 0 is field 3 of proc_pid_stat(5)."""
+def stat_fields(pid: int, *, thread: int = 0) -> list[bytes]:
+    """The fields of /proc/PID/stat (or of a thread) from the third on: index 0 is field 3 of proc_pid_stat(5)."""
     # os.open and one os.read are faster than open(). The report of a death waits for this.
-    fd = os.open(f"/proc/{pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
+    fd = os.open(f"/proc/{pid}/task/{thread}/stat" if thread else f"/proc/{pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
     try:
         return os.read(fd, _STAT_BYTES).rpartition(b")")[2].split()
     finally:

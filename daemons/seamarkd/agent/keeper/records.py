@@ -6,7 +6,7 @@ import contextlib
 import os
 import struct
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from .requests import Message, Refused, process_key
 from .system_calls import sealed_memfd
@@ -15,8 +15,11 @@ from .system_calls import sealed_memfd
 PROGRESS_FD = "SEAMARK_PROGRESS_FD"
 PROGRESS_DISCARDED = 8 * 13
 PROGRESS_IDENTITY = 8 * 160
+PROGRESS_STATUS = 8 * 507
 PROGRESS_NAME = "seamark-progress"
 PROGRESS_BYTES = 4096
+STATUS_OFFSET = 256
+"""Added to an exit status in the page, where 0 means that the script still runs."""
 
 
 @dataclass
@@ -41,14 +44,16 @@ class Record:
     core: bool = False
     at: float | None = None
     discarded: bool = False
+    exit_timeout: float = 0.0
+    hung: str = ""
+    unfinished: list[str] = field(default_factory=list)
 
     def describe(self) -> Message:
         return {name: value for name, value in vars(self).items() if name not in ("pidfd", "page", "gate")}
 
-    def ended(self, status: int, at: float) -> None:
-        """`status` is that of wait(2)."""
-        self.status = os.waitstatus_to_exitcode(status)
-        self.core = os.WIFSIGNALED(status) and os.WCOREDUMP(status)
+    def ended(self, status: int, at: float, *, core: bool = False) -> None:
+        """`status` is the exit code, or minus the signal."""
+        self.status, self.core = status, core
         self.at = at
         # Copied from the page, which a later agent doesn't get.
         self.discarded = says_discarded(self.page)
@@ -97,13 +102,6 @@ class Records:
             raise Refused("unknown_process", sentence)
         return record
 
-    def ended(self, pid: int, status: int, at: float) -> Record | None:
-        """None for a process that the keeper did not start, but adopted from a worker that ended."""
-        record = self.living.pop(pid, None)
-        if record is not None:
-            record.ended(status, at)
-        return record
-
     def forget(self, record: Record) -> None:
         if record.status is None:
             sentence = f"{record.slot} (pid {record.pid}) is alive: there is no exit to acknowledge"
@@ -129,6 +127,17 @@ def says_discarded(page: int) -> bool:
     return any(os.pread(page, 8, PROGRESS_DISCARDED))
 
 
+def write_status(page: int, status: int) -> None:
+    """Write the status with which the worker is going to end."""
+    os.pwrite(page, struct.pack("=Q", status + STATUS_OFFSET), PROGRESS_STATUS)
+
+
+def read_status(page: int) -> int | None:
+    """None until the worker's script, its threads and its `atexit` functions have ended."""
+    (word,) = struct.unpack("=Q", os.pread(page, 8, PROGRESS_STATUS))
+    return word - STATUS_OFFSET if word else None
+
+
 def write_identity(page: int, names: tuple[str, str, str, str], pid: int, start_time: int, mark: int) -> None:
     """Write into the page which worker it belongs to. An agent that has lost its files finds the worker by it.
 
@@ -140,5 +149,5 @@ def write_identity(page: int, names: tuple[str, str, str, str], pid: int, start_
     text = "\0".join(names).encode(errors="surrogateescape")
     head = struct.pack("=4Q", pid, start_time, mark, len(text))
     # Any socket path and job name fit. Longer names are left out: cut off, they could be those of another worker.
-    if PROGRESS_IDENTITY + len(head) + len(text) <= PROGRESS_BYTES:
+    if PROGRESS_IDENTITY + len(head) + len(text) <= PROGRESS_STATUS:
         os.pwrite(page, head + text, PROGRESS_IDENTITY)

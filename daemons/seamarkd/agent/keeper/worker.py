@@ -1,14 +1,16 @@
-"""A worker: runs a script or module as `__main__`, and ends, as the interpreter itself does."""
+"""A worker: runs a script or module as `__main__`, and tells its keeper when the script is over."""
 
 from __future__ import annotations
 
 import atexit
 import builtins
+import contextlib
 import gc
 import importlib
 import importlib.machinery
 import os
 import runpy
+import signal
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -16,7 +18,7 @@ from types import ModuleType, TracebackType
 from typing import Any, NoReturn
 
 from .first_import import hide_torch, use_threads
-from .open_files import OpenFiles
+from .records import PROGRESS_FD, write_status
 
 # As in seamark.environment.
 CHECKPOINT_DIR = "SEAMARK_CHECKPOINT_DIR"
@@ -132,29 +134,48 @@ def hide_keeper_frames() -> None:
     sys.excepthook = excepthook
 
 
-def run_and_exit(run: Callable[[], None]) -> NoReturn:
-    """Call a function and end the process as the interpreter ends a script, but without freeing every module.
+class Exit:
+    """The exit status of this process, which goes to the keeper before the interpreter frees its objects."""
 
-    With torch loaded that would take 2 s, and the exit would be reported so much later.
-    """
-    files = OpenFiles()
-    status = 0
+    def __init__(self) -> None:
+        self.status = 0
+        self._pid = self._keeper = 0
+        self._page = -1
+        self._page_inode = 0
+
+    def prepare(self) -> None:
+        """Call it before the script, which may change its environment."""
+        with contextlib.suppress(KeyError, OSError):
+            self._page = int(os.environ[PROGRESS_FD])
+            self._page_inode = os.fstat(self._page).st_ino
+            self._pid, self._keeper = os.getpid(), os.getppid()
+
+    def report(self) -> None:
+        # The script may have forked, or have closed the page and opened a file with its number.
+        with contextlib.suppress(OSError):
+            if os.getpid() == self._pid and os.fstat(self._page).st_ino == self._page_inode:
+                write_status(self._page, self.status)
+                if os.getppid() == self._keeper:
+                    os.kill(self._keeper, signal.SIGCHLD)
+
+
+EXIT = Exit()
+# These functions run in reverse order, after the threads have ended. So this one follows those of preloaded modules.
+atexit.register(EXIT.report)
+
+
+def run_and_exit(run: Callable[[], None]) -> NoReturn:
+    """Call a function, and let the interpreter end as it does after a script."""
+    EXIT.prepare()
     try:
         run()
     except SystemExit as end:
-        status = end.code if isinstance(end.code, int) else 0 if end.code is None else 1
-        if not isinstance(end.code, int | None):
-            print(end.code, file=sys.stderr)
-    except KeyboardInterrupt:
-        # Only the interpreter itself can end a process by this signal. It then frees all modules, the frozen ones
-        # must be among them: otherwise extension modules report leaks.
-        gc.unfreeze()
+        EXIT.status = end.code & 0xFF if isinstance(end.code, int) else int(end.code is not None)
         raise
-    except BaseException:
-        sys.excepthook(*sys.exc_info())
-        status = 1
-    if "threading" in sys.modules:
-        sys.modules["threading"]._shutdown()
-    atexit._run_exitfuncs()
-    files.complete()
-    os._exit(status & 0xFF)
+    except BaseException as error:
+        EXIT.status = -signal.SIGINT if isinstance(error, KeyboardInterrupt) else 1
+        raise
+    finally:
+        # Frozen objects are never freed, nor is a file of the script that one of them leads to.
+        gc.unfreeze()
+    sys.exit(0)

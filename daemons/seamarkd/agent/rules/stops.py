@@ -11,6 +11,8 @@ from seamarkd.common.worker_exits import PREEMPTION_GRACE
 
 ABORT_PATIENCE = 3.0
 """Seconds that workers of an aborted job have to end by themselves, with the exit code that says why."""
+LAST_GRACE = 5.0
+"""Seconds for the destructors of the last worker of a node that drains, whose exit is reported before they run."""
 
 
 class Stops:
@@ -54,7 +56,7 @@ class Stops:
         """On a node that drains, stops the job's keeper and store once its last worker has ended."""
         if not self._node.draining or job.workers or job.ended or job.roster is None:
             return []
-        return self.stop(StopWorkers(0, job.name, job.roster.generation, 0.0, final=True))
+        return self.stop(StopWorkers(0, job.name, job.roster.generation, LAST_GRACE, final=True))
 
     def stopped(self, job_name: str, *, final: bool) -> tuple[list[Effect], Message | None]:
         """The job has stopped here. Also returns the order that has waited for this."""

@@ -15,6 +15,7 @@ from seamark.environment import RESTART_ALL_EXIT_CODE
 from seamark.failures.backoff import SHORT_LIFE, pause
 from seamark.progress import InHand
 from seamark.protocol.messages import (
+    AbortJob,
     Acknowledged,
     Cause,
     LastQuorum,
@@ -26,6 +27,7 @@ from seamark.protocol.messages import (
     NodeLeft,
     ReportFailure,
     Roster,
+    SharedState,
     WorkerExited,
     WorkerStarted,
 )
@@ -391,6 +393,14 @@ class Workers:
         joinable = job.wrapped or roster.spec.independent
         wanted = roster.policy == "replace" and joinable and not leaves
         return wanted and job.allowance > 0 and not job.ended and job.stopping is None
+
+
+def hung_at_exit(job: str, member: str, incarnation: str, what: str, *, incomplete: bool) -> list[Effect]:
+    """Tells the user of a destructor that hung. With ``incomplete`` output the job can't succeed, nor would a retry."""
+    if incomplete:
+        return [ToCoordinator(AbortJob(job, member, incarnation, f"it {what}"))]
+    notice = f"rank {member.rpartition('/')[2]} {what}"
+    return [ToCoordinator(SharedState(job, member, incarnation, 0, "", notice=notice))]
 
 
 def _kill(job: Job, worker: Worker) -> SignalWorker:

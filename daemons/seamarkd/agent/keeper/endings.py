@@ -1,0 +1,131 @@
+"""Workers whose script is over, and whose interpreter frees its objects. With torch loaded that takes seconds.
+
+Destructors complete files in this time, so such a worker gets no SIGTERM, and a success counts only once the process is
+gone. A failure is reported at once. The next worker waits only if the old one holds something that it may need.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import stat
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from .marks import marked
+from .preload import has_gpu
+from .processes import stat_fields
+from .records import Record
+
+EXIT_TIMEOUT = "SEAMARK_EXIT_TIMEOUT"
+DEFAULT_SECONDS = 20.0
+"""Shorter than the time for which the other ranks wait for a replacement."""
+WORKING_SHARE = 0.01
+"""Of a processor. A destructor that polls for something uses less."""
+MOST_PERIODS = 30
+"""A thread that waits for a GPU seems to work, so work does not count for ever."""
+FILES_SHOWN = 3
+TCP_LISTEN = "0A"
+
+
+def exit_timeout(env: Mapping[str, str]) -> float:
+    """The seconds for which a worker with this environment may stand still in its destructors."""
+    with contextlib.suppress(ValueError):
+        if 0 < (seconds := float(env.get(EXIT_TIMEOUT, ""))) < math.inf:
+            return seconds
+    return DEFAULT_SECONDS
+
+
+@dataclass
+class Ending:
+    """One such worker. ``status`` is that of its script, and ``since`` is the time at which the script was over."""
+
+    record: Record
+    status: int
+    since: float
+    periods: int = 1
+    worked: float = 0.0
+
+    def __post_init__(self) -> None:
+        self._has_worked()
+
+    @property
+    def deadline(self) -> float:
+        """When to call `hangs`."""
+        return self.since + self.periods * self.record.exit_timeout
+
+    def hangs(self) -> bool:
+        """Whether the worker has stood still until its deadline. Otherwise it gets another one."""
+        self.periods += 1
+        return not self._has_worked() or self.periods > MOST_PERIODS
+
+    def explain(self, now: float) -> None:
+        """Write into the record why the worker is killed."""
+        files = self.record.unfinished = _written_files(self.record.pid)[:FILES_SHOWN]
+        self.record.hung = (
+            f"was killed {now - self.since:.0f} s after its script had ended, because a destructor hangs "
+            f"({EXIT_TIMEOUT}={self.record.exit_timeout:g}). "
+            + (f"These files may be incomplete: {', '.join(files)}" if files else "It had no file open for writing")
+            + ". Close files and process groups before the script ends"
+        )
+
+    def is_in_the_way(self) -> bool:
+        """Whether the next worker may need what this one holds: a GPU, a file, a port, or what its children have."""
+        pid = self.record.pid
+        try:
+            has_children = any(mark == self.record.mark and other != pid for other, mark in marked().items())
+            return has_gpu() or has_children or bool(_written_files(pid)) or _has_fixed_port(pid)
+        except OSError:
+            return True
+
+    def _has_worked(self) -> bool:
+        pid = self.record.pid
+        try:
+            fields = stat_fields(pid, thread=pid)
+        except OSError:
+            return True
+        before, self.worked = self.worked, (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        # The two states are those of a thread that waits for a disk, and of one that a debugger holds.
+        return fields[0] in (b"D", b"t") or self.worked - before >= WORKING_SHARE * self.record.exit_timeout
+
+
+def _descriptors(pid: int) -> dict[str, str]:
+    """What each descriptor of a process leads to."""
+    found = {}
+    with contextlib.suppress(OSError):
+        for fd in os.listdir(f"/proc/{pid}/fd"):
+            with contextlib.suppress(OSError):
+                found[fd] = os.readlink(f"/proc/{pid}/fd/{fd}")
+    return found
+
+
+def _written_files(pid: int) -> list[str]:
+    """The files that a process has locked or has open for writing, except its log."""
+    descriptors = _descriptors(pid)
+    found = set()
+    for fd, path in descriptors.items():
+        # The file itself is not asked, because its file system may hang.
+        if path.startswith("/") and not path.startswith(("/dev/", "/proc/")) and not path.endswith(" (deleted)"):
+            with contextlib.suppress(OSError), open(f"/proc/{pid}/fdinfo/{fd}") as info:
+                if os.lstat(f"/proc/{pid}/fd/{fd}").st_mode & stat.S_IWUSR or "\nlock:" in info.read():
+                    found.add(path)
+    return sorted(found - {descriptors.get("2")})
+
+
+def _has_fixed_port(pid: int) -> bool:
+    """Whether a process listens on a TCP port that it may have asked for by number.
+
+    Gloo lets the kernel choose its ports, and listens on one address.
+    """
+    sockets = set(_descriptors(pid).values())
+    with open("/proc/sys/net/ipv4/ip_local_port_range") as file:
+        low, high = map(int, file.read().split())
+    for table in ("tcp", "tcp6"):
+        with contextlib.suppress(FileNotFoundError), open(f"/proc/{pid}/net/{table}") as file:
+            for fields in map(str.split, file):
+                if fields[3] == TCP_LISTEN and f"socket:[{fields[9]}]" in sockets:
+                    address, port = (int(number, 16) for number in fields[1].split(":"))
+                    if not address or not low <= port <= high:
+                        return True
+    return False
