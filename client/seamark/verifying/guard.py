@@ -74,14 +74,15 @@ class Guard:
 
     def before_write(self, path: Any) -> None:
         """Raises a PermissionError, and stops the run, if the path leads to a place of the user."""
-        path = os.path.abspath(os.fsdecode(path))
-        if not self._is_own(path):
-            self._refuse("write", path)
+        if not self._is_own(os.fsdecode(path)):
+            self._refuse("write", os.path.abspath(os.fsdecode(path)))
 
     def before_resume(self) -> None:
         """The same if an optimizer is about to get its state from a file of the user."""
         path = self._last_read
-        if path and not self._is_own(path) and not is_within(os.path.realpath(path), self._plan.inputs):
+        is_allowed = not path or self._is_own(path) or is_within(os.path.realpath(path), self._plan.inputs)
+        # After a kill the script continues from what it has written, which may have a name of any kind.
+        if not is_allowed and not self._plan.kills:
             self._refuse("resume", path)
 
     def _is_own(self, path: str) -> bool:

@@ -142,11 +142,7 @@ def _parameters(models: Mapping[str, Any], optimizer: Optimizer) -> tuple[dict[i
 
 
 def written_files(work: str, cwd: str) -> dict[str, Values]:
-    """What can be compared in the files that the script has written, by their paths from the working directory.
-
-    These are the tensors of floating-point numbers, or else the plain numbers. Other things in a checkpoint, such as
-    counters for a log or the state of a generator, may differ without harm. Files of text are often logs.
-    """
+    """The results in the files that the script has written, by their paths from ``cwd``. Text is often a log."""
     found = {}
     paths = (Path(directory, name) for directory, _, names in os.walk(work) for name in names)
     for path in sorted(paths):
@@ -155,13 +151,21 @@ def written_files(work: str, cwd: str) -> dict[str, Values]:
             # A file may be torn, or need classes of the script.
             with suppress(Exception):
                 leaves = dict(_leaves("", _read(path)))
-            tensors = {key: one for key, one in leaves.items() if torch.is_tensor(one) and one.is_floating_point()}
-            numbers = {key: one for key, one in leaves.items() if isinstance(one, int | float) or torch.is_tensor(one)}
-            if numbers:
-                found[os.path.relpath(path, cwd)] = {
-                    key: _value("file", one) for key, one in (tensors or numbers).items()
-                }
+            if results := _results(leaves):
+                found[os.path.relpath(path, cwd)] = {key: _value("file", one) for key, one in results.items()}
     return found
+
+
+def _results(leaves: dict[str, Any]) -> dict[str, Any]:
+    """The tensors of floating-point numbers, or else all numbers.
+
+    What stands beside weights, such as a counter for a log, may differ without harm. So may the states of generators.
+    """
+    tensors = {key: one for key, one in leaves.items() if torch.is_tensor(one)}
+    weights = {key: one for key, one in tensors.items() if one.is_floating_point()}
+    if weights or any(one.dtype == torch.uint8 for one in tensors.values()):
+        return weights
+    return {key: one for key, one in leaves.items() if not isinstance(one, str)}
 
 
 def _read(path: Path) -> object:

@@ -15,7 +15,7 @@ import click
 from seamark.environment import CHECKPOINT_DIR
 from seamark.shortening import listed
 from seamark.verifying.comparison import FEWEST_STEPS, Tolerance, last_steps, plan_kills, tolerance_of
-from seamark.verifying.guard import has_landlock, is_within
+from seamark.verifying.guard import has_landlock
 from seamark.verifying.records import Plan
 from seamarkd.cli.errors import CommandError
 from seamarkd.cli.run import run
@@ -124,17 +124,16 @@ def verify(
         )
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(TERMINATED))
     home, cwd = Path(tempfile.mkdtemp(prefix="seamark-verify-")).resolve(), Path.cwd()
-    kept = [*inputs, *writable, *([] if of_run["module"] else [script])]
-    scratch = Scratch(home / "files", cwd, _absolute(outputs), _absolute(kept))
+    copied = None if of_run["module"] else Path(os.path.abspath(script))
+    scratch = Scratch(home / "files", cwd, _absolute(outputs), _absolute(inputs + writable), copied)
     options: list[str] = click.get_current_context().meta[__name__]
     if of_run["checkpoint_dir"] or os.environ.get(CHECKPOINT_DIR):
         options.append(f"--checkpoint-dir={scratch.root}/checkpoint-dir")
-    if not of_run["module"] and is_within(os.path.abspath(script), [cwd]):
-        # Paths that the script derives from its own are in the scratch directory too.
-        script = str(scratch.inside(Path(os.path.abspath(script))))
     real_inputs = [os.path.realpath(path) for path in inputs]
     plan = Plan(steps, of_run["module"], str(scratch.root), str(scratch.inside(cwd)), list(writable), real_inputs)
-    runs = Runs(home, scratch, plan, options, [script, *arguments], step_timeout)
+    runs = Runs(
+        home, scratch, plan, options, [str(scratch.inside(copied) if copied else script), *arguments], step_timeout
+    )
     code = None
     try:
         while code is None:
@@ -142,7 +141,7 @@ def verify(
                 code = _verify(runs, scratch)
             except FoundOutputs as found:
                 scratch.outputs |= found.paths
-                _say(f"the script writes to {_names(found.paths)}: each run begins without what you have there")
+                _say(f"the script uses {_names(found.paths)} for its outputs: each run begins without what is there")
     finally:
         runs.remove_files(home / "caches", *([] if code else [home]))
     if code:
@@ -203,7 +202,7 @@ def _without_result(runs: Runs, scratch: Scratch) -> int:
     return runs.code
 
 
-def _absolute(paths: tuple[str, ...] | list[str]) -> set[Path]:
+def _absolute(paths: tuple[str, ...]) -> set[Path]:
     return {Path(os.path.abspath(path)) for path in paths}
 
 

@@ -6,19 +6,20 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from seamark.shortening import listed
+from seamark.shortening import listed, shortened
 from seamark.verifying.comparison import Pair, Tolerance, first_difference, last_steps, pairs, resumed_at, typical_step
 from seamark.verifying.records import Kill, Trace, Value
 
 ROUNDING = 1e-5
 NAMES_SHOWN = 3
+COUNTED_AS = {"tracked object": "tracked value", "other model": "parameter", "file": "saved value"}
 
 
 class Verdict(NamedTuple):
     """The result.
 
     Attributes:
-        kills: the number of the kill after which it went wrong, from 1; None if that is not known.
+        kills: how many of the kills are shown: those up to the one after which it went wrong. None: all.
         may_be_chance: a script that is not deterministic could have this result without a mistake.
     """
 
@@ -31,37 +32,35 @@ class Verdict(NamedTuple):
 def judge(reference: Trace, run: Trace, planned: Sequence[Kill], failure: list[str], tolerance: Tolerance) -> Verdict:
     """Compares the run with kills with the run without. ``failure`` says why it has failed, if it has."""
     if tolerance.of_tensors >= (move := typical_step(reference)):
-        return Verdict(
-            [
-                "NOT SHOWN: two runs without kills differ so much that a lost step would not show: the tolerance for "
-                f"the parameters would be {tolerance.of_tensors:.1g}, and one step moves them by {move:.1g}.",
-                "Seed torch, numpy and random. On a GPU, also call torch.use_deterministic_algorithms(True).",
-            ]
-        )
+        lines = [
+            "NOT SHOWN: two runs without kills differ so much that a lost step would not show: the tolerance for the "
+            f"parameters would be {tolerance.of_tensors:.1g}, and one step moves them by {move:.1g}.",
+            "Seed torch, numpy and random. On a GPU, also call torch.use_deterministic_algorithms(True).",
+        ]
+        return Verdict(lines, kills=0)
     done, difference = len(run.kills), first_difference(reference, run, tolerance)
     is_again = run.stop is not None and run.stop.why == "again"
-    if difference and not (is_again and difference.step and difference.step.kills == done):
-        kills = difference.step.kills if difference.step else None
-        return Verdict(_difference(difference), kills=kills, may_be_chance=True)
+    if difference and difference.step and not (is_again and difference.step.kills == done):
+        return Verdict(_difference(difference), kills=difference.step.kills, may_be_chance=True)
     if is_again:
         lines = [
             "NO RESUME: after the kill, the training began again with the parameters of its first step.",
             f"The script loads no checkpoint, or has saved none in its first {planned[done - 1].step - 1} steps. If it "
             "saves less often, raise --steps to twice the steps between two saves.",
         ]
-        return Verdict(lines, kills=done, may_be_chance=difference is not None)
+        return Verdict(lines, may_be_chance=difference is not None)
     if failure:
-        return Verdict(
-            [f"FAILED: {'after' if done else 'before'} the kill, the job did not go on.", *failure], kills=done
-        )
+        return Verdict([f"FAILED {'after the' if done else 'before any'} kill:", *failure])
     expected, found = last_steps(reference), last_steps(run)
     for rank, last in expected.items():
         if found.get(rank) != last:
-            text = f"DIFFERENT: rank {rank} ends after step {found.get(rank, 0)} with kills, and {last} without."
+            text = f"DIFFERENT: the last step of rank {rank} is {found.get(rank, 0)} with kills, and {last} without."
             return Verdict([text, "Does the script restore the number of its step?"], may_be_chance=True)
-    if done < len(planned) or any(steps[-1].kills < done for steps in run.ranks.values()):
+    if difference:
+        return Verdict(_difference(difference), may_be_chance=True)
+    if done < len(planned) or any(steps[-1].kills < done for steps in run.ranks.values() if steps):
         return Verdict(
-            ["NOT SHOWN: the training ended before each kill was followed by a step. Let it make more steps."]
+            ["NOT SHOWN: not each kill has happened and was followed by a step. Let all ranks train longer."]
         )
     return Verdict(_equal(reference, run, tolerance), is_equal=True)
 
@@ -79,40 +78,41 @@ def kill_lines(run: Trace, ranks: int, verdict: Verdict) -> list[str]:
 
 
 def _difference(pair: Pair) -> list[str]:
-    texts = [_text(pair.found), _text(pair.expected)]
-    if pair.found and pair.expected and "a tensor" in texts:
+    found, expected = _text(pair.found), _text(pair.expected)
+    how = f"is {found} with kills, and {expected} without"
+    if found == expected:
         how = f"differs by {pair.distance:.1g} of its size"
-    else:
-        how = "is {} with kills, and {} without".format(*texts)
+    where = f" (rank {pair.rank}, step {pair.step.number})" if pair.step else ""
+    return [f"DIFFERENT: {pair.name} {how}{where}.", _likely_cause(pair)]
+
+
+def _likely_cause(pair: Pair) -> str:
+    value = pair.expected or pair.found
     if pair.step is None:
-        where, why = "", "Does a variable that a restart resets, such as the best loss, decide what is saved?"
-    else:
-        where = f" (rank {pair.rank}, step {pair.step.number})"
-        if not pair.step.kills:
-            why = "That was before the first kill, so the script is not always deterministic."
-        elif pair.is_restored:
-            why = "The training went on with this value: it is not saved and restored, or it changes at a restart."
-        elif pair.distance < ROUNDING:
-            why = "So little comes from another order of sums. Give DDP find_unused_parameters=True."
-        elif (value := pair.expected or pair.found) and value.kind == "other model":
-            why = "This model changes in training, but is not saved and restored."
-        else:
-            why = "The training went on with the right state. Are the data, random numbers and schedules restored too?"
-    return [f"DIFFERENT: {pair.name} {how}{where}.", why]
+        return "Does a variable that a restart resets, such as the best loss, decide what is saved?"
+    if not pair.step.kills:
+        return "That was before the first kill, so the script is not always deterministic."
+    if pair.is_restored:
+        return "The training went on with this value: it is not saved and restored, or a fault leaves out its update."
+    if value and value.is_tensor and pair.distance < ROUNDING:
+        return "So little often comes from another order of sums. Does DDP have find_unused_parameters=True?"
+    if value and value.kind in ("buffer", "other model"):
+        return "It changes in training: is it saved and restored?"
+    return "Parameters and optimizers were restored. Are the data, the random numbers and the schedules?"
 
 
 def _equal(reference: Trace, run: Trace, tolerance: Tolerance) -> list[str]:
-    compared = {pair.name: pair.expected.kind for pair in pairs(reference, run) if pair.expected}
     unchecked = [name for name, width in tolerance.by_name.items() if width >= 1.0]
-    counts = Counter(kind for name, kind in compared.items() if name not in unchecked)
+    kinds = {pair.name: pair.expected.kind for pair in pairs(reference, run) if pair.expected}
+    counts = Counter(COUNTED_AS.get(kind, kind) for name, kind in kinds.items() if name not in unchecked)
     how = "bit by bit"
-    if any(width < 1.0 for width in tolerance.by_name.values()):
+    if len(tolerance.by_name) > len(unchecked):
         how = f"within the tolerance of a script that is not deterministic (parameters: {tolerance.of_tensors:.1g})"
-    steps = (
-        f"{'the first' if reference.stop and reference.stop.why == 'limit' else 'all'} {max(last_steps(run).values())}"
-    )
-    what = ", ".join(_count(count, "value", f" in {kind}s") for kind, count in counts.items())
-    lines = [f"EQUAL {how}, in {steps} steps.", f"Compared on each rank: {what}."]
+    which = "the first" if run.stop and run.stop.why == "limit" else "all"
+    lines = [
+        f"EQUAL {how}, in {which} {max(last_steps(run).values())} steps.",
+        f"Compared: {', '.join(_count(count, kind) for kind, count in counts.items())}.",
+    ]
     if unchecked:
         lines.append(f"Not compared, because they also differ without kills: {listed(unchecked, NAMES_SHOWN)}.")
     if reference.stop and run.stop and (single := sorted(reference.stop.files.keys() ^ run.stop.files.keys())):
@@ -121,8 +121,8 @@ def _equal(reference: Trace, run: Trace, tolerance: Tolerance) -> list[str]:
 
 
 def _text(value: Value | None) -> str:
-    return "missing" if value is None else "a tensor" if value.exact.startswith("#") else value.exact[:60]
+    return "missing" if value is None else "a tensor" if value.exact.startswith("#") else shortened(value.exact, 100)
 
 
-def _count(number: int, word: str, more: str = "") -> str:
-    return f"{number} {word}{'s' * (number != 1)}{more}"
+def _count(number: int, word: str) -> str:
+    return f"{number} {word}{'s' * (number != 1)}"

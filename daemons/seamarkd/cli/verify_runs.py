@@ -126,7 +126,10 @@ class Runs:
             self.failure = ["the script has had a fault of its own, and was restarted", *_log(files)]
         elif job.returncode and (trace.stop is None or trace.stop.why == "end"):
             begin = next((at for at, line in enumerate(lines) if line.startswith(f"job {name} ")), 0)
-            self.failure = [line for line in lines[begin:] if not line.startswith("what failed")] or _log(files)
+            # The user has not set this limit, and ``seamark why`` does not know these jobs.
+            ending = (line.replace(", and --max-restarts 0 allows no restart", "") for line in lines[begin:])
+            self.failure = [line for line in ending if not line.startswith("what failed")]
+            self.failure = self.failure or [f"seamark run has ended with {job.returncode}"]
             self.code = max(job.returncode, FAILED)
         return trace
 

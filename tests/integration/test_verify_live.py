@@ -1,0 +1,36 @@
+"""Ordinary trainings with live state are equal after kills, or Seamark refuses them and says why."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from verifying import check
+
+pytestmark = pytest.mark.inprocess
+
+FROM_MEMORY = "0 steps repeated\nrank 1 killed"
+EQUAL = {
+    "for_days": (FROM_MEMORY, "in the first 24 steps", "buffers"),
+    "mixed_precision": (FROM_MEMORY, "in all 20 steps", "tracked values"),
+    "gan": (FROM_MEMORY,),
+    "two_optimizers": (FROM_MEMORY, "in all 20 steps"),
+    "averaged": (FROM_MEMORY, "8 parameters"),
+    "loader_with_workers": (FROM_MEMORY,),
+    "fsdp": (),
+    "own_seed": (FROM_MEMORY,),
+    "tensor_parallel": (),
+}
+REFUSED = {
+    "step_outside_commit": (3, "model.0.weight was changed outside of live.commit()"),
+}
+
+
+@pytest.mark.parametrize("name", EQUAL)
+def test_equal(tmp_path: Path, name: str) -> None:
+    check(tmp_path, "with_live.py", name, 0, "all ranks killed", "EQUAL bit by bit", *EQUAL[name])
+
+
+@pytest.mark.parametrize("name", REFUSED)
+def test_refused(tmp_path: Path, name: str) -> None:
+    check(tmp_path, "with_live.py", name, *REFUSED[name], "FAILED without any kill")

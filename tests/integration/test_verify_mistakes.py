@@ -1,0 +1,42 @@
+"""``seamark verify`` finds each planted mistake, and names what differs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from verifying import check
+
+pytestmark = pytest.mark.inprocess
+
+WITH_CHECKPOINTS = {
+    "no_resume": "11 steps repeated\nNO RESUME",
+    "saves_seldom wrapped": "has saved none in its first 13 steps. If it saves less often, raise --steps",
+    "forgotten_schedule": "DIFFERENT: learning rate of AdamW is 0.0049",
+    "forgotten_slow_schedule": "DIFFERENT: StepLR.last_epoch is 0 with kills, and 10 without",
+    "forgotten_optimizer": "DIFFERENT: AdamW's exp_avg of Sequential.0.weight is missing",
+    "forgotten_buffers": "DIFFERENT: buffer Sequential.2.running_mean",
+    "forgotten_ema wrapped": "DIFFERENT: parameter 0.weight of the Sequential from with_checkpoints.py:",
+    "forgotten_random_numbers": "DIFFERENT: parameter Sequential.0.weight differs",
+    "forgotten_step": "DIFFERENT: the last step of rank 0 is 24 with kills, and 20 without",
+    "not_deterministic_and_forgotten_optimizer": "DIFFERENT: AdamW's exp_avg of Sequential.0.weight is missing",
+    "no_seed": "NOT SHOWN: two runs without kills differ so much",
+    "cannot_load": "FAILED after the kill:\njob killed failed: rank",
+}
+WITH_LIVE = {
+    "best_in_a_variable": "DIFFERENT: file best.pt (step) is ",
+    "batch_fetched_ahead": "DIFFERENT: parameter model.0.weight differs",
+    "no_zero_grad": "DIFFERENT: parameter model.0.weight differs",
+    "ema_after_commit": "DIFFERENT: parameter ema.0.weight differs",
+    "state_not_loaded": "DIFFERENT: tracked object tokens.seen is 0 with kills, and 44 without",
+}
+
+
+@pytest.mark.parametrize("name", WITH_CHECKPOINTS)
+def test_with_checkpoints(tmp_path: Path, name: str) -> None:
+    check(tmp_path, "with_checkpoints.py", name, 1, WITH_CHECKPOINTS[name])
+
+
+@pytest.mark.parametrize("name", WITH_LIVE)
+def test_with_live(tmp_path: Path, name: str) -> None:
+    check(tmp_path, "with_live.py", name, 1, WITH_LIVE[name])

@@ -1,0 +1,158 @@
+"""How ``seamark verify`` lines up and compares runs, and what it concludes."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+from msgspec.structs import replace
+
+from seamark.verifying.comparison import Tolerance, distance, first_difference, locate, plan_kills, tolerance_of
+from seamark.verifying.records import Kind, Step, Stop, Trace, Value
+from seamarkd.cli.verify_report import Verdict, judge, kill_lines
+
+STEPS = 20
+KILLS = plan_kills(STEPS, 2)
+EXACT = Tolerance()
+
+
+def tensor(number: float, kind: Kind = "parameter") -> Value:
+    return Value(kind, f"#{number}", (number,), is_tensor=True)
+
+
+def plain(number: float, kind: Kind = "setting") -> Value:
+    return Value(kind, repr(number), (number,))
+
+
+def step(number: int, kills: int = 0, noise: float = 0.0) -> Step:
+    before = {"weight": tensor(100 + number + noise), "lr": plain(0.1)}
+    return Step(number, kills, before, {"weight": tensor(101 + number + noise)})
+
+
+def calm(noise: float = 0.0) -> Trace:
+    return Trace({rank: [step(n, 0, noise) for n in range(1, STEPS + 1)] for rank in (0, 1)}, [], Stop("end"))
+
+
+def killed(noise: float = 0.0) -> Trace:
+    """The script saves every 5 steps."""
+    parts = [range(1, 12), range(11, 14), range(11, 17), range(16, STEPS + 1)]
+    ranks = {rank: [step(n, kills, noise) for kills, part in enumerate(parts) for n in part] for rank in (0, 1)}
+    return Trace(ranks, KILLS, Stop("end"))
+
+
+def at(run: Trace, rank: int, kills: int, number: int) -> Step:
+    return next(one for one in run.ranks[rank] if (one.kills, one.number) == (kills, number))
+
+
+def verdict(run: Trace, tolerance: Tolerance = EXACT, reference: Trace | None = None) -> Verdict:
+    return judge(reference or calm(), run, KILLS, [], tolerance)
+
+
+@pytest.mark.parametrize("steps", [*range(10, 60), 1000])
+def test_kills_are_in_the_second_half_with_a_step_between_them(steps: int) -> None:
+    first, second, third = (kill.step for kill in plan_kills(steps, 4))
+    assert steps // 2 < first <= second - 2 <= third - 4 <= steps - 4
+    assert [kill.ranks for kill in plan_kills(steps, 4)] == [(0,), (3,), (0, 1, 2, 3)]
+    assert [kill.ranks for kill in plan_kills(steps, 1)] == [(0,), (0,)]
+
+
+def test_only_equal_bits_have_no_distance() -> None:
+    assert distance(tensor(2.0), tensor(2.0)) == distance(None, None) == 0.0
+    assert distance(tensor(2.0), replace(tensor(2.0), exact="#other")) > 0.0
+    assert distance(tensor(2.0), tensor(1.0)) == 0.5
+    assert distance(tensor(2.0), None) == distance(Value("setting", "'a'"), Value("setting", "'b'")) == 1.0
+
+
+def test_a_state_is_located_by_its_parameters() -> None:
+    steps = calm().ranks[0]
+    assert locate(step(7).before, steps, 12) == 7
+    assert locate({**step(7, noise=0.2).before, "lr": plain(5.0)}, steps, 12) == 7
+
+
+def test_trainings_that_begin_with_equal_parameters_are_told_apart() -> None:
+    steps = [Step(n, 0, {"weight": tensor(1.0), "lr": plain(lr)}, {}) for n, lr in ((1, 0.1), (9, 0.01), (17, 0.001))]
+    assert [locate(one.before, steps, 17) for one in steps] == [1, 9, 17]
+
+
+def test_repeated_steps_are_equal_and_counted() -> None:
+    found = verdict(killed())
+    assert (found.is_equal, found.may_be_chance, found.lines[0]) == (True, False, "EQUAL bit by bit, in all 20 steps.")
+    assert kill_lines(killed(), 2, found) == [
+        "rank 0 killed in step 12: went on with step 11, 1 step repeated",
+        "rank 1 killed in step 14: went on with step 11, 3 steps repeated",
+        "all ranks killed in step 17: went on with step 16, 1 step repeated",
+    ]
+
+
+def test_the_earliest_difference_of_any_rank_is_named() -> None:
+    run = killed()
+    at(run, 0, 2, 11).before["weight"] = at(run, 0, 1, 12).after["weight"] = tensor(0.0)
+    at(run, 1, 1, 11).before["lr"] = plain(0.2)
+    found = verdict(run)
+    assert found.lines[0] == "DIFFERENT: lr is 0.2 with kills, and 0.1 without (rank 1, step 11)."
+    assert (found.is_equal, found.may_be_chance, len(kill_lines(run, 2, found))) == (False, True, 1)
+
+
+def test_beginning_again_is_no_success_although_all_bits_are_equal() -> None:
+    run = Trace({0: [*calm().ranks[0][:11], step(1, 1)]}, KILLS[:1], Stop("again"))
+    found = verdict(run)
+    assert (found.is_equal, found.may_be_chance, found.lines[0][:9]) == (False, False, "NO RESUME")
+
+
+def test_a_run_without_all_its_kills_shows_nothing() -> None:
+    assert verdict(calm()).lines[0].startswith("NOT SHOWN")
+    assert verdict(replace(calm(), kills=KILLS)).lines[0].startswith("NOT SHOWN")
+
+
+def test_a_rank_that_ends_early_differs() -> None:
+    run = killed()
+    run.ranks[1].pop()
+    assert verdict(run).lines[0] == "DIFFERENT: the last step of rank 1 is 19 with kills, and 20 without."
+
+
+def test_a_failure_is_no_success() -> None:
+    assert judge(calm(), killed(), KILLS, ["why"], EXACT) == Verdict(["FAILED after the kill:", "why"])
+
+
+def test_noise_is_tolerated_but_no_other_learning_rate() -> None:
+    tolerance, run = tolerance_of(calm(), calm(noise=0.01)), killed(noise=0.03)
+    assert verdict(run, tolerance).lines[0].startswith("EQUAL within the tolerance")
+    assert not verdict(killed(noise=0.1), tolerance).is_equal
+    at(run, 0, 1, 12).before["lr"] = plain(0.10001)
+    assert verdict(run, tolerance).lines[0].startswith("DIFFERENT: lr")
+
+
+def test_a_tolerance_that_would_hide_a_step_shows_nothing() -> None:
+    found = verdict(killed(), tolerance_of(calm(), calm(noise=0.5)))
+    assert (found.is_equal, found.lines[0][:9]) == (False, "NOT SHOWN")
+
+
+def test_a_time_is_left_out_and_named() -> None:
+    first, second, run = calm(), calm(), killed()
+    for trace, seconds in ((first, 1.0), (second, 1.01), (run, 9.0)):
+        trace.ranks[0][-1].before["seconds"] = plain(seconds, "tracked object")
+    tolerance = tolerance_of(first, second)
+    assert tolerance == Tolerance({"seconds": math.inf})
+    found = verdict(run, tolerance, first)
+    assert (found.lines[0][:16], found.lines[-1][-9:]) == ("EQUAL bit by bit", " seconds.")
+
+
+@pytest.mark.parametrize(("changes_in", "differs"), [(range(STEPS + 1), True), ([5, 10], False)])
+def test_another_model_counts_only_when_it_has_just_changed(changes_in: range | list[int], differs: bool) -> None:
+    reference, run = calm(), killed()
+    for one in [*reference.ranks[0], *run.ranks[0]]:
+        value = 0 if one.kills else sum(number <= one.number for number in changes_in)
+        one.after["copy"] = tensor(value, "other model")
+    assert (first_difference(reference, run, EXACT) is not None) == differs
+
+
+def test_files_of_both_runs_are_compared_and_others_are_named() -> None:
+    def with_files(trace: Trace, **steps: int) -> Trace:
+        return replace(trace, stop=Stop("end", files={name: {"step": plain(n, "file")} for name, n in steps.items()}))
+
+    reference = with_files(calm(), best=6)
+    assert verdict(with_files(killed(), best=17), reference=reference).lines[0] == (
+        "DIFFERENT: file best (step) is 17 with kills, and 6 without."
+    )
+    found = verdict(with_files(killed(), best=6, extra=1), reference=reference)
+    assert (found.is_equal, found.lines[-1]) == (True, "Not compared, because only one run has written them: extra.")
