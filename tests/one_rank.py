@@ -28,18 +28,42 @@ def mesh() -> Iterator[Any]:
         os.environ.update(before)
 
 
+class Call:
+    """Stands for the call of a wrapped function."""
+
+    number = 0
+    trainings = (-1, 0)
+    state = SimpleNamespace(restarts=0)
+    atomic = saving = nullcontext
+
+    def __init__(self) -> None:
+        self.iteration = 0
+        self.kept_live = None
+        self.stamp = self.committed = lambda _: None
+
+    def restarted(self) -> Call:
+        """The same call, as the function gets it after a fault."""
+        self.iteration += 1
+        return self
+
+    def replace_process(self) -> None:
+        """Forgets all that a new process, or a new run of the script, would not know."""
+        from seamark import notices
+        from seamark.live import trainings
+
+        self.kept_live = None
+        trainings._process.unlock()
+        trainings._process = trainings._Process()
+        notices.tell_user.cache_clear()
+
+
 @pytest.fixture
 def call(tmp_path: Path) -> Iterator[Any]:
     """A process group of one rank, and the call of a wrapped function."""
     import torch.distributed as dist
 
     dist.init_process_group("gloo", init_method=f"file://{tmp_path}/group", rank=0, world_size=1)
-    yield SimpleNamespace(
-        iteration=0,
-        kept_live=None,
-        stamp=lambda name: None,
-        atomic=nullcontext,
-        saving=nullcontext,
-        committed=lambda step: None,
-    )
+    made = Call()
+    yield made
+    made.replace_process()
     dist.destroy_process_group()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -21,7 +20,7 @@ accelerate = pytest.importorskip("accelerate")
 def _forgotten_accelerator(call, monkeypatch: pytest.MonkeyPatch):
     for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE"):
         monkeypatch.delenv(name, raising=False)
-    call.live = partial(Live, call, every=1, seed=0)
+    call.live = lambda *arguments: Live(call.restarted(), *arguments, every=1, seed=0)
     yield
     forget_process_group()
 
@@ -59,10 +58,10 @@ def train(call, directory="", *, fault_at=-1):
 def test_a_fault_changes_neither_the_scaler_nor_the_schedule(call, tmp_path: Path, process: str) -> None:
     _, scaler, scheduled = undisturbed = train(call)
     assert (scaler["scale"], scheduled) == (2.0**17, 7), "one step was skipped, and the scale has grown twice"
-    call.kept_live = None
+    call.replace_process()
     train(call, tmp_path, fault_at=4)
     if process == "new":
-        call.kept_live = None
+        call.replace_process()
     assert train(call, tmp_path) == undisturbed
 
 

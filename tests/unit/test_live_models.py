@@ -135,7 +135,7 @@ def objects_of(kind):
 
 
 def train(call, build, directory, *, until=4, fault_at=-1, update=lambda live: live.model.update()):
-    live = Live(call, build, str(directory), every=2, seed=0)
+    live = Live(call.restarted(), build, str(directory), every=2, seed=0)
     for step in live.steps(until):
         live.model(torch.randn(8, 4), step).square().mean().backward()
         if step == fault_at:
@@ -153,17 +153,17 @@ def values_of(one):
 @pytest.mark.parametrize("kind", Plain.__subclasses__())
 def test_a_fault_changes_no_result(call, tmp_path: Path, kind, process) -> None:
     undisturbed = values_of(train(call, lambda: objects_of(kind), "").model)
-    call.kept_live = None
+    call.replace_process()
     train(call, lambda: objects_of(kind), tmp_path, fault_at=2)
     if process == "new":
-        call.kept_live = None
+        call.replace_process()
     assert values_of(train(call, lambda: objects_of(kind), tmp_path).model) == undisturbed
 
 
 def test_ddp_can_wrap_a_model_that_the_loop_has_frozen(call) -> None:
     """As the discriminator of a GAN is at the end of each step."""
     train(call, lambda: objects_of(Plain), "", until=1, update=lambda live: live.model.requires_grad_(False))
-    live = Live(call, dict, "", every=2, seed=0)
+    live = Live(call.restarted(), dict, "", every=2, seed=0)
     nn.parallel.DistributedDataParallel(live.model)
     assert next(live.steps(2)) == 1
     assert not live.model.layers[0].weight.requires_grad
@@ -186,7 +186,7 @@ class Chance(random.Random):
 
 def test_an_object_gets_its_tuples_back(call, tmp_path: Path) -> None:
     first = train(call, lambda: {**objects_of(Plain), "chance": Chance(1)}, tmp_path)
-    call.kept_live = None
+    call.replace_process()
     again = train(call, lambda: {**objects_of(Plain), "chance": Chance(2)}, tmp_path)
     assert again.chance.random() == first.chance.random()
 
@@ -223,14 +223,15 @@ def test_an_average_of_a_partly_sharded_model_stays_sharded(call) -> None:
         return live.average.weights[0].full_tensor().tolist()
 
     undisturbed = average()
-    call.kept_live = None
+    call.replace_process()
     assert average(fault_at=2) != undisturbed
     assert average() == undisturbed
 
 
 @pytest.mark.parametrize("when", ["before", "in", "after"])
-def test_an_object_that_changes_outside_of_the_commit_is_named(call, caplog, when) -> None:
-    live = Live(call, lambda: {"chance": Chance(1)}, "", every=9, seed=0)
+def test_a_large_object_that_changes_outside_of_the_commit_is_named(call, caplog, monkeypatch, when) -> None:
+    monkeypatch.setattr("seamark.live.own_state.LIMIT", 100)
+    live = Live(call.restarted(), lambda: {"chance": Chance(1)}, "", every=9, seed=0)
     changes = {"before": int, "in": int, "after": int, when: live.chance.random}
     for _ in live.steps(2):
         changes["before"]()
@@ -258,8 +259,8 @@ def test_a_training_whose_result_is_not_saved_does_not_succeed(call, tmp_path: P
 def test_a_finished_training_can_run_again_and_go_on(call, tmp_path: Path, caplog) -> None:
     taken = []
     for until in (3, 3, 5):
-        call.kept_live = None
-        live = Live(call, lambda: objects_of(Plain), str(tmp_path), every=2, seed=0)
+        call.replace_process()
+        live = Live(call.restarted(), lambda: objects_of(Plain), str(tmp_path), every=2, seed=0)
         batches = live.data(range(9))
         for _ in live.steps(until):
             taken.append(next(batches))
@@ -267,6 +268,8 @@ def test_a_finished_training_can_run_again_and_go_on(call, tmp_path: Path, caplo
     assert taken == [0, 1, 2, 3, 4]
     assert "not saved" not in caplog.text
     assert list(live.steps(4)) == []
+    assert "a live.steps(N) makes no step" in caplog.text
+    assert list(Live(call.restarted(), dict, str(tmp_path), every=2, seed=0).steps(4)) == []
     assert "the state is that of step 5, later than the end of live.steps(4)" in caplog.text
 
 
@@ -284,7 +287,7 @@ def test_a_new_process_continues_a_schedule_with(call, tmp_path: Path, schedule)
         return {**objects, "schedule": schedule(objects["optimizer"])}
 
     def rate(directory, until):
-        call.kept_live = None
+        call.replace_process()
         return train(
             call, build, directory, until=until, update=lambda live: live.schedule.step()
         ).schedule.get_last_lr()
@@ -303,7 +306,7 @@ def test_a_new_process_gets_the_groups_that_an_optimizer_has_gained(call, tmp_pa
             live.optimizer.add_param_group({"params": live.model.layers[0].parameters(), "lr": 0.5})
 
     def weights(directory, until):
-        call.kept_live = None
+        call.replace_process()
         return values_of(train(call, build, directory, until=until, update=update).model)
 
     assert weights(tmp_path, 2) != weights(tmp_path, 4) == weights("", 4)
@@ -311,7 +314,7 @@ def test_a_new_process_gets_the_groups_that_an_optimizer_has_gained(call, tmp_pa
 
 def test_a_change_after_the_commit_ends_the_job(call) -> None:
     """After a restart the change would be gone, and the training would go on."""
-    live = Live(call, lambda: objects_of(Plain), "", every=9, seed=0)
+    live = Live(call.restarted(), lambda: objects_of(Plain), "", every=9, seed=0)
     with pytest.raises(RestartAbort, match="a hyperparameter of optimizer"):
         for _ in live.steps(2):
             live.commit()
@@ -330,7 +333,7 @@ def test_a_step_of_an_optimizer_outside_of_the_commit_ends_the_job(call, kind, w
             fully_shard(model, mesh=init_device_mesh("cpu", (1,)))
         return {"model": model, "optimizer": torch.optim.AdamW(model.parameters(), fused=kind == "fused")}
 
-    live = Live(call, build, "", every=9, seed=0)
+    live = Live(call.restarted(), build, "", every=9, seed=0)
     with pytest.raises(RestartAbort, match=r"was changed outside of live.commit\(\), at step 0"):
         for _ in live.steps(1):
             live.model(torch.ones(1, 4)).sum().backward()
@@ -342,7 +345,7 @@ def test_a_step_of_an_optimizer_outside_of_the_commit_ends_the_job(call, kind, w
 
 @pytest.mark.parametrize("adds_up", [True, False])
 def test_gradients_that_add_up_over_steps_are_named(call, caplog, adds_up) -> None:
-    live = Live(call, lambda: objects_of(Plain), "", every=9, seed=0)
+    live = Live(call.restarted(), lambda: objects_of(Plain), "", every=9, seed=0)
     for step in live.steps(4):
         if not (adds_up and step % 2):
             live.optimizer.zero_grad()
@@ -357,8 +360,8 @@ def test_a_state_of_an_earlier_version_opens(call, tmp_path: Path, kind) -> None
     state = torch.load(tmp_path / "new/step_00000004.pt")
     keys = ("model", "model offsets", "model buffers", "optimizer", "optimizer parameters", " positions", " parts")
     save(tmp_path / "old", 4, {key: state[key] for key in keys})
-    call.kept_live = None
-    again = Live(call, lambda: objects_of(kind), str(tmp_path / "old"), every=2, seed=0)
+    call.replace_process()
+    again = Live(call.restarted(), lambda: objects_of(kind), str(tmp_path / "old"), every=2, seed=0)
     assert (again.step, values_of(again.model.layers)) == (4, values_of(first.model.layers))
 
 

@@ -13,6 +13,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.optim import lr_scheduler as schedules
 
 from seamark.live.live import Live
@@ -26,7 +27,7 @@ def build() -> dict[str, Any]:
 
 
 def live_of(call: Any, directory: str = "") -> Live:
-    return Live(call, build, directory, every=2, seed=0)
+    return Live(call.restarted(), build, directory, every=2, seed=0)
 
 
 def forward(live: Live) -> None:
@@ -79,7 +80,7 @@ def test_a_signal_ends_a_backward_pass_early(call: Any) -> None:
     def build() -> dict[str, Any]:
         return {"model": nn.Sequential(*(nn.Linear(1024, 1024) for _ in range(50)))}
 
-    layers = Live(call, build, "", every=2, seed=0).model
+    layers = Live(call.restarted(), build, "", every=2, seed=0).model
     loss = layers(torch.randn(1024, 1024)).sum()
     before = signal.signal(signal.SIGUSR1, interrupt)
     sender = threading.Thread(target=when_it_has_begun)
@@ -95,9 +96,11 @@ def test_a_signal_ends_a_backward_pass_early(call: Any) -> None:
 
 def test_mistakes_are_named(call: Any) -> None:
     live = live_of(call)
-    with pytest.raises(RuntimeError, match=r"step 0 ended without live.commit"):
+    with pytest.raises(RuntimeError, match=r"each step ended without live.commit"):
         for _ in live.steps(2):
             forward(live)
+    call.replace_process()
+    live = live_of(call)
     for _ in live.steps(1):
         with torch.no_grad():
             live.model[0].weight.mul_(2)
@@ -117,7 +120,7 @@ def test_mistakes_are_named(call: Any) -> None:
     with pytest.raises(AttributeError, match="build\\(\\) returned no 'schedule'"):
         live.schedule.step()
     with pytest.raises(ValueError, match="every must be 1 or more"):
-        Live(call, build, "", every=0, seed=0)
+        Live(call.restarted(), build, "", every=0, seed=0)
 
 
 def test_a_function_of_an_object_that_build_does_not_return_is_refused(call: Any) -> None:
@@ -162,7 +165,7 @@ def scheduled() -> dict[str, Any]:
 
 def test_a_fault_undoes_what_the_interrupted_step_has_set(call: Any) -> None:
     """Otherwise the step would do it twice, or some ranks would have done it and others not."""
-    live = Live(call, scheduled, "", every=9, seed=0)
+    live = Live(call.restarted(), scheduled, "", every=9, seed=0)
     for step in live.steps(3):
         forward(live)
         if step == 2:
@@ -172,7 +175,7 @@ def test_a_fault_undoes_what_the_interrupted_step_has_set(call: Any) -> None:
             live.model.eval()
             break
         live.commit(live.optimizer.step, live.schedule.step, live.optimizer.zero_grad)
-    again = Live(call, scheduled, "", every=9, seed=0)
+    again = Live(call.restarted(), scheduled, "", every=9, seed=0)
     assert again.model is live.model
     assert again.model[1].training
     assert (again.schedule.last_epoch, again.optimizer.param_groups[0]["lr"]) == (2, committed)
@@ -197,9 +200,10 @@ def test_each_schedule_of_torch_goes_on_where_the_step_began(call: Any, kind: st
         return {"model": model, "optimizer": optimizer, "schedule": SCHEDULES[kind](optimizer)}
 
     def rates(fault_at: int) -> list[float]:
-        call.kept_live, found = None, []
+        call.replace_process()
+        found = []
         while len(found) < 6:
-            live = Live(call, build, "", every=9, seed=0)
+            live = Live(call.restarted(), build, "", every=9, seed=0)
             schedule = live.schedule
             step_schedule = (lambda one=schedule: one.step(1.0)) if kind == "plateau" else schedule.step
             for step in live.steps(6):
@@ -225,8 +229,8 @@ def test_a_schedule_or_hyperparameter_may_not_change_after_the_commit(call: Any)
         (lambda live: live.schedule.step(), "schedule"),
         (decay, "a hyperparameter of optimizer"),
     ):
-        call.kept_live = None
-        live = Live(call, scheduled, "", every=9, seed=0)
+        call.replace_process()
+        live = Live(call.restarted(), scheduled, "", every=9, seed=0)
         with pytest.raises(RuntimeError, match=f"{what} was changed after live.commit\\(\\), at step 0"):
             for _ in live.steps(2):
                 forward(live)
@@ -247,13 +251,15 @@ def test_gradients_are_not_added_up_over_several_steps(call: Any) -> None:
     ("build", "said"),
     [
         (lambda: (nn.Linear(1, 1), None), "build\\(\\) returned a tuple: return a dict"),
-        (lambda: {"optimizers": [1]}, "'optimizers', a list without state_dict"),
+        (lambda: {"models": [nn.Linear(1, 1)]}, "'models', a list with a model.*under its own name"),
+        (lambda: {"best": 1.0}, "'best', a float without state_dict.*into a dict"),
+        (lambda: {"zero": ZeroRedundancyOptimizer(build()["model"].parameters(), torch.optim.SGD)}, "use a plain opt"),
         (lambda: {"model": nn.parallel.DistributedDataParallel(nn.Linear(1, 1))}, "wrap live.model after call.live"),
     ],
 )
 def test_what_build_must_not_return_is_named(call: Any, build: Callable[[], Any], said: str) -> None:
     with pytest.raises(TypeError, match=said):
-        Live(call, build, "", every=9, seed=0)
+        Live(call.restarted(), build, "", every=9, seed=0)
 
 
 def test_a_saved_state_of_another_program_is_named(call: Any, tmp_path: Path) -> None:
@@ -261,9 +267,9 @@ def test_a_saved_state_of_another_program_is_named(call: Any, tmp_path: Path) ->
     for _ in live.steps(2):
         forward(live)
         live.commit(live.optimizer.step, live.optimizer.zero_grad)
-    call.kept_live = None
+    call.replace_process()
     with pytest.raises(RuntimeError, match=r"state of step 2 does not fit what build\(\) returns .*name another dir"):
-        Live(call, scheduled, str(tmp_path), every=2, seed=0)
+        Live(call.restarted(), scheduled, str(tmp_path), every=2, seed=0)
 
 
 def test_a_second_commit_in_a_step_is_refused(call: Any) -> None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from types import EllipsisType
 from typing import TYPE_CHECKING, Any
 
 from seamark.inprocess.fence import Fence
@@ -14,6 +16,9 @@ from seamark.store.state_dict import StateDict
 
 if TYPE_CHECKING:
     from seamark.live.live import Live
+
+
+_calls = itertools.count()
 
 
 class CallWrapper:
@@ -37,6 +42,10 @@ class CallWrapper:
     def __init__(self, interrupter: Interrupter, page: ProgressPage) -> None:
         self._interrupter = interrupter
         self._page = page
+        self.number = next(_calls)
+        """How many wrapped calls of the script came before this one."""
+        self.trainings = (-1, 0)
+        """An iteration, and how often the function has called `live` in it."""
         self.fence = Fence(interrupter, 0)
         """Keeps the results of this iteration's aborted collectives from being saved."""
         self.kept_live: Live | None = None
@@ -47,7 +56,12 @@ class CallWrapper:
         """The committed steps that the ranks repeat after the last fault; -1: not known."""
 
     def live(
-        self, build: Callable[[], Mapping[str, Any]], directory: str = "", *, every: int = 100, seed: int | None = 0
+        self,
+        build: Callable[[], Mapping[str, Any]],
+        directory: str = "",
+        *,
+        every: int = 100,
+        seed: int | EllipsisType | None = ...,
     ) -> Live:
         """The training state, which survives faults in the memory of the other ranks::
 
@@ -56,15 +70,17 @@ class CallWrapper:
                 loss(live.model, step).backward()
                 live.commit(live.optimizer.step, live.optimizer.zero_grad)
 
-        Call it after ``init_process_group``, and before the model is wrapped, for example in DDP.
+        Call it after ``init_process_group``, and before the model is wrapped, for example in DDP. Each call in a
+        script is a training of its own.
 
         Args:
-            build: returns the objects with a state, by name: ``{"model": model, "optimizer": optimizer}``. It must not
-                communicate, except to shard a model.
+            build: returns the objects with a state, by name: ``{"model": model, "optimizer": optimizer}``. Dicts, lists
+                and generators may be among them. It must not communicate, except to shard a model.
             directory: for checkpoints, which are read when no host has the state in memory. Empty: none are written.
             every: the steps between two saves, to the memory of the hosts and to the disk.
             seed: each step sets the random numbers from this seed, its number and the rank, so that a repeated step
-                gives the same result. None leaves them alone.
+                gives the same result. By default it is the script's own, ``torch.initial_seed()`` of rank 0. With
+                None the generators run on as the script has seeded them, and each rank keeps their states.
         """
         from seamark.live.live import Live
 

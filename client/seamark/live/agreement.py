@@ -47,7 +47,7 @@ class Agreement(NamedTuple):
     """The id of this iteration. No other iteration has it, also not in another job."""
 
 
-def agree(ranks: Sequence[Introduction], *, uses_nccl: bool) -> Agreement:
+def agree(ranks: Sequence[Introduction]) -> Agreement:
     """The agreement, which each rank computes from the same messages."""
     memories = [rank.memory for rank in ranks]
     before = next((one.parts for one in memories if one.parts), ())
@@ -61,12 +61,14 @@ def agree(ranks: Sequence[Introduction], *, uses_nccl: bool) -> Agreement:
             Report(one.phase, one.step, numbers[one.part], numbers[part])
             for one, part in zip(memories, wanted, strict=True)
         ]
-        # Only rank 0 of the interrupted step knows whether it has sent all buffers that it has changed.
+        # Only rank 0 of the interrupted step knows whether it has sent all buffers that it has changed. A host's note
+        # of the commit proves it, too.
         certain = any(one.was_rank_0 for one in memories)
-        if uses_nccl:
-            # Its host's note of the commit proves it, too. Not over Gloo, where ranks of 0.2.0 must get the same plan.
-            certain |= max(rank.committed for rank in ranks) == max(one.step for one in memories) + 1
+        certain |= max(rank.committed for rank in ranks) == max(one.step for one in memories) + 1
         plan = decide(reports, gradients_are_certain=certain)
+        if plan.step == 0:
+            # The script may have begun to change the first weights, as DDP does.
+            plan = Plan(None, why="no step was committed")
     return Agreement(
         plan=plan,
         parts=wanted or [],

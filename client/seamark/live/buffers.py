@@ -59,6 +59,10 @@ class Buffers:
         """The committed buffers of a model, by name."""
         return {key: value for (name, key), value in self._committed.items() if name == model}
 
+    def named(self) -> dict[str, torch.Tensor]:
+        """The buffers as they are now, by their full names."""
+        return {".".join(key): buffer for key, buffer in self._current().items()}
+
     def load(self, model: str, packed: Mapping[str, torch.Tensor]) -> None:
         """Takes over the buffers of a model."""
         for name in self.packed(model).keys() - packed.keys():

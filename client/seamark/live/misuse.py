@@ -2,105 +2,264 @@
 
 from __future__ import annotations
 
-import dis
-import logging
+import functools
 import weakref
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import FunctionType
+from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch.optim.lr_scheduler import LRScheduler
 
 from seamark.inprocess.exceptions import RestartAbort
+from seamark.live.equal_ranks import hash_of, wrappers_of
+from seamark.live.plain import is_sharded, local, parameters_of
+from seamark.live.reach import reachable, used_by
 from seamark.live.state import TrainingState
-from seamark.live.transfer import fingerprint
+from seamark.live.transfer import checksum
+from seamark.notices import tell_user
 
-log = logging.getLogger("seamark.live")
+WATCHED_STEPS = 100
+"""For so many steps after each start, gradients are checked: it may make the processor wait for the GPU."""
+
+Updates = Sequence[Callable[[], object]]
 
 
 class ChangeOutsideCommit(RestartAbort, RuntimeError):
     """Ends the job. A restart would undo or repeat the change, and the job would succeed with a wrong result."""
 
 
-def check_parameters(state: TrainingState, step: int) -> None:
-    """Ends the job if a parameter was changed since the step began, or since its commit."""
-    if changed := state.changed_parameter():
-        raise ChangeOutsideCommit(
-            f"{changed} was changed outside of live.commit(), at step {step}: pass the function that changes it to "
-            "commit"
-        )
+class StepChecks:
+    """The checks of each step, which need no other rank.
 
+    Each step compares the versions of the parameters. These miss a write to ``.data`` or to a shard, and other objects
+    have none. So a thorough step also compares values.
 
-def check_settings(state: TrainingState, step: int) -> None:
-    """Ends the job if a schedule or a hyperparameter was changed since the commit."""
-    if changed := state.settings.changed():
-        raise ChangeOutsideCommit(
-            f"{changed} was changed after live.commit(), at step {step}, which a fault would undo: pass the function "
-            "that changes it to commit, such as live.schedule.step"
-        )
+    Args:
+        state: what is checked.
+        others: returns the states of the objects that a fault does not put back.
+    """
 
+    def __init__(self, state: TrainingState, others: Callable[[], dict[str, Any]]) -> None:
+        self._state = state
+        self._others = others
+        self._is_thorough = False
+        self._values: dict[str, object] = {}
+        self._before_ddp: dict[str, int] | None = None
+        self._known_updates: set[object] = set()
+        self._in_function = Outsiders(state, ())
+        self._in_commit = Outsiders(state, ())
+        self._gradients = LeftGradients(state)
 
-def check_owners(state: TrainingState, updates: Iterable[Callable[[], object]]) -> None:
-    """Raises a RuntimeError if a function changes an object whose state would be lost after a fault."""
-    for owner in (owner for update in updates for owner in _owners(update)):
-        if not state.has(owner) and not state.has(_unprepared(owner)):
-            kind = type(owner).__name__
-            article = "an" if kind[0] in "AEIOU" else "a"
-            raise RuntimeError(
-                f"live.commit() changes {article} {kind} that build() does not return: after a fault its state would "
-                f"be lost. Make the {kind} in build(), and return it with the others"
+    def begin_loop(self, variables: Iterable[object]) -> None:
+        """Takes note of the objects in the variables of the script's function."""
+        self._state.begin_step()
+        self._before_ddp = None
+        self._in_function = Outsiders(self._state, variables)
+
+    def begin_step(self, *, is_thorough: bool) -> None:
+        """Before the script's code of a step."""
+        self._is_thorough = is_thorough
+        self._values = self._present_values()
+
+    def before_new_ddp(self, step: int) -> None:
+        """DDP's constructor writes to all parameters, but the same values."""
+        self._check_parameters(step)
+        self._before_ddp = self._state.checksums()
+
+    def before_commit(self, step: int, updates: Updates) -> None:
+        """Raises a RuntimeError if the step can't be committed with these functions."""
+        kinds = {_code_of(update) for update in updates}
+        is_new = not kinds <= self._known_updates
+        if is_new:
+            check_owners(self._state, updates)
+            self._known_updates |= kinds
+        self._check_parameters(step)
+        self._name_changed_values()
+        self._gradients.before_commit()
+        if is_new or self._is_thorough:
+            self._in_commit = Outsiders(self._state, updates)
+
+    def after_commit(self) -> None:
+        """Ends the job if the commit has changed an object whose state would be lost."""
+        for kind in self._in_commit.changed():
+            raise ChangeOutsideCommit(_not_returned(kind))
+        self._in_commit = Outsiders(self._state, ())
+        self._gradients.after_commit()
+        self._values = self._present_values()
+
+    def end_step(self, step: int) -> None:
+        """After the script's code of a step."""
+        self._check_parameters(step)
+        if changed := self._state.settings.changed():
+            raise ChangeOutsideCommit(
+                f"{changed} was changed after live.commit(), at step {step}, which a fault would undo: pass the "
+                "function that changes it to commit, such as live.schedule.step"
+            )
+        self._name_changed_values()
+        if self._is_thorough:
+            self.name_what_is_not_restored()
+
+    def name_what_is_not_restored(self) -> None:
+        """Names the objects with a state that the training has used so far, but ``build`` does not return."""
+        for kind in self._in_function.changed():
+            tell_user(
+                f"the loop changes {_with_article(kind)} that build() does not return, so a fault resets it: make it "
+                "in build(), return it with the others, and change it in live.commit()"
+            )
+        for ddp in wrappers_of(self._state):
+            for _, state in getattr(ddp, "_comm_hooks", ()):
+                if not isinstance(state, dist.ProcessGroup | None) and not self._state.has(state):
+                    tell_user(
+                        f"a fault resets the {type(state).__name__} of DDP's communication hook, so the result may "
+                        "then differ from that of a run without faults"
+                    )
+
+    def _check_parameters(self, step: int) -> None:
+        changed = self._state.stepped_optimizer()
+        if self._before_ddp is None:
+            changed = self._state.changed_parameter() or changed
+        elif not changed:
+            before, self._before_ddp = self._before_ddp, None
+            changed = next((name for name, now in self._state.checksums().items() if now != before[name]), "")
+            self._state.begin_step()
+        if changed:
+            raise ChangeOutsideCommit(
+                f"{changed} was changed outside of live.commit(), at step {step}: pass the function that changes it "
+                "to commit"
+            )
+
+    def _present_values(self) -> dict[str, object]:
+        if not self._is_thorough:
+            return {}
+        return {**self._state.checksums(), **{name: hash_of(state) for name, state in self._others().items()}}
+
+    def _name_changed_values(self) -> None:
+        """It is no error: scripts of release 0.2.0 may do this, and an object may only count for a log."""
+        changed = [name for name, now in self._present_values().items() if now != self._values.get(name, now)]
+        for name in {name.partition(".")[0]: name for name in reversed(changed)}.values():
+            tell_user(
+                f"{name} was changed outside of live.commit(), which a fault may repeat or leave out: pass the "
+                "function that changes it to commit"
             )
 
 
-class OtherObjects:
-    """The present states of the objects that a fault does not put back, such as a counter or a GradScaler.
+class Outsiders:
+    """The objects with a state that are within reach of some functions or variables, but not in the training state."""
 
-    Reading them may take long, so only the first step of a training is checked.
-    """
-
-    def __init__(self, state: TrainingState) -> None:
+    def __init__(self, state: TrainingState, roots: Iterable[object]) -> None:
         self._state = state
-        self._before = self._fingerprints()
+        kinds = (torch.nn.Module, torch.optim.Optimizer, LRScheduler, torch.amp.GradScaler)
+        found = (_unprepared(one) for one in reachable(roots) if issubclass(type(one), kinds))
+        outside = [one for one in found if not state.has(one)]
+        # An object of the state answers for those inside it, as a SequentialLR does.
+        holders = (one for one in state.objects.values() if outside and not isinstance(one, torch.nn.Module))
+        inside = set(map(id, reachable(getattr(one, "__dict__", None) for one in holders)))
+        self._before = [(weakref.ref(one), self._values(one)) for one in outside if id(one) not in inside]
 
-    def warn_of_changes(self) -> None:
-        """Names those that have changed since. It is no error: the object may only count for a log."""
-        for name, now in self._fingerprints().items():
-            if now != self._before[name]:
-                log.warning(
-                    "%s was changed outside of live.commit(), which a fault may repeat or leave out: pass the "
-                    "function that changes it to commit",
-                    name,
-                )
+    def changed(self) -> list[str]:
+        """The classes of those that have changed since."""
+        found = ((reference(), before) for reference, before in self._before)
+        return [type(one).__name__ for one, before in found if one is not None and self._values(one) != before]
 
-    def _fingerprints(self) -> dict[str, object]:
-        return {name: fingerprint({name: state}) for name, state in self._state.other_states().items()}
+    def _values(self, one: Any) -> object:
+        if isinstance(one, torch.optim.Optimizer):
+            return len(one.state), [checksum(local(parameter)) for parameter in self._outside(parameters_of(one))]
+        if isinstance(one, torch.nn.Module):
+            return [checksum(local(parameter)) for parameter in self._outside(one.parameters())]
+        return one.last_epoch if isinstance(one, LRScheduler) else one.state_dict()
+
+    def _outside(self, parameters: Iterable[Any]) -> list[Any]:
+        known = set(map(id, self._state.all_parameters()))
+        return [one for one in parameters if id(one) not in known and not one.is_meta and not _is_lazy(one)]
 
 
 class LeftGradients:
-    """Warns once of gradients that add up over several steps. A fault deletes them."""
+    """Warns of gradients that add up over several steps. A fault deletes them."""
 
     def __init__(self, state: TrainingState) -> None:
         self._state = state
-        self._optimizer_steps = state.optimizer_steps
-        self._left: weakref.ref[torch.Tensor] | None = None
-        self._has_warned = False
+        self._commits = 0
+        self._left: dict[str, tuple[torch.Tensor, weakref.ref[torch.Tensor]]] = {}
+        """By optimizer: a parameter whose gradient is from an earlier step, and that gradient."""
+        self._hooks: list[Any] = []
+        self._steps: dict[str, int] = {}
+
+    def before_commit(self) -> None:
+        """Forgets the gradients that the step has deleted."""
+        while self._hooks:
+            self._hooks.pop().remove()
+        for name, (parameter, left) in list(self._left.items()):
+            # No hook sees the gradient of a shard. But if it was deleted, the new one is another tensor.
+            if is_sharded(parameter) and parameter.grad is not left():
+                del self._left[name]
+            else:
+                self._forget_if_deleted(name)
+        self._steps = dict(self._state.steps_of_optimizers)
 
     def after_commit(self) -> None:
-        """Remembers a gradient that no optimizer has used."""
-        unused = self._state.optimizer_steps == self._optimizer_steps and not self._has_warned
-        self._optimizer_steps = self._state.optimizer_steps
-        self._left = next(map(weakref.ref, self._state.gradients()), None) if unused else None
-
-    def before_commit(self, step: int) -> None:
-        """Warns if that gradient is still there. It is no error: the script may have filled it with zeros."""
-        if self._left and any(one is self._left() for one in self._state.gradients()):
-            self._has_warned = True
-            log.warning(
-                "step %d adds to gradients of the step before, which a fault would delete: call backward() several "
-                "times in one step, and step the optimizer in each commit",
-                step,
+        """Warns if an optimizer has used such a gradient, and watches those that are left now."""
+        if any(self._state.steps_of_optimizers[name] != self._steps.get(name, 0) for name in self._left):
+            self._commits = WATCHED_STEPS
+            tell_user(
+                "a step adds to gradients of the step before, which a fault would delete: pass "
+                "live.optimizer.zero_grad to live.commit(). To add up gradients, call backward() several times in "
+                "one step"
             )
+        self._left = {}
+        self._commits += 1
+        for name, optimizer in self._state.optimizers() if self._commits < WATCHED_STEPS else ():
+            parameter = next((one for one in parameters_of(optimizer) if one.grad is not None), None)
+            if parameter is not None and parameter.requires_grad and _has_gradient(parameter):
+                self._left[name] = parameter, weakref.ref(parameter.grad)
+                # The hook runs before a backward pass adds to the gradient. It must not keep an old state alive.
+                self._hooks.append(
+                    parameter.register_hook(functools.partial(_before_backward, weakref.ref(self), name))
+                )
+
+    def _forget_if_deleted(self, name: str) -> None:
+        if name in self._left and not _has_gradient(self._left[name][0]):
+            del self._left[name]
+
+
+def _before_backward(watcher: weakref.ref[LeftGradients], name: str, _: torch.Tensor) -> None:
+    if left := watcher():
+        left._forget_if_deleted(name)
+
+
+def check_owners(state: TrainingState, updates: Updates) -> None:
+    """Raises a RuntimeError if a function changes an object whose state would be lost after a fault."""
+    for owner in (owner for update in updates for owner in _owners(update)):
+        if not state.has(owner) and not state.has(_unprepared(owner)):
+            raise RuntimeError(_not_returned(type(owner).__name__))
+
+
+def _not_returned(kind: str) -> str:
+    return (
+        f"live.commit() changes {_with_article(kind)} that build() does not return: after a fault its state would be "
+        f"lost. Make the {kind} in build(), and return it with the others"
+    )
+
+
+def _with_article(kind: str) -> str:
+    return f"an {kind}" if kind[0] in "AEIOU" else f"a {kind}"
+
+
+def _has_gradient(parameter: torch.Tensor) -> bool:
+    gradient = parameter.grad
+    return gradient is not None and (gradient.is_sparse or bool(local(gradient).any()))
+
+
+def _is_lazy(parameter: torch.Tensor) -> bool:
+    return isinstance(parameter, torch.nn.parameter.UninitializedTensorMixin)
+
+
+def _code_of(update: Any) -> object:
+    """Equal for the functions that a line of the script makes in each step."""
+    update = getattr(update, "func", update)
+    owner = getattr(update, "__self__", None)
+    return id(owner) if hasattr(owner, "state_dict") else 0, getattr(update, "__code__", type(update))
 
 
 def _owners(update: Callable[[], object]) -> Iterator[object]:
@@ -108,13 +267,8 @@ def _owners(update: Callable[[], object]) -> Iterator[object]:
     if hasattr(owner := getattr(update, "__self__", None), "state_dict"):
         yield owner
     if owner is None and isinstance(update, FunctionType):
-        names = {one.argval for one in dis.get_instructions(update) if one.opname == "LOAD_GLOBAL"}
-        used = [update.__globals__.get(name) for name in names]
-        for cell in update.__closure__ or ():
-            with suppress(ValueError):  # the variable has no value yet
-                used.append(cell.cell_contents)
         with_state = torch.optim.Optimizer | LRScheduler | torch.nn.Module
-        yield from (one for one in used if isinstance(_unprepared(one), with_state))
+        yield from (one for one in used_by(update) if isinstance(_unprepared(one), with_state))
 
 
 def _unprepared(owner: object) -> object:

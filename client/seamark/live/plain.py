@@ -70,16 +70,23 @@ def for_optimizer(state: Any, optimizer: torch.optim.Optimizer) -> Any:
     parameters = parameters_of(optimizer)
     if not any(map(is_sharded, parameters)):
         return state
-
-    def sharded(value: Any, like: Any) -> Any:
-        fits = isinstance(value, torch.Tensor) and value.dim() and value.shape == local(like).shape
-        return from_plain(value, like) if fits else value
-
-    entries = {
-        index: {key: sharded(value, parameters[index]) for key, value in entry.items()}
-        for index, entry in state["state"].items()
-    }
+    entries = {index: sharded_as(entry, parameters[index]) for index, entry in state["state"].items()}
     return {**state, "state": entries}
+
+
+def sharded_as(entry: dict[str, Any], parameter: torch.Tensor) -> dict[str, Any]:
+    """What an optimizer keeps for a parameter, with sharded tensors where they have the shape of its shard."""
+
+    def fits(value: Any) -> bool:
+        is_local = isinstance(value, torch.Tensor) and not is_sharded(value)
+        return bool(is_local and value.dim() and value.shape == local(parameter).shape)
+
+    return {key: from_plain(value, parameter) if fits(value) else value for key, value in entry.items()}
+
+
+def has_torch_format(state: Any) -> bool:
+    """Whether the state of an optimizer has the keys that torch gives it. torchtitan's, for example, has others."""
+    return isinstance(state, dict) and {"state", "param_groups"} <= state.keys()
 
 
 def load_exactly(optimizer: torch.optim.Optimizer, state: Any, *, types: bool, devices: bool) -> None:

@@ -6,13 +6,58 @@ import random
 import struct
 import sys
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 
 BEFORE_STEPS = -(2**62)
 """In place of a step: the random numbers between `CallWrapper.live` and the first step. They are equal on all ranks."""
+
+
+class Seeds(NamedTuple):
+    """The seeds of a training.
+
+    Attributes:
+        setup: for the code before the first step, and for the loaders.
+        steps: for the steps. It is another one if the script seeds again before its loop.
+        twins: by rank, the first rank to which the script has given the same seed.
+    """
+
+    setup: int
+    steps: int
+    twins: Sequence[int]
+
+    @classmethod
+    def of_script(cls, by_rank: Sequence[int]) -> Seeds:
+        """From ``torch.initial_seed()`` of each rank."""
+        return cls(by_rank[0] % 2**63, by_rank[0] % 2**63, [by_rank.index(seed) for seed in by_rank])
+
+    def twin_of(self, rank: int) -> int:
+        """Ranks that have joined later repeat the pattern."""
+        return self.twins[rank % len(self.twins)] + rank - rank % len(self.twins)
+
+
+def get_random_numbers() -> dict[str, Any]:
+    """The states of the generators of torch, numpy and ``random``, as tensors and plain data."""
+    kind, keys, *rest = np.random.get_state()
+    states = {
+        "torch": torch.get_rng_state(),
+        "random": random.getstate(),
+        "numpy": (kind, np.array(keys).tolist(), *rest),
+    }
+    return states | ({"cuda": torch.cuda.get_rng_state()} if torch.cuda.is_initialized() else {})
+
+
+def put_back_random_numbers(states: dict[str, Any]) -> None:
+    """Undoes what was drawn since `get_random_numbers`."""
+    torch.set_rng_state(states["torch"])
+    random.setstate(states["random"])
+    np.random.set_state(states["numpy"])
+    if "cuda" in states and torch.cuda.is_available():
+        torch.cuda.set_rng_state(states["cuda"])
 
 
 def set_random_numbers(seed: int, step: int, rank: int) -> None:

@@ -11,6 +11,8 @@ from typing import Any
 
 import torch
 
+from seamark.live.plain import has_torch_format
+
 OFFSETS = " offsets"
 """Behind the name of a model in a packed state: for each parameter, where this part of it begins."""
 
@@ -41,7 +43,7 @@ class NewPart:
             if name + OFFSETS in self._wanted:
                 for key in self._wanted[name]:
                     self._take(name, key, value, self._state.setdefault(name, {}), key, saved)
-            elif name + OPTIMIZED in self._wanted:
+            elif name + OPTIMIZED in self._wanted and has_torch_format(value):
                 optimizer = self._state.setdefault(name, {**value, "state": {}})
                 for index, entry in value["state"].items():
                     model, key = saved[name + OPTIMIZED][index]
@@ -51,6 +53,11 @@ class NewPart:
                             self._take(model, key, entry, into, field, saved)
                         else:
                             into[field] = one
+            elif name + OPTIMIZED in self._wanted:
+                raise RuntimeError(
+                    f"the saved state can't be divided again, because the state_dict() of {name} has a format of its "
+                    "own: continue with as many shards as before"
+                )
             else:
                 self._state.setdefault(name, value)
 

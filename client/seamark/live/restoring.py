@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -51,13 +51,13 @@ class StateReader:
         self.left_out: dict[int, list[Shard]] = {}
         """The saved steps that were not complete, newest first, and the parts that the model had then."""
 
-    def read_newest(self, wanted: Mapping[str, Any]) -> tuple[int, Any] | None:
+    def read_newest(self, wanted: Callable[[], Mapping[str, Any]]) -> tuple[int, Any] | None:
         """The newest step that is complete, and this rank's packed state; None: no step is.
 
         All ranks call this together. The state is None for a rank that has to get it from another one.
 
         Args:
-            wanted: the packed state of the new objects, for the case that the number of shards has changed.
+            wanted: returns the packed state of the new objects, for the case that the number of shards has changed.
 
         Raises:
             MissingPart: more is missing than an interrupted save can explain.
@@ -76,7 +76,7 @@ class StateReader:
             if set(saved_parts) == set(self._parts):
                 found, state = self._read_own(step, now, states, origin)
             else:
-                found, state = self._read_other_parts(step, now, sorted(set(saved_parts)), wanted, origin)
+                found, state = self._read_other_parts(step, now, sorted(set(saved_parts)), wanted(), origin)
             if found:
                 newest = step, state
                 break

@@ -13,6 +13,9 @@ from typing import Any
 import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
+from torch.utils._pytree import tree_leaves
+
+from seamark.live.plain import to_plain
 
 UNCHANGING = {bool, float, int, type(None), str}
 """These values need no copy."""
@@ -35,6 +38,8 @@ class Settings:
         self._unfrozen: list[str] = []
         self.keep()
         self._built = self._committed
+        self.first = self.described()
+        """The hyperparameters and schedules with which the training began."""
 
     def keep(self) -> None:
         """Remembers the present settings: the step is committed."""
@@ -72,6 +77,19 @@ class Settings:
         """Undoes `unfreeze`: the loop goes on."""
         self.set_flags(dict.fromkeys(self._unfrozen, False))
         self._unfrozen = []
+
+    def described(self) -> dict[str, str]:
+        """The committed hyperparameters and the settings of the schedules, as text for the user."""
+        found = {f"{name} {key}": value for name, state in self._states.items() for key, value in state.items()}
+        for name, groups in self._hyperparameters.items():
+            for number, group in enumerate(groups):
+                owner = f"{name} group {number}" if number else name
+                # A schedule changes the rate, and keeps the one that the script has set.
+                found |= {f"{owner} {key}": value for key, value in group.items() if key != "initial_lr"}
+                found |= {f"{owner} lr": group["initial_lr"]} if "initial_lr" in group else {}
+        wanted = (name for name in found if " _" not in name and not name.endswith((" last_epoch", " base_lrs")))
+        plain = (name for name in wanted if all(type(one) in UNCHANGING for one in tree_leaves(to_plain(found[name]))))
+        return {name: str(to_plain(found[name])) for name in plain}
 
     def changed(self) -> str:
         """A schedule or optimizer with other settings than at the last committed step; empty if there is none."""

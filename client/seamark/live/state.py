@@ -1,9 +1,9 @@
-"""The state of a training in this process: models, optimizers, and anything else with a ``state_dict``."""
+"""The state of a training in this process: models, optimizers, plain values, anything with a ``state_dict``."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -12,9 +12,22 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils._pytree import tree_leaves
 
 from seamark.live.buffers import Buffers
-from seamark.live.plain import from_plain, is_sharded, load_exactly, local, on_gpu, parameters_of, to_gpu, to_plain
+from seamark.live.plain import (
+    from_plain,
+    has_torch_format,
+    is_sharded,
+    load_exactly,
+    local,
+    on_gpu,
+    parameters_of,
+    sharded_as,
+    to_gpu,
+    to_plain,
+)
 from seamark.live.resharding import OFFSETS, OPTIMIZED, offsets
 from seamark.live.settings import Settings
+from seamark.live.stateful import Value, as_metric, as_value
+from seamark.live.transfer import checksum
 
 BUFFERS = " buffers"
 """Behind the name of a model, in a packed state."""
@@ -29,6 +42,10 @@ ON_GPU = " on a GPU"
 """In a packed state: by name, which tensors of the objects other than models were on a GPU."""
 
 
+FIRST_SETTINGS = " first settings"
+"""In a packed state: the hyperparameters and schedules with which the training began."""
+
+
 class TrainingState:
     """The objects that ``build`` has returned, by name."""
 
@@ -36,10 +53,12 @@ class TrainingState:
         _check(objects)
         self.objects = dict(objects)
         self.settings = Settings(self.objects)
+        self._stateful = {name: as_value(one) or one for name, one in objects.items() if not isinstance(one, nn.Module)}
+        """All objects but the models."""
         # Kept here because FSDP2 puts other parameters into its modules during a forward pass.
         self.parameters = {name: dict(model.named_parameters()) for name, model in self.models()}
         # The hooks must not refer to this object: its memory has to be free as soon as a new state replaces it.
-        self._steps = steps = Counter[str]()
+        self.steps_of_optimizers = steps = Counter[str]()
         for name, one in self.objects.items():
             if isinstance(one, torch.optim.Optimizer):
                 one.register_step_post_hook(lambda *_, name=name: steps.update([name]))
@@ -49,15 +68,18 @@ class TrainingState:
         self.shard = self._find_shard()
         """This rank's place among the ranks that share a model; empty if it has the whole one."""
         self.buffers = Buffers(dict(self.models()))
-        self._with_extra_state = {
-            f"{path}._extra_state": module
-            for name, model in self.models()
-            for path, module in model.named_modules(prefix=name)
+        modules = [found for name, model in self.models() for found in model.named_modules(prefix=name)]
+        self._in_modules = {
+            f"{path}._extra_state": Value(module.get_extra_state, module.set_extra_state)
+            for path, module in modules
             if type(module).get_extra_state is not nn.Module.get_extra_state
         }
+        """What modules have beside parameters and buffers."""
+        self._metrics = {f"{path}.metric_state": metric for path, module in modules if (metric := as_metric(module))}
+        self._in_modules |= self._metrics
         self.is_sharded = any(is_sharded(one) for _, _, one in self._all_parameters())
         """Whether parameters are sharded: then the objects refer to process groups, and don't outlive these."""
-        self._watched = {} if self.is_sharded else {f"{name}.{key}": one for name, key, one in self._all_parameters()}
+        self._watched = {} if self.is_sharded else self.named_parameters()
         self._versions: list[int] = []
         self._committed_steps: dict[str, int] = {}
         self._backup: list[tuple[nn.Parameter, torch.Tensor]] = []
@@ -72,6 +94,29 @@ class TrainingState:
     def models(self) -> Iterator[tuple[str, nn.Module]]:
         """The models, by name."""
         return ((name, one) for name, one in self.objects.items() if isinstance(one, nn.Module))
+
+    def optimizers(self) -> Iterator[tuple[str, torch.optim.Optimizer]]:
+        """The optimizers, by name."""
+        return ((name, one) for name, one in self.objects.items() if isinstance(one, torch.optim.Optimizer))
+
+    def of_this_rank(self) -> dict[str, Any]:
+        """The objects that may differ by rank, by name. Each has a ``state_dict``."""
+        alike = torch.optim.Optimizer | LRScheduler | torch.amp.GradScaler
+        return {name: one for name, one in self._stateful.items() if not isinstance(one, alike)} | self._metrics
+
+    def is_tensor_parallel(self) -> bool:
+        """Whether a mesh divides parameters in another way than FSDP2, so that ranks compute on the same batch."""
+        if not self.is_sharded:
+            return False
+        from torch.distributed.fsdp import FSDPModule
+
+        modules = (one for _, model in self.models() for one in model.modules() if isinstance(one, FSDPModule))
+        by_fsdp = {id(parameter) for module in modules for parameter in module.parameters()}
+        return any(
+            id(one) not in by_fsdp or not all(placement.is_replicate() for placement in one.placements[:-1])
+            for one in self.all_parameters()
+            if is_sharded(one)
+        )
 
     def _find_shard(self) -> tuple[int, ...]:
         found: dict[str, int] = {}
@@ -115,16 +160,24 @@ class TrainingState:
 
     def begin_step(self) -> None:
         """From now on, parameters may change only by a commit."""
-        self._committed_steps = dict(self._steps)
+        self._committed_steps = dict(self.steps_of_optimizers)
         self._versions = [one._version for one in self._watched.values()]
 
     def changed_parameter(self) -> str:
-        """A parameter that was changed since the step began, or an optimizer that has made a step; empty if none."""
+        """A parameter whose version has changed since the step began; empty if there is none."""
         for (name, one), version in zip(self._watched.items(), self._versions, strict=False):
             if one._version != version:
                 return name
-        # The versions tell nothing about sharded parameters, or about a fused optimizer.
-        return next((name for name, count in self._steps.items() if count != self._committed_steps.get(name, 0)), "")
+        return ""
+
+    def stepped_optimizer(self) -> str:
+        """An optimizer that has made a step since then. The versions show neither a fused nor a sharded one."""
+        counts = self.steps_of_optimizers.items()
+        return next((name for name, count in counts if count != self._committed_steps.get(name, 0)), "")
+
+    def checksums(self) -> dict[str, int]:
+        """Those of this rank's parameters, by their full names."""
+        return {name: checksum(local(one)) for name, one in self.named_parameters().items()}
 
     def gradients(self) -> list[torch.Tensor]:
         """The gradients that backward passes have left."""
@@ -133,7 +186,7 @@ class TrainingState:
     @property
     def optimizer_steps(self) -> int:
         """How many steps all optimizers have made in this process."""
-        return self._steps.total()
+        return self.steps_of_optimizers.total()
 
     def has(self, one: object) -> bool:
         """Whether the state of this object is a part of this one. DDP has the model as its module."""
@@ -146,6 +199,10 @@ class TrainingState:
         """The parameters of all models and optimizers."""
         return (one for _, _, one in self._all_parameters())
 
+    def named_parameters(self) -> dict[str, nn.Parameter]:
+        """The same by their full names."""
+        return {f"{name}.{key}": one for name, key, one in self._all_parameters()}
+
     def _all_parameters(self) -> Iterator[tuple[str, str, nn.Parameter]]:
         return ((name, key, one) for name, parameters in self.parameters.items() for key, one in parameters.items())
 
@@ -155,15 +212,15 @@ class TrainingState:
             yield from model.buffers()
         for _, _, parameter in self._all_parameters():
             yield parameter
-        for one in self.objects.values():
-            if not isinstance(one, nn.Module):
-                yield from (leaf for leaf in tree_leaves(one.state_dict()) if isinstance(leaf, torch.Tensor))
+        for one in self._stateful.values():
+            yield from (leaf for leaf in tree_leaves(one.state_dict()) if isinstance(leaf, torch.Tensor))
 
     # --- packing -------------------------------------------------------------------------------------------
 
     def packed(self) -> dict[str, Any]:
         """The state as tensors and plain data. The tensors are not copied."""
         state: dict[str, Any] = {**self.memory(), **self.other_states(), FLAGS: self.settings.changed_flags()}
+        state[FIRST_SETTINGS] = self.settings.first
         for name, parameters in self.parameters.items():
             state[name + OFFSETS] = offsets(parameters)
         for name, one in self.objects.items():
@@ -174,21 +231,18 @@ class TrainingState:
             if isinstance(one, torch.optim.Optimizer):
                 names = {id(parameter): [model, key] for model, key, parameter in self._all_parameters()}
                 state[name + OPTIMIZED] = [names.get(id(parameter), ["", ""]) for parameter in parameters_of(one)]
-        others = [*self._with_extra_state, *(name for name, _ in self._others())]
-        paths = {name: found for name in others if (found := on_gpu(state[name]))}
+        paths = {name: found for name in (*self._in_modules, *self._stateful) if (found := on_gpu(state[name]))}
         if paths or self._not_on_gpu_yet:
             state[ON_GPU] = {**paths, **self._not_on_gpu_yet}
         return state
 
-    def _others(self) -> Iterator[tuple[str, Any]]:
-        return ((name, one) for name, one in self.objects.items() if not isinstance(one, nn.Module))
-
-    def other_states(self) -> dict[str, Any]:
+    def other_states(self, but: Container[str] = ()) -> dict[str, Any]:
         """The packed states of all objects but models, optimizers and schedules, and the extra states of modules."""
-        known = nn.Module | torch.optim.Optimizer | LRScheduler
-        states = {name: one.state_dict() for name, one in self.objects.items() if not isinstance(one, known)}
-        states |= {name: module.get_extra_state() for name, module in self._with_extra_state.items()}
-        return {name: to_plain(state) for name, state in states.items()}
+        return {
+            name: to_plain(one.state_dict())
+            for name, one in (self._stateful | self._in_modules).items()
+            if name not in but and not isinstance(one, torch.optim.Optimizer | LRScheduler)
+        }
 
     def memory(self) -> dict[str, dict[str, torch.Tensor]]:
         """The memory of the parameters, by their keys in a packed state."""
@@ -199,18 +253,23 @@ class TrainingState:
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Takes over a packed state. Parameters may have arrived in their own `memory`."""
+        if FLAGS not in state:
+            # An earlier Seamark has saved neither flags nor the parameters without a model.
+            state = {**{name: one for name, one in self.memory().items() if name.endswith(WITHOUT_MODEL)}, **state}
+        self.load_models(state, {name: state[name + BUFFERS] for name, _ in self.models()})
+        self._load_others(state)
+        self.settings.set_flags(state.get(FLAGS, {}))
+        self.settings.keep()
+        self.settings.first = state.get(FIRST_SETTINGS) or self.settings.described()
+
+    def load_models(self, memory: Mapping[str, Any], buffers: Mapping[str, Any]) -> None:
+        """Takes over the parameters and buffers of the models, by their names."""
         with torch.no_grad():
             for name, key, parameter in self._all_parameters():
-                if name.endswith(WITHOUT_MODEL) and FLAGS not in state:
-                    continue  # An earlier Seamark has saved neither these, nor flags and extra states.
-                if state[name][key].data_ptr() != local(parameter).data_ptr():
-                    local(parameter).copy_(state[name][key])
+                if memory[name][key].data_ptr() != local(parameter).data_ptr():
+                    local(parameter).copy_(memory[name][key])
         for name, _ in self.models():
-            self.buffers.load(name, state[name + BUFFERS])
-        self._load_others(state)
-        if FLAGS in state:
-            self.settings.set_flags(state[FLAGS])
-        self.settings.keep()
+            self.buffers.load(name, buffers[name])
 
     def follow_models(self) -> None:
         """Moves the loaded states after their models, if the script has changed their device or layout since."""
@@ -227,8 +286,8 @@ class TrainingState:
         # A training may continue in another precision, and then the optimizers follow the parameters.
         saved = (state.get(name, {}).get(key, one) for name, key, one in self._all_parameters())
         same_types = [one.dtype for one in saved] == [one.dtype for one in self.all_parameters()]
-        for name, one in self._others():
-            if isinstance(one, torch.optim.Optimizer):
+        for name, one in self._stateful.items():
+            if isinstance(one, torch.optim.Optimizer) and has_torch_format(state[name]):
                 # The script may have added groups during the training.
                 for group in state[name]["param_groups"][len(one.param_groups) :]:
                     names = [state[name + OPTIMIZED][index] for index in group["params"]]
@@ -236,9 +295,11 @@ class TrainingState:
                 load_exactly(one, state[name], types=same_types, devices=name in moved)
             else:
                 one.load_state_dict(from_plain(state[name], one.state_dict()))
-        if FLAGS in state:
-            for name, module in self._with_extra_state.items():
-                module.set_extra_state(state[name])
+                for parameter, entry in one.state.items() if isinstance(one, torch.optim.Optimizer) else ():
+                    entry.update(sharded_as(entry, parameter))
+        # An earlier Seamark has not saved all of them.
+        for name in self._in_modules.keys() & state.keys():
+            self._in_modules[name].load_state_dict(state[name])
 
     def _layouts(self) -> list[tuple[torch.device, tuple[int, ...]]]:
         return [(one.device, one.stride()) for one in self.all_parameters()]
@@ -255,10 +316,20 @@ def _check(objects: object) -> None:
                 f"build() returned {name!r} in DistributedDataParallel, which communicates: return the model itself, "
                 f"and wrap live.{name} after call.live()"
             )
-        if not hasattr(one, "state_dict"):
+        if type(one).__name__ == "ZeroRedundancyOptimizer":
             raise TypeError(
-                f"build() returned {name!r}, a {type(one).__name__} without state_dict(): return each model or "
-                "optimizer under its own name, and put a tensor or a number into a model, as a parameter or a buffer"
+                f"build() returned {name!r}, a ZeroRedundancyOptimizer, whose step communicates and so can't be "
+                "committed: use a plain optimizer, and fully_shard() to divide its state among the ranks"
+            )
+        if as_value(one) and any(hasattr(leaf, "state_dict") for leaf in tree_leaves(one)):
+            raise TypeError(
+                f"build() returned {name!r}, a {type(one).__name__} with a model, optimizer or schedule in it: return "
+                "each of these under its own name"
+            )
+        if not hasattr(one, "state_dict") and not as_value(one):
+            raise TypeError(
+                f"build() returned {name!r}, a {type(one).__name__} without state_dict(): put numbers and tensors into "
+                f'a dict, as {{"values": {{"{name}": ...}}}}, and change them as live.values["{name}"]'
             )
 
 

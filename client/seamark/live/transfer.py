@@ -166,7 +166,12 @@ def broadcast(tensors: list[torch.Tensor], source: int) -> None:
 def fingerprint(state: object) -> object:
     """A small value that is equal for equal states."""
     skeleton, tensors = pack(state)
-    return skeleton, [_checksum(_bytes_of(tensor)) for tensor in tensors if tensor.numel()]
+    return skeleton, [checksum(tensor) for tensor in tensors]
+
+
+def checksum(tensor: torch.Tensor) -> int:
+    """A number that is equal for equal bits, whatever the device and the memory format."""
+    return _checksum(_bytes_of(tensor)) if tensor.numel() else 0
 
 
 def _send(tensor: torch.Tensor, to: int) -> None:

@@ -1,0 +1,179 @@
+"""A new process gets the parameters of another rank with the same part. This module checks that they are equal."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from seamark.inprocess.exceptions import RestartAbort
+from seamark.live.agreement import Shard
+from seamark.live.group import gather
+from seamark.live.plain import is_sharded, local
+from seamark.live.state import TrainingState
+from seamark.live.transfer import Arrival, fingerprint, send_state
+from seamark.notices import tell_user
+
+TOLERANCE = 1e-4
+"""Different processors may round an update differently. Relative to the norm of a parameter, that is far less."""
+
+CURE = (
+    "Live state gives a new process the parameters of another rank, so it can't keep pipeline stages, experts or "
+    "optimizers that differ by rank: save those with seamark.checkpoints. If the ranks should be equal, "
+)
+
+_wrappers: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
+_watchers: list[weakref.WeakMethod[Callable[[], None]]] = []
+
+
+class RanksDiffer(RestartAbort):
+    """Ends the job. A fault would replace the parameters of one rank with other ones."""
+
+
+def _on_new_submodule(parent: nn.Module, name: str, module: nn.Module | None) -> None:
+    if isinstance(parent, DistributedDataParallel) and name == "module":
+        _wrappers.add(parent)
+        for watcher in _watchers:
+            if method := watcher():
+                method()
+
+
+# DDP's constructor sets its module before it sends the parameters of rank 0 to all ranks.
+nn.modules.module.register_module_module_registration_hook(_on_new_submodule)
+
+
+def before_each_new_ddp(method: Callable[[], None]) -> None:
+    """Calls a method, in place of the one that was given before, as long as its object lives."""
+    _watchers[:] = [weakref.WeakMethod(method)]
+
+
+def wrappers_of(state: TrainingState) -> list[Any]:
+    """The living objects of DistributedDataParallel that have a model of this state."""
+    known = set(map(id, state.all_parameters()))
+    made = (ddp for ddp in _wrappers if hasattr(ddp, "reducer"))
+    return [ddp for ddp in made if not known.isdisjoint(map(id, ddp.module.parameters()))]
+
+
+def first_of(parts: Sequence[Shard], rank: int) -> int:
+    """The first rank that has the same part of the model."""
+    return parts.index(parts[rank])
+
+
+def check_names(state: TrainingState, parts: Sequence[Shard]) -> None:
+    """Refuses ranks whose objects are not built alike. All ranks call this together."""
+    own = {*state.objects, *(f"{name} {list(local(one).shape)}" for name, one in state.named_parameters().items())}
+    told = gather(own)
+    for rank, names in enumerate(told):
+        if odd := names ^ told[first_of(parts, rank)]:
+            raise RanksDiffer(
+                f"build() returns {min(odd)} on only one of the ranks {first_of(parts, rank)} and {rank}. {CURE}"
+                "return the same objects on all ranks"
+            )
+
+
+def make_equal(state: TrainingState, parts: Sequence[Shard], built: Mapping[str, int], *, is_seeded: bool) -> None:
+    """Gives all ranks the first weights of the first rank with their part. All ranks call this together.
+
+    Args:
+        state: a new state, just before its first step.
+        parts: by rank.
+        built: the checksums of the parameters as ``build`` has returned them.
+        is_seeded: whether the script has set a seed. If not, first weights differ by chance, and only the first step
+            shows whether the ranks train them alike.
+
+    Raises:
+        RanksDiffer: neither DDP nor a device mesh says that a differing parameter is the same on all ranks.
+    """
+    rank, parameters = dist.get_rank(), state.named_parameters()
+    told = gather(state.checksums())
+    differing = [_differences(told, parts, other) for other in range(len(parts))]
+    if not any(differing):
+        return
+    replicated = {id(one) for ddp in wrappers_of(state) for one in _reduced_by(ddp)}
+    replicated |= {id(one) for one in parameters.values() if is_sharded(one) and one.device_mesh.size() == len(parts)}
+    replicated |= {id(one) for one in parameters.values() if one.requires_grad and not is_seeded}
+    # A copy of such a parameter, as in an average of the weights, is the same on all ranks too.
+    allowed = {built[name] for name, one in parameters.items() if id(one) in replicated}
+    if refused := next(filter(None, gather([name for name in differing[rank] if built[name] not in allowed])), None):
+        raise RanksDiffer(
+            f"{refused[0]} differs between the ranks before the first step. {CURE}give torch.manual_seed() the same "
+            "number on all ranks in build()"
+        )
+    memory = state.memory(), {name: state.buffers.packed(name) for name, _ in state.models()}
+    for other in (other for other, names in enumerate(differing) if names):
+        if rank == first_of(parts, other):
+            send_state(memory, other)
+        elif rank == other:
+            state.load_models(*Arrival(first_of(parts, other)).state())
+
+
+def check_still_equal(state: TrainingState, parts: Sequence[Shard], step: int, others: Mapping[str, Any]) -> None:
+    """Refuses parameters that have drifted apart, and names the rest that differs. All ranks call this together.
+
+    Args:
+        state: with the buffers as the forward pass has left them.
+        parts: by rank.
+        step: the steps that are done.
+        others: the states of the objects that a new process gets from another rank.
+    """
+    rank, parameters = dist.get_rank(), state.named_parameters()
+    # DDP itself gives all ranks the buffers of rank 0.
+    from_rank_0 = {id(one) for ddp in wrappers_of(state) if ddp.broadcast_buffers for one in ddp.module.buffers()}
+    buffers = {name: one for name, one in state.buffers.named().items() if id(one) not in from_rank_0}
+    named = {name: hash_of(one) for name, one in {**buffers, **others}.items()}
+    sums, rest = zip(*gather((_sums(parameters), named)), strict=True)
+    limits = torch.tensor([_tolerance(one) for one in parameters.values()], device="cpu")
+    for other in range(len(parts)):
+        first, own = sums[first_of(parts, other)], sums[other]
+        if first.shape == own.shape == (len(limits), 2):
+            for index in ((own - first).abs().amax(1) > limits * first[:, 1]).nonzero()[:1]:
+                raise RanksDiffer(
+                    f"{list(parameters)[index]} differs between the ranks {first_of(parts, other)} and {other} after "
+                    f"step {step - 1}. {CURE}compute the loss with the model in DistributedDataParallel, and give all "
+                    "ranks the same learning rate"
+                )
+    odd = sorted({name for other in range(len(parts)) for name in _differences(rest, parts, other)})
+    if rank != 0:
+        return
+    # The statistics of BatchNorm on other ranks are never used for training.
+    if odd_buffers := [name for name in odd if name in buffers and "running_" not in name]:
+        tell_user(
+            f"the buffer {odd_buffers[0]} differs by rank, but a commit or a fault replaces it with that of rank 0: "
+            "to keep one for each rank, return it from build() in a dict"
+        )
+    for name in (name for name in odd if name in others):
+        tell_user(f"{name} differs by rank and is too large to be kept for each: a new process gets another rank's")
+
+
+def hash_of(state: object) -> str:
+    """Equal for equal states, also in other processes."""
+    return repr(fingerprint(local(state) if isinstance(state, torch.Tensor) else state))
+
+
+def _differences(told: Sequence[Mapping[str, object]], parts: Sequence[Shard], rank: int) -> list[str]:
+    first = told[first_of(parts, rank)]
+    return [name for name, value in told[rank].items() if first.get(name, value) != value]
+
+
+def _reduced_by(ddp: Any) -> Iterator[nn.Parameter]:
+    if ddp.process_group.size() == dist.get_world_size():
+        yield from (one for name, one in ddp.module.named_parameters() if name not in ddp.parameters_to_ignore)
+
+
+def _sums(parameters: Mapping[str, nn.Parameter]) -> torch.Tensor:
+    """For each parameter, the sum and the norm of its values."""
+    rows = [torch.empty(0, 2, device="cpu")]
+    for parameter in parameters.values():
+        values = local(parameter)
+        values = (torch.view_as_real(values) if values.is_complex() else values).float()
+        rows.append(torch.stack([values.sum(), values.norm()]).cpu()[None])
+    return torch.cat(rows)
+
+
+def _tolerance(parameter: nn.Parameter) -> float:
+    return max(TOLERANCE, 2 * torch.finfo(parameter.dtype).eps) if parameter.is_floating_point() else TOLERANCE

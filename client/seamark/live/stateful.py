@@ -1,0 +1,65 @@
+"""Gives a ``state_dict`` to what has none: dicts, lists, random number generators, and the metrics of torchmetrics."""
+
+from __future__ import annotations
+
+import random
+import sys
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+
+class Value(NamedTuple):
+    """An object that the script may change anywhere in a step, and differently on each rank."""
+
+    state_dict: Callable[[], Any]
+    load_state_dict: Callable[[Any], object]
+
+
+def as_value(thing: Any) -> Value | None:
+    """Access to the state of a dict, a list or a generator; None for anything else."""
+    if hasattr(thing, "state_dict"):
+        return None
+    if isinstance(thing, dict | list):
+        return Value(lambda: thing, lambda state: _fill(thing, state, set()))
+    if isinstance(thing, torch.Generator):
+        return Value(thing.get_state, thing.set_state)
+    if isinstance(thing, random.Random):
+        return Value(thing.getstate, thing.setstate)
+    if isinstance(thing, np.random.Generator) and isinstance(thing.bit_generator, np.random.PCG64):
+        bits = thing.bit_generator
+        return Value(lambda: bits.state, lambda state: setattr(bits, "state", state))
+    return None
+
+
+def as_metric(module: Any) -> Value | None:
+    """Access to the sums of a metric, which its own ``state_dict`` leaves out; None for another module."""
+    if not issubclass(type(module), getattr(sys.modules.get("torchmetrics"), "Metric", ())):
+        return None
+
+    def load(state: dict[str, Any]) -> None:
+        module.reset()
+        for name, value in state.items():
+            setattr(module, name, value)
+
+    return Value(lambda: {**module.metric_state, "_update_count": module.update_count}, load)
+
+
+def _fill(container: Any, state: Any, filled: set[int]) -> None:
+    """Changes a dict or list in place, and those in a dict too, because the script may have variables for them."""
+    filled.add(id(container))
+    if isinstance(container, list):
+        container[:] = state
+        return
+    before, state = dict(container), dict(state)
+    container.clear()
+    for key, value in state.items():
+        inner = before.get(key)
+        is_alike = any(isinstance(inner, kind) and isinstance(value, kind) for kind in (dict, list))
+        if is_alike and id(inner) not in filled:
+            _fill(inner, value, filled)
+            container[key] = inner
+        else:
+            container[key] = value

@@ -1,0 +1,250 @@
+"""Which training a `CallWrapper.live` means. A job may have several: a sweep, folds, or a second stage.
+
+After a fault, the function begins again and comes to each ``call.live`` once more. A training is recognised by its
+place in the script and by its directory. Each process and the memory of each host have the list of the job's trainings.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pickle
+import secrets
+import shutil
+import socket
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, BinaryIO, NamedTuple
+
+import torch.distributed as dist
+
+from seamark.checkpointing.files import lock, make_directory
+from seamark.checkpointing.places import place_for_saving
+from seamark.environment import JOB
+from seamark.inprocess.exceptions import RestartAbort
+from seamark.live.group import gather
+from seamark.live.random_numbers import get_random_numbers, put_back_random_numbers
+from seamark.live.saved import host_memory
+from seamark.notices import tell_user
+
+LIST = "trainings"
+"""The file in a host's memory with the `Known` trainings."""
+
+LOCK = "job"
+"""The file that the ranks lock while they use a directory. It names their job."""
+
+Place = tuple[int, int]
+"""The number of a wrapped call in the script, and the number of a ``call.live`` in it."""
+
+
+class WrongDirectory(RestartAbort):
+    """Ends the job. Its saved steps would be mixed with those of another training, or be spread over directories."""
+
+
+class Training(NamedTuple):
+    """One training of a job.
+
+    Attributes:
+        number: counted from 0, in the order in which the trainings began.
+        place: where the script asks for it.
+        directory: the absolute path that the script has named; empty if none.
+        earlier_uses: how many earlier trainings of the job have named the same one.
+        first_step: the step at which this job has taken it up; None until that is known.
+        has_ended: whether its loop has come to the last step.
+    """
+
+    number: int
+    place: Place
+    directory: str
+    earlier_uses: int = 0
+    first_step: int | None = None
+    has_ended: bool = False
+
+
+class Known(NamedTuple):
+    """The trainings of a job. Of two lists, that with the higher revision is the newer one."""
+
+    revision: int = 0
+    trainings: tuple[Training, ...] = ()
+    job: str = ""
+    """Describes this run of the job, and no other."""
+
+    def updated(self, training: Training) -> Known:
+        """The list with a new or changed training."""
+        before, after = self.trainings[: training.number], self.trainings[training.number + 1 :]
+        return Known(self.revision + 1, (*before, training, *after), self.job)
+
+
+def identify(known: Sequence[Training], place: Place, directories: Sequence[str]) -> Training:
+    """The training that the ranks mean, which may be a new one.
+
+    Args:
+        known: the trainings that the job has begun.
+        place: where the script is.
+        directories: the absolute paths that the ranks have named; only an empty one if they have named none.
+    """
+    here = [one for one in known if one.place == place]
+    candidates = [
+        *(one for one in here if one.directory in directories),
+        # The script leaves out the trainings that it has finished, so this one has moved up.
+        *(one for one in known if one.directory and one.directory in directories and one.place > place),
+        # The name of the directory is new after a restart, for example because it has the time in it.
+        *(one for one in here if not one.has_ended),
+    ]
+    if candidates:
+        return candidates[0]._replace(place=place)
+    earlier_uses = sum(one.directory == directories[0] for one in known) if directories[0] else 0
+    return Training(len(known), place, directories[0], earlier_uses)
+
+
+@dataclass
+class _Process:
+    """What outlives a wrapped call."""
+
+    known: Known = field(default_factory=Known)
+    locked: dict[str, BinaryIO] = field(default_factory=dict)
+    random_numbers: dict[int, dict[str, Any]] = field(default_factory=dict)
+    """By training: the generators before its first ``build``."""
+
+    def unlock(self) -> None:
+        while self.locked:
+            self.locked.popitem()[1].close()
+
+
+_process = _Process()
+
+
+class OpenTraining:
+    """The training that the ranks ask for, and where its states are. All ranks make it together.
+
+    Attributes:
+        number: as in `Training`.
+        directory: for its checkpoints; empty if none are written.
+        memory: its directory in this host's memory; None if there is none.
+
+    Raises:
+        WrongDirectory: the ranks name different directories, or another running job uses this one.
+    """
+
+    def __init__(self, place: Place, directory: str, *, after_restart: bool) -> None:
+        self._host_memory = host_memory()
+        job = f"{os.environ.get(JOB, 'a job')} (on {socket.gethostname()}, id {secrets.token_hex(4)})"
+        own = max(_process.known, self._read(), Known(job=job))
+        told = gather((own, directory, directory and os.path.abspath(directory)))
+        known: Known = max(one for one, _, _ in told)
+        given = list(dict.fromkeys(name for _, name, _ in told if name)) or [""]
+        paths = list(dict.fromkeys(path for _, _, path in told if path)) or [""]
+        training = identify(known.trainings, place, paths)
+        self.number = training.number
+        self._is_new = training.number == len(known.trainings)
+        # The same relative path is right also on hosts with different working directories.
+        is_as_named = (len(given) == 1 or len(paths) == 1) and training.directory in paths
+        if self._is_new and not is_as_named:
+            raise WrongDirectory(
+                f"the ranks give call.live() different directories, {given[0]} and {given[1]}: name the same one on "
+                "all ranks, without the rank or the time in it"
+            )
+        self.directory = given[0] if is_as_named else training.directory
+        if training.earlier_uses:
+            self.directory = os.path.join(self.directory, f"training-{training.earlier_uses + 1}")
+        self.memory = self._memory_of(training)
+        if self._is_new:
+            _process.unlock()
+        if dist.get_rank() == 0:
+            # A job that has lost all its hosts can't tell their locks from those of another job.
+            self._lock(known.job, is_checked=bool(known.trainings) or not after_restart)
+            if not is_as_named:
+                tell_user(
+                    "after a restart, call.live() got another directory than before. The training goes on in "
+                    f"{self.directory or 'memory only'}: name a directory that stays the same"
+                )
+            if self._is_new and training.earlier_uses:
+                tell_user(
+                    f"an earlier call.live() of this job has used {given[0]}, so this one is another training, which "
+                    f"is saved in {self.directory}. To continue a training, use the same object again"
+                )
+        self._known, self._training = known, training
+
+    def begin(self) -> None:
+        """Notes the training. Call it after a collective, which shows that rank 0 has not refused the directory."""
+        self._lock(self._known.job, is_checked=False)
+        if self.memory:
+            self.memory.mkdir(mode=0o700, exist_ok=True)
+        if self._training not in self._known.trainings:
+            self._known = self._known.updated(self._training)
+        self._write(self._known)
+        if self._is_new:
+            self._free_memory()
+
+    def mark(self, step: int, *, has_ended: bool) -> None:
+        """Notes how far the training is."""
+        first_step = step if self.first_step is None else self.first_step
+        training = self._training._replace(first_step=first_step, has_ended=has_ended)
+        if training != self._training:
+            self._training = training
+            self._write(_process.known.updated(training))
+
+    @property
+    def first_step(self) -> int | None:
+        """The step at which this job has taken up the training; None until `mark` was called."""
+        return self._training.first_step
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether its loop has come to the last step."""
+        return self._training.has_ended
+
+    def repeat_random_numbers(self) -> None:
+        """Gives ``build`` the generators that it had at its first call. The script may have seeded them only once."""
+        put_back_random_numbers(_process.random_numbers.setdefault(self.number, get_random_numbers()))
+
+    def _memory_of(self, training: Training) -> Path | None:
+        if self._host_memory and training.number:
+            return self._host_memory / f"training-{training.number + 1}"
+        return self._host_memory
+
+    def _free_memory(self) -> None:
+        """Removes the states of earlier trainings that a restart does not need, or finds on the disk."""
+        for earlier in self._known.trainings[: self.number]:
+            memory = self._memory_of(earlier)
+            if memory and (earlier.directory or earlier.place[0] < self._training.place[0]):
+                for path in (one for one in memory.glob("*") if not one.name.startswith("training")):
+                    with contextlib.suppress(OSError):  # another rank of this host was faster
+                        shutil.rmtree(path) if path.is_dir() else path.unlink()
+
+    def _read(self) -> Known:
+        with contextlib.suppress(FileNotFoundError):
+            if self._host_memory:
+                return Known(*pickle.loads((self._host_memory / LIST).read_bytes()))
+        return Known()
+
+    def _write(self, known: Known) -> None:
+        _process.known = known
+        # If the memory is full, no state is saved there either, and that is reported.
+        with contextlib.suppress(OSError):
+            if self._host_memory and self._read() != known:
+                new = self._host_memory / f"{LIST}.{dist.get_rank()}"
+                new.write_bytes(pickle.dumps(known))
+                new.replace(self._host_memory / LIST)
+
+    def _lock(self, job: str, *, is_checked: bool) -> None:
+        """Takes a shared lock on the directory. Where it can't be written, or has no locks, nothing is checked."""
+        if not self.directory or self.directory in _process.locked:
+            return
+        with contextlib.suppress(OSError):
+            make_directory(Path(self.directory))
+            path = place_for_saving(Path(self.directory)) / LOCK
+            file = os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o666), "r+b", buffering=0)
+            _process.locked[self.directory] = file
+            is_held = is_checked and lock(file.fileno()) == "held"
+            owner = file.read().decode(errors="replace").strip()
+            if is_held and owner != job:
+                _process.locked.pop(self.directory).close()
+                raise WrongDirectory(
+                    f"the running job {owner} saves its training in {self.directory}: end that job, or name another "
+                    "directory in call.live()"
+                )
+            lock(file.fileno(), shared=True)
+            if owner != job:
+                os.pwrite(file.fileno(), job.ljust(len(owner)).encode(), 0)
