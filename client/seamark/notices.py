@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import json
 import logging
 import os
 import secrets
@@ -14,9 +15,11 @@ from typing import Any
 from seamark.environment import WorkerEnvironment
 from seamark.inprocess.exceptions import MissingEnvironmentError
 from seamark.passwords import without_passwords
+from seamark.shortening import shortened
 
 log = logging.getLogger("seamark")
 
+LONGEST_TEXT = 2_000
 ANSWER_TIMEOUT_MS = 1_000
 AWAY_TIMEOUT_MS = 20
 """For the report of a save if the last message got no answer: a missing agent must not slow the training down."""
@@ -58,7 +61,7 @@ def report_save(
     else:
         _failing.add(name)
         _warn(f"step {step} is not saved: {error}")
-    _send(directory=name, step=step, error=without_passwords(error), part=part, parts=parts, attempt=attempt)
+    _send(directory=name, step=step, error=_sendable(error), part=part, parts=parts, attempt=attempt)
 
 
 def report_found(directory: Path | None, step: int | None) -> None:
@@ -67,7 +70,12 @@ def report_found(directory: Path | None, step: int | None) -> None:
 
 
 def _name(directory: Path | None) -> str:
-    return os.path.abspath(directory) if directory else ""
+    return _sendable(os.path.abspath(directory)) if directory else ""
+
+
+def _sendable(text: str) -> str:
+    """A text for a report. The name of a file may have bytes that are no characters."""
+    return shortened(without_passwords(text), LONGEST_TEXT).encode(errors="replace").decode()
 
 
 def _warn(text: str) -> None:
@@ -94,7 +102,7 @@ def _send(notice: str = "", **save: Any) -> None:
     import zmq
 
     from seamark.protocol.codec import encode
-    from seamark.protocol.messages import SaveReport, SharedState, WorkerHello
+    from seamark.protocol.messages import SharedState, WorkerHello
     from seamark.protocol.sockets import check_address, make_socket
 
     me = worker.job, worker.member, worker.incarnation
@@ -105,8 +113,7 @@ def _send(notice: str = "", **save: Any) -> None:
     ):
         socket.connect(check_address(worker.address))
         # Version 0 changes no shared state, also in a coordinator that knows no notices.
-        message = SharedState(*me, 0, "", notice, SaveReport(**save) if save else None)
-        socket.send_multipart(encode(message), zmq.NOBLOCK)
+        socket.send_multipart(encode(SharedState(*me, 0, json.dumps(save) if save else "", notice)), zmq.NOBLOCK)
         # An agent of any release answers a greeting, and this one has no other effect, because it is not from the
         # worker's own socket. After the answer, neither a later message nor the end of this process can overtake it.
         socket.send_multipart(encode(WorkerHello(*me, os.getpid(), wrapped=False)), zmq.NOBLOCK)

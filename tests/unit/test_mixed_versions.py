@@ -61,8 +61,8 @@ NEW = {
     *("ShardDecision.unix",),
     *("NodeHello.gpus", "NodeGpus", "Roster.gpus"),
     *("CoordinatorStatus.gpus", "GpuUse", "NodeStatus.gpus", "NodeStatus.free_gpus"),
-    *("SharedState.notice", "SharedState.save", "SaveReport"),
-    *("JobStatus.notes", "JobStatus.unsaved", "JobStatus.saved"),
+    *("SharedState.notice",),  # if 0.1.0 drops it, the rank's log still has the warning
+    *("JobStatus.notes", "JobStatus.unsaved", "JobStatus.saved", "SaveReport"),
 }
 """Messages and fields that release 0.1.0 refuses. Whoever sends one asks ``takes_new_fields`` first, or knows otherwise
 that the receiver is newer."""

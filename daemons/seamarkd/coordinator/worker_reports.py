@@ -6,6 +6,8 @@ decides what the end of a worker means for the job.
 
 from __future__ import annotations
 
+import msgspec
+
 from seamark.protocol.messages import (
     AbortJob,
     Acknowledged,
@@ -180,8 +182,8 @@ class WorkerReports:
 
     def shared_state(self, now: float, job: Job, report: SharedState) -> list[Effect]:
         """The workers have changed their shared state (``call.state_dict``), or have a note or a save to report."""
-        if report.notice or report.save:
-            is_news = _take_save(job, report.save) if report.save else add_note(job.notes, report.notice)
+        if report.notice or (report.text and not report.version):
+            is_news = add_note(job.notes, report.notice) if report.notice else _take_save(job, report.text)
             return [persist(job), *self._cluster.notify_followers(job)] if is_news else []
         if report.version <= job.state_version:
             return []
@@ -189,8 +191,12 @@ class WorkerReports:
         return [persist(job)]
 
 
-def _take_save(job: Job, report: SaveReport) -> bool:
-    """Returns whether the job's record has changed."""
+def _take_save(job: Job, text: str) -> bool:
+    """Takes a ``SaveReport`` as JSON. Returns whether the job's record has changed."""
+    try:
+        report = msgspec.json.decode(text, type=SaveReport)
+    except (msgspec.DecodeError, RecursionError):
+        return False
     before = unsaved(job.disks)
     changed = take_report(job.disks, job.incomplete_saves, report)
     if note := outage_note(job.notes, before, report, unsaved(job.disks)):

@@ -198,7 +198,10 @@ class SaveReport(Part, frozen=True):
 
 
 class SharedState(Message, frozen=True):
-    """A worker passes on the job's shared state as JSON, so that the coordinator has a copy if the TCPStore is lost."""
+    """A worker passes on the job's shared state as JSON, so that the coordinator has a copy if the TCPStore is lost.
+
+    Version 0 is no shared state. Its ``text`` may be a ``SaveReport``, which earlier releases pass on or ignore.
+    """
 
     type_id = 27
     direction = "worker -> agent -> coordinator"
@@ -209,10 +212,9 @@ class SharedState(Message, frozen=True):
     text: SharedText
     notice: Text = ""
     """A warning for the user's terminal."""
-    save: SaveReport | None = None
 
     def for_first_release(self) -> Self:
-        return replace(self, notice="", save=None)
+        return replace(self, notice="")
 
 
 class MemberStuck(Message, frozen=True):
