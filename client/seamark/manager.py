@@ -17,6 +17,7 @@ part again. So two replica groups at the same step have equal parameters. They m
 
 from __future__ import annotations
 
+import atexit
 import concurrent.futures
 import logging
 import os
@@ -221,6 +222,8 @@ class Manager:
             raise
 
     def _connect(self, job: str, replica_id: str | None, host: str, lighthouse: str, heartbeat_interval: float) -> None:
+        atexit.register(self._let_go_of_script)
+        self._cleanup.callback(atexit.unregister, self._let_go_of_script)
         self._cleanup.callback(self._context.destroy, linger=0)
         self._cleanup.callback(self._group.close)
         self._cleanup.callback(self._executor.shutdown, wait=True, cancel_futures=True)
@@ -256,6 +259,10 @@ class Manager:
         self._cleanup.callback(self._session.close)
         self._cleanup.callback(self._source.cancel)
         self._page = introduce(self._context) if ADDRESS in os.environ else None
+
+    def _let_go_of_script(self) -> None:
+        """Python never frees what daemon threads hold, and these functions hold the script's globals and open files."""
+        self._state_dict = self._load_state_dict = None
 
     def _find_manager(self) -> str:
         found = self._store.find_manager()

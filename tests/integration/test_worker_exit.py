@@ -190,3 +190,19 @@ def test_a_rank_that_is_killed_after_the_call_writes_its_result(
     assert (tmp_path / "result-1").read_text() == result
     assert (tmp_path / "result-2").read_text() == "None"
     assert (tmp_path / "calls").read_text().count("1") == calls
+
+
+MANAGED = """
+import seamark
+
+results = open("results", "w")
+results.write("complete")
+manager = seamark.Manager(state_dict=lambda: {}, load_state_dict=lambda _: None, min_replica_size=1)
+"""
+
+
+@pytest.mark.usefixtures("own_keepers")
+def test_a_manager_that_is_not_shut_down_keeps_no_file_of_the_script_open(tmp_path: Path) -> None:
+    with standalone(tmp_path, *TORCH, "--nproc-per-node", "1", script=script(tmp_path, MANAGED)) as run:
+        assert run.finish() == 0, run.text() + run.logs()
+    assert (tmp_path / "results").read_text() == "complete"
