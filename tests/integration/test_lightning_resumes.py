@@ -67,6 +67,7 @@ class Training:
     def start(self) -> Any:
         @seamark.unwrapped
         def main(call: seamark.CallWrapper) -> None:
+            call.number = 0  # as in a new process
             quiet = dict.fromkeys(QUIET, False)
             trainer = Trainer(
                 accelerator="cpu", devices=1, default_root_dir=self.home, max_epochs=EPOCHS, **quiet | self.options
@@ -129,7 +130,7 @@ def test_faults_change_no_batch_and_no_validation(tmp_path: Path, calm: dict[int
     training = Training(tmp_path, dict.fromkeys(range(1, STEPS), "raise"), every)
     assert training.run() == calm
     assert training.validated == {4, 8, 12}
-    assert len(list((tmp_path / "seamark-checkpoints").iterdir())) == 2
+    assert len(list((tmp_path / "seamark-checkpoints").glob("*.ckpt"))) == 2
 
 
 @pytest.mark.parametrize("reload", [0, 1])

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import os
+import signal
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from transformers import Trainer, TrainerCallback, TrainingArguments
+from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint
 
 import seamark
+from seamark import preemption
 from seamark.integrations.transformers import train
 
 pytestmark = pytest.mark.inprocess
@@ -27,15 +30,21 @@ class Model(torch.nn.Module):
 
 
 def trained(
-    home: Path, options: dict[str, Any] | None = None, callbacks: Sequence[TrainerCallback] = (), **arguments: Any
+    home: Path,
+    options: dict[str, Any] | None = None,
+    callbacks: Sequence[TrainerCallback] = (),
+    number: int = 0,
+    **arguments: Any,
 ) -> tuple[int, list[float]]:
-    """The last step, and the parameters."""
+    """The last step, and the parameters. ``number`` counts the calls of the script before this one."""
 
     @seamark.unwrapped
     def main(call: seamark.CallWrapper) -> tuple[int, list[float]]:
+        call.number = number
         quiet = {"use_cpu": True, "report_to": "none", "disable_tqdm": True}
         settings = TrainingArguments(str(home), per_device_train_batch_size=2, **quiet, **arguments)
         data = [{"inputs": torch.tensor([float(one)]), "labels": torch.ones(1)} for one in range(8)]
+        torch.manual_seed(0)
         trainer = Trainer(Model(), settings, train_dataset=data, eval_dataset=data, callbacks=[*callbacks])
         step = train(trainer, call, **(options or {})).global_step
         assert trainer.state.global_step == step
@@ -98,3 +107,33 @@ def test_a_torn_checkpoint_that_the_script_gives_is_not_read(tmp_path: Path) -> 
         assert trained(tmp_path, {"resume_from_checkpoint": given}, max_steps=3, save_strategy="no")[0] == 3
     trained(tmp_path, max_steps=1, save_steps=1)
     assert trained(tmp_path, {"resume_from_checkpoint": get_last_checkpoint(tmp_path)}, max_steps=4)[0] == 4
+
+
+def test_each_training_of_a_sweep_has_its_own_state(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    first = trained(tmp_path, max_steps=3, learning_rate=0.1)
+    second = trained(tmp_path, max_steps=3, learning_rate=0.5, number=1)
+    assert second == trained(tmp_path / "alone", max_steps=3, learning_rate=0.5) != first
+    assert "continues" not in caplog.text
+    assert trained(tmp_path, max_steps=3, number=1) == second
+    assert f"continues after step 3, from {tmp_path}/training-2/checkpoint-3" in caplog.text
+    stage = trained(tmp_path, {"resume_from_checkpoint": True}, max_steps=4, number=2)
+    assert stage == trained(tmp_path / "alone", max_steps=4)
+
+
+@pytest.mark.parametrize("fault", ["raise", "term"])
+def test_a_fault_gives_early_stopping_no_more_patience(tmp_path: Path, fault: str) -> None:
+    class Fault(TrainerCallback):
+        def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+            if (fault, state.global_step) == ("raise", 9):
+                raise InterruptedError
+            if (fault, state.global_step) == ("term", 7):
+                os.kill(os.getpid(), signal.SIGTERM)
+
+    def stopped(home: Path, *more: TrainerCallback) -> tuple[int, list[float]]:
+        preemption._sigterm_received = False
+        each_epoch = {"save_strategy": "epoch", "eval_strategy": "epoch", "metric_for_best_model": "loss"}
+        return trained(home, callbacks=[EarlyStoppingCallback(2, 100.0), *more], num_train_epochs=9, **each_epoch)
+
+    with pytest.raises((InterruptedError, SystemExit)):
+        stopped(tmp_path, Fault())
+    assert stopped(tmp_path) == stopped(tmp_path / "calm")

@@ -13,10 +13,14 @@ The training continues from the newest checkpoint that `fit` has written.
 from __future__ import annotations
 
 import inspect
-import logging
-from collections.abc import Mapping
+import os
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
+
+import torch.distributed as dist
 
 try:
     from lightning.pytorch import Callback, LightningModule, Trainer
@@ -30,22 +34,24 @@ from seamark.integrations.lightning_data import (
     begin_next_epoch,
     fetcher_of,
     is_after_last_batch,
-    is_interrupted,
     set_order,
     states_in,
     trained_batches,
 )
+from seamark.integrations.lightning_metrics import metrics_of, restore_metrics
 from seamark.integrations.preemption import a_rank_has_to_end, end_if_told, sigterm_asks_to_save
 from seamark.integrations.saved_steps import newest_of_lightning, outdated_of_lightning
+from seamark.integrations.trainings import directory_of, next_training, tell_of_continuing
 from seamark.live.random_numbers import set_random_numbers
+from seamark.notices import report_save
 from seamark.preemption import take_sigterm_back
 
 KEEP = 2
 """The newest checkpoints that are kept."""
 LOADING = 2**40
 """Added to the number of a batch for the random numbers with which it is loaded."""
-
-log = logging.getLogger("seamark")
+OWN = "seamark"
+"""The key of what `fit` adds to its own checkpoints."""
 
 
 def fit(
@@ -55,7 +61,7 @@ def fit(
     *data: Any,
     directory: str | Path = "",
     every: int = 100,
-    seed: int = 0,
+    seed: int | None = None,
     **options: Any,
 ) -> None:
     """Train from the newest checkpoint in ``directory``, or from the start if there is none.
@@ -68,10 +74,10 @@ def fit(
             epoch are loaded again and left out. A loader with ``state_dict`` that does not shuffle with a generator
             continues from its state instead.
         directory: for checkpoints, on storage that all hosts reach. By default ``seamark-checkpoints`` in the trainer's
-            ``default_root_dir``.
+            ``default_root_dir``. Each further training of the job that names it gets a directory inside it.
         every: the steps of the optimizer between two checkpoints.
         seed: each batch sets the random numbers from this seed, its number and the rank, so that a repeated step gives
-            the same result.
+            the same result. By default it is that of ``seed_everything``, or 0.
         options: further arguments of ``trainer.fit``. The training begins with its ``ckpt_path`` if ``directory`` has
             no checkpoint.
 
@@ -80,44 +86,62 @@ def fit(
     """
     if every < 1:
         raise ValueError(f"every must be 1 or more, not {every}")
+    training = next_training(call)
     place = Path(directory or Path(trainer.default_root_dir, "seamark-checkpoints"))
-    trainer.callbacks.append(SeamarkCallback(call, place, every=every, seed=seed))
-    # Makes the process group. The trainer finds it later.
+    # Makes the process group, which the trainer finds later. Some strategies need the module for that.
+    trainer.strategy.connect(model)
     trainer.strategy.setup_environment()
-    # All ranks have to begin with the same step, also if a host sees new files late.
-    newest = newest_of_lightning(place) if trainer.is_global_zero else None
+    newest = None
     if trainer.is_global_zero:
+        place = directory_of(training, call, place)
+        newest = newest_of_lightning(place)
         given = options.get("ckpt_path")
         given = None if given == "last" else given
         check_first_checkpoint(place, newest, given, "ckpt_path", restarted=has_restarted(call))
-    newest = trainer.strategy.broadcast(newest)
+    # All ranks have to begin with the same step, also if a host sees new files late.
+    place, newest = trainer.strategy.broadcast((place, newest))
     if newest is not None:
         options["ckpt_path"] = str(newest)
         if "weights_only" in inspect.signature(trainer.fit).parameters:
             # Otherwise newer releases refuse hyperparameters that are not plain data, such as a path or a class.
             options.setdefault("weights_only", False)
         if trainer.is_global_zero:
-            log.warning("the training continues from %s", newest)
-    with sigterm_asks_to_save():
+            tell_of_continuing(int(newest.stem.removeprefix("step_")), newest)
+    callback = SeamarkCallback(call, place, every=every, seed=seed, continues=newest is not None)
+    with sigterm_asks_to_save(), callback.attached(trainer):
         trainer.fit(model, *data, **options)
 
 
 class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be installed
-    """Reports each batch, and saves checkpoints, also when a host goes away. `fit` adds it to the trainer."""
+    """Reports each batch, and saves checkpoints, also when a host goes away. `fit` adds it to the trainer.
 
-    def __init__(self, call: CallWrapper, directory: Path, *, every: int, seed: int) -> None:
+    Lightning's loop has two halves: ``advance`` trains on a batch, and ``on_advance_end`` validates and steps the
+    schedules that depend on a metric. A checkpoint is written between them, where no hook is. A training that continues
+    from it begins with the second half, so no validation and no end of an epoch is left out.
+    """
+
+    def __init__(
+        self, call: CallWrapper, directory: Path, *, every: int, seed: int | None, continues: bool = False
+    ) -> None:
         self._call = call
         self._directory = directory
         self._every = every
-        self._seed = seed
+        self._given_seed = seed
+        self._seed = int(os.environ.get("PL_GLOBAL_SEED", "0")) if seed is None else seed
+        self._continues = continues
+        """Whether the checkpoint that the trainer loads is one of this training."""
+        self._loaded: Mapping[str, Any] = {}
+        """What it has under the key `OWN`, until the training has begun."""
+        self._own: dict[str, Any] = {}
+        """The same for the checkpoint that is being written."""
+        self._placeless: list[Any] = []
+        """The ModelCheckpoints for which the script has named no directory."""
         self._batches = 0
         """The batches that this rank has trained on, in all epochs."""
         self._step = 0
         """The steps of the optimizer."""
         self._saved = 0
         """The step of the last checkpoint."""
-        self._is_postponed = False
-        """Whether the next checkpoint waits for the end of a validation or an epoch."""
         self._first_epoch = 0
         """The epoch in which this process begins."""
         self._loaders: list[Mapping[str, Any]] = []
@@ -125,13 +149,70 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
         self._fetcher: Any = None
         """What had the loaders when the training began."""
 
+    @contextmanager
+    def attached(self, trainer: Trainer) -> Iterator[None]:
+        """In this block the callback is part of the trainer, which the script may use for another training later."""
+        self._placeless = [one for one in trainer.checkpoint_callbacks if getattr(one, "dirpath", "") is None]
+        fit_loop, loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
+        trainer.callbacks.append(self)
+        fit_loop.run = partial(self._run, trainer, fit_loop.run)
+        loop.on_advance_end = partial(self._after_batch, trainer, loop.on_advance_end)
+        try:
+            yield
+        finally:
+            trainer.callbacks.remove(self)
+            del fit_loop.run, loop.on_advance_end
+
+    def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        """Called with each checkpoint, also with those of the script."""
+        checkpoint.update(self._own)
+
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: Mapping[str, Any]) -> None:
-        """Called with the whole checkpoint."""
+        """Called with the whole checkpoint, before the callbacks get their states."""
         self._loaders = states_in(checkpoint)
+        self._loaded = checkpoint.get(OWN, {})
+        if not self._continues:
+            return
+        if self._given_seed is None:
+            # Checkpoints without a seed are from a release whose default was 0.
+            self._seed = self._loaded.get("seed", 0)
+            self.on_fit_start(trainer, pl_module)
+        for one in self._placeless:
+            # Each new trainer logs to a new directory. With that one, the callback would forget its best checkpoint.
+            one.dirpath = checkpoint["callbacks"].get(one.state_key, {}).get("dirpath", one.dirpath)
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Called before the trainer asks for its data, which the script may split at random."""
-        set_random_numbers(self._seed, -1, trainer.global_rank)
+        self._set_random_numbers(trainer, -1)
+
+    def _set_random_numbers(self, trainer: Trainer, number: int) -> None:
+        # The ranks of a tensor-parallel group have the same data, and must draw the same numbers.
+        sampling = trainer.distributed_sampler_kwargs or {}
+        set_random_numbers(self._seed, number, sampling.get("rank", trainer.global_rank))
+
+    def _run(self, trainer: Trainer, run: Callable[[], None]) -> None:
+        """Run Lightning's loop. After a checkpoint of `fit`, its first ``advance`` puts back what else was saved."""
+        loop, loaded = trainer.fit_loop.epoch_loop, self._loaded
+        max_steps = loop.max_steps
+
+        def advance(fetcher: Any) -> None:
+            del loop.advance
+            loop.max_steps = max_steps
+            # While these say that it restarts, Lightning leaves out a step of ReduceLROnPlateau.
+            trainer.fit_loop._restarting, loop.val_loop.restarting = loaded["restarting"], False
+            trainer.should_stop = loaded["should_stop"]
+            restore_metrics(trainer, loaded["metrics"][trainer.global_rank % len(loaded["metrics"])])
+
+        if loaded and not 0 <= max_steps < trainer.global_step:
+            loop.advance = advance
+            if max_steps == trainer.global_step:
+                # Otherwise the loop would not begin, and the last validation would be left out.
+                loop.max_steps += 1
+        try:
+            run()
+        finally:
+            loop.max_steps = max_steps
+            vars(loop).pop("advance", None)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Called before the first batch, also when the training continues."""
@@ -147,7 +228,7 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
         states = [] if is_shuffled else self._loaders
         before_epoch = self._batches - in_epoch
         begin_at(trainer, in_epoch, states, lambda taken: self._before_loading(trainer, before_epoch + taken))
-        self._loaders, self._fetcher = [], fetcher_of(trainer)
+        self._loaders, self._loaded, self._fetcher = [], {}, fetcher_of(trainer)
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Called at the begin of an epoch, but not when the training continues within one."""
@@ -160,50 +241,51 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
     def _begin_epoch(self, trainer: Trainer) -> bool:
         """Called before the loaders begin, which take the seeds of their workers, and an order, from random numbers."""
         # Batches have positive numbers.
-        set_random_numbers(self._seed, -1 - trainer.current_epoch, trainer.global_rank)
+        self._set_random_numbers(trainer, -1 - trainer.current_epoch)
         return set_order(trainer, self._seed)
 
     def _before_loading(self, trainer: Trainer, batch: int) -> None:
         """Called before this process loads a batch, except the first one of an epoch."""
-        set_random_numbers(self._seed, LOADING + batch, trainer.global_rank)
+        self._set_random_numbers(trainer, LOADING + batch)
 
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
         """Called before each batch."""
-        set_random_numbers(self._seed, self._batches, trainer.global_rank)
+        self._set_random_numbers(trainer, self._batches)
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
         """Called after each batch."""
         self._batches += 1
-        self._before_loading(trainer, self._batches)
         self._call.ping()
-        if trainer.global_step == self._step:
-            # A checkpoint has no gradients that are still being accumulated.
-            return
-        self._step = trainer.global_step
-        a_host_goes_away = a_rank_has_to_end()
-        if a_host_goes_away or self._has_to_save(trainer):
-            self._save(trainer)
-        if a_host_goes_away:
-            end_if_told(self._step)
+
+    def _after_batch(self, trainer: Trainer, on_advance_end: Callable[[Any], None], fetcher: Any) -> None:
+        # A checkpoint has no gradients that are still being accumulated.
+        if trainer.global_step != self._step:
+            self._step = trainer.global_step
+            a_host_goes_away = a_rank_has_to_end()
+            if a_host_goes_away or self._step - self._saved >= self._every:
+                self._save(trainer)
+            if a_host_goes_away:
+                end_if_told(self._step)
+        self._before_loading(trainer, self._batches)
+        on_advance_end(fetcher)
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Called after a validation, whose random numbers must not count: a training may continue without it."""
+        """Called after a validation, whose random numbers must not count: a checkpoint may be from after it."""
         self._before_loading(trainer, self._batches)
-
-    def _has_to_save(self, trainer: Trainer) -> bool:
-        if self._step - self._saved < self._every:
-            return False
-        # A training that continues from here would leave out the validation. But each step may be followed by one.
-        self._is_postponed = not self._is_postponed and is_interrupted(trainer)
-        return not self._is_postponed
 
     def _save(self, trainer: Trainer) -> None:
         """Write a checkpoint. All ranks call this together."""
+        metrics = [metrics_of(trainer)] * trainer.world_size
+        if trainer.world_size > 1:
+            dist.all_gather_object(metrics, metrics[0])
+        loop = {"restarting": trainer.fit_loop.restarting, "should_stop": trainer.should_stop}
+        self._own = {OWN: {"seed": self._seed, "metrics": metrics, **loop}}
         trainer.save_checkpoint(self._directory / f"step_{self._step:08}.ckpt")
-        self._saved, self._is_postponed = self._step, False
+        self._own, self._saved = {}, self._step
         self._call.saved(self._step)
         if trainer.is_global_zero:
+            report_save(self._directory, self._step)
             for old in outdated_of_lightning(self._directory, KEEP):
                 trainer.strategy.remove_checkpoint(old)

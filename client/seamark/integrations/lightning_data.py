@@ -73,7 +73,7 @@ def trained_batches(trainer: Any) -> tuple[int, int]:
 
 
 def is_after_last_batch(trainer: Any) -> bool:
-    """Whether the checkpoint was written between the last batch of an epoch and the end of this epoch."""
+    """Whether a callback has written the checkpoint between the last batch of an epoch and the end of this epoch."""
     loop = trainer.fit_loop.epoch_loop
     return bool(loop.restarted_on_train_batch_end and loop.batch_progress.is_last_batch)
 
@@ -88,11 +88,6 @@ def begin_next_epoch(trainer: Any) -> None:
     loop.restarting = False
     # What Lightning does when it restarts: the checkpoint was written before this batch was counted.
     loop._batches_that_stepped += 1
-
-
-def is_interrupted(trainer: Any) -> bool:
-    """Whether a validation or the end of the epoch comes after the present batch."""
-    return bool(trainer.is_last_batch or trainer.fit_loop.epoch_loop._should_check_val_fx(fetcher_of(trainer)))
 
 
 def states_in(checkpoint: Mapping[str, Any]) -> list[Mapping[str, Any]]:

@@ -12,7 +12,6 @@ The training continues from the newest complete checkpoint of the trainer.
 
 from __future__ import annotations
 
-import logging
 from pathlib import Path
 from typing import Any
 
@@ -24,9 +23,8 @@ from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.integrations.first_checkpoint import check_first_checkpoint, has_restarted
 from seamark.integrations.preemption import a_rank_has_to_end, end_if_told, sigterm_asks_to_save
 from seamark.integrations.saved_steps import is_torn, newest_of_trainer, remove_torn_random_state
-from seamark.notices import report_found, report_save, tell_user
-
-log = logging.getLogger("seamark")
+from seamark.integrations.trainings import directory_of, next_training, tell_of_continuing
+from seamark.notices import report_save
 
 ENDED = "ended.txt"
 """Names the checkpoint of the last step, until the next job begins: a callback may have stopped the training early."""
@@ -34,6 +32,8 @@ ENDED = "ended.txt"
 
 def train(trainer: Trainer, call: CallWrapper, **options: Any) -> Any:
     """Train from the newest checkpoint in the trainer's ``output_dir``, or from the start if there is none.
+
+    Each further training of the job with the same ``output_dir`` has its checkpoints in a directory inside it.
 
     Args:
         trainer: made in the wrapped function, with the strategy and the interval of its checkpoints.
@@ -50,8 +50,36 @@ def train(trainer: Trainer, call: CallWrapper, **options: Any) -> Any:
     """
     if trainer.args.save_only_model:
         raise ValueError("save_only_model=True: a training can't continue without its optimizer. Set it to False")
-    trainer.add_callback(SeamarkCallback(call))
-    directory = Path(trainer.args.output_dir)
+    training, named = next_training(call), trainer.args.output_dir
+    directory = _as_on_rank_0(directory_of(training, call, Path(named)) if trainer.is_world_process_zero() else None)
+    if directory != Path(named):
+        trainer.args.output_dir = str(directory)
+        if options.get("resume_from_checkpoint") is True:
+            # The script wants to go on from the training before this one.
+            options["resume_from_checkpoint"] = _as_on_rank_0(_newest_before(directory))
+    trainer.add_callback(callback := SeamarkCallback(call))
+    try:
+        return _train(trainer, call, directory, options)
+    finally:
+        trainer.remove_callback(callback)
+        trainer.args.output_dir = named
+
+
+def _as_on_rank_0(value: Any) -> Any:
+    if dist.is_initialized():
+        dist.broadcast_object_list(sent := [value], 0)
+        return sent[0]
+    return value
+
+
+def _newest_before(directory: Path) -> str | None:
+    """The newest checkpoint of the trainings that have had the same ``output_dir`` before this one."""
+    number = int(directory.name.rpartition("-")[2])
+    earlier = [*(directory.with_name(f"training-{one}") for one in range(number - 1, 1, -1)), directory.parent]
+    return next((str(found) for found in map(newest_of_trainer, earlier) if found), None)
+
+
+def _train(trainer: Trainer, call: CallWrapper, directory: Path, options: dict[str, Any]) -> Any:
     if is_torn(options.get("resume_from_checkpoint"), directory):
         del options["resume_from_checkpoint"]
     found: tuple[Path | None, bool] = (None, False)
@@ -65,23 +93,28 @@ def train(trainer: Trainer, call: CallWrapper, **options: Any) -> Any:
         if not restarted:
             (directory / ENDED).unlink(missing_ok=True)
         found = newest, newest is not None and _ended_at(directory) == newest.name
-    if dist.is_initialized():
-        # All ranks have to begin with the same step, also if a host sees new files late.
-        dist.broadcast_object_list(sent := [found], 0)
-        found = sent[0]
-    newest, stopped = found
+    # All ranks have to begin with the same step, also if a host sees new files late.
+    newest, stopped = _as_on_rank_0(found)
     if newest is not None:
         remove_torn_random_state(newest, trainer.args.process_index)
         state = TrainerState.load_from_json(str(newest / "trainer_state.json"))
         if trainer.is_world_process_zero():
-            report_found(directory, state.global_step)
-            # After a fault that is expected, and a job may have many.
-            (log.warning if has_restarted(call) else tell_user)(f"the training continues from {newest}")
+            tell_of_continuing(state.global_step, newest)
+        _restore_callbacks(trainer, state)
         if stopped or _has_ended(state, trainer.args):
             return _load_trained(trainer, state, newest)
         options["resume_from_checkpoint"] = str(newest)
     with sigterm_asks_to_save():
         return trainer.train(**options)
+
+
+def _restore_callbacks(trainer: Trainer, state: TrainerState) -> None:
+    """Give callbacks their saved states, such as the patience that is used up. The trainer does so only on request."""
+    for name, saved in (getattr(state, "stateful_callbacks", None) or {}).items():
+        callbacks = [one for one in trainer.callback_handler.callbacks if type(one).__name__ == name]
+        for callback, one in zip(callbacks, saved if isinstance(saved, list) else [saved], strict=False):
+            for attribute, value in one.get("attributes", {}).items():
+                setattr(callback, attribute, value)
 
 
 def _has_ended(state: TrainerState, arguments: TrainingArguments) -> bool:
@@ -117,7 +150,14 @@ class SeamarkCallback(TrainerCallback):  # type: ignore[misc] # transformers has
         """Called after each step of the optimizer."""
         self._call.ping()
         if a_rank_has_to_end():
-            self._a_host_goes_away = control.should_save = True
+            self._a_host_goes_away = True
+            # A training that continued from here would leave out the evaluation at the end of this epoch.
+            if args.eval_strategy != "epoch" or not float(state.epoch).is_integer():
+                control.should_save = True
+
+    def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        """Called before the evaluation of an epoch."""
+        control.should_save = control.should_save or self._a_host_goes_away
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Called on each rank when it has written its part of a checkpoint."""

@@ -1,0 +1,57 @@
+"""Gives each training of a job checkpoints of its own, also if the script names one directory for all, as a sweep may.
+
+A training is known by its place in the script: the wrapped call, and the trainings before it in that call. The first
+one that names a directory gets it, and later ones get ``training-2``, ``training-3`` and so on inside it.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from weakref import WeakKeyDictionary
+
+from seamark.environment import JOB
+from seamark.inprocess.call_wrapper import CallWrapper
+from seamark.integrations.first_checkpoint import has_restarted
+from seamark.notices import report_found, tell_user
+
+LIST = "trainings.txt"
+"""The job's name, then its trainings in this directory. A replacement leaves out calls, so it can't count them."""
+
+_begun: WeakKeyDictionary[CallWrapper, list[int]] = WeakKeyDictionary()
+"""For each call, the iteration of each training that it has begun."""
+_named: set[Path] = set()
+
+
+def next_training(call: CallWrapper) -> str:
+    """The name of the training that begins now. Each rank calls this once for each training."""
+    iterations = _begun.setdefault(call, [])
+    iterations.append(call.iteration)
+    return f"call {call.number + 1}, training {iterations.count(call.iteration)}"
+
+
+def directory_of(training: str, call: CallWrapper, named: Path) -> Path:
+    """Where a training has its checkpoints if the script has named this directory. Only rank 0 calls this."""
+    file, job = named.absolute() / LIST, os.environ.get(JOB, "")
+    is_known = (has_restarted(call) or file in _named) and file.exists()
+    lines = file.read_text().splitlines() if is_known else []
+    _named.add(file)
+    if lines[:1] != [job]:
+        lines = [job]
+    if training not in lines:
+        lines.append(training)
+        named.mkdir(parents=True, exist_ok=True)
+        (new := file.with_suffix(".new")).write_text("\n".join(lines))
+        new.replace(file)
+    number = lines.index(training)
+    if number == 1:
+        return named
+    own = named / f"training-{number}"
+    tell_user(f"{named} has the checkpoints of an earlier training of this job, so the next one uses {own}")
+    return own
+
+
+def tell_of_continuing(step: int, checkpoint: Path) -> None:
+    """Say on the terminal that a training does not begin anew."""
+    report_found(checkpoint.parent, step)
+    tell_user(f"the training continues after step {step}, from {checkpoint}")
