@@ -85,7 +85,8 @@ def test_a_failure_is_reported_first_and_the_next_worker_waits_only_for_what_is_
             await session.start("worker", path, str(port))
             exited = await session.next_exit()
             assert (exited.status, running(exited.pid)) == (3, True)
-            assert await session.client.stop(0, final=False) == []
+            if not held:
+                assert await session.client.stop(0, final=False) == []
             following = session.script("import os; print(os.path.exists('freed'))", "next.py")
             await session.start("next", following)
             if held:
@@ -190,6 +191,24 @@ def test_a_rank_that_is_killed_after_the_call_writes_its_result(
     assert (tmp_path / "result-1").read_text() == result
     assert (tmp_path / "result-2").read_text() == "None"
     assert (tmp_path / "calls").read_text().count("1") == calls
+
+
+ON_A_PORT = """
+import os, socket, sys, threading, time
+server = socket.create_server(("", int(os.environ["MASTER_PORT"]))).detach()
+# The kernel closes the port only after it has freed the memory, and by then /proc shows no descriptors.
+memory = b"x" * 300_000_000
+threading.Thread(target=lambda held: time.sleep(100), args=[memory], daemon=True).start()
+sys.exit(0 if os.environ["SEAMARK_GENERATION"] == "2" else 4)
+"""
+
+
+@pytest.mark.usefixtures("own_keepers")
+def test_a_restart_finds_the_port_of_the_failed_worker_free(tmp_path: Path) -> None:
+    options = ("--nproc-per-node", "1", "--preload", "none", "--restart-policy", "any-failed")
+    with standalone(tmp_path, *options, script=script(tmp_path, ON_A_PORT)) as run:
+        assert run.finish() == 0, run.text() + run.logs()
+        assert "Address already in use" not in run.logs()
 
 
 MANAGED = """

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from .marks import marked
 from .preload import has_gpu
-from .processes import stat_fields
+from .processes import is_dying, stat_fields
 from .records import Record
 
 EXIT_TIMEOUT = "SEAMARK_EXIT_TIMEOUT"
@@ -75,7 +75,9 @@ class Ending:
         pid = self.record.pid
         try:
             has_children = any(mark == self.record.mark and other != pid for other, mark in marked().items())
-            return has_gpu() or has_children or bool(_written_files(pid)) or _has_fixed_port(pid)
+            holds = has_gpu() or has_children or bool(_written_files(pid)) or _has_fixed_port(pid)
+            # Asked last: /proc shows no descriptors of a process that exits, although they are still open.
+            return holds or is_dying(pid)
         except OSError:
             return True
 

@@ -380,13 +380,12 @@ class Keeper:
     def _advance_stop(self, stop: Stop, now: float) -> bool:
         """Returns whether the stop is complete and the keeper has to end."""
         stop.asked |= self._endings.keys()
-        workers, below, failed = self._records.workers(), self._descendants(), self._failed_endings()
-        if stop.final:
-            workers |= failed
-        elif below is not None:
-            # A restart does not wait for them here, but at the gate of the next workers.
-            below = {pid: group for pid, group in below.items() if group not in failed}
-        alive = Alive(workers, self._records.stores(), below)
+        # A restart waits for all that are in the way, because a new rank on another host could find an old one's store.
+        awaited = {pid for pid in self._failed_endings() if stop.final or self._endings[pid].is_in_the_way()}
+        below = self._descendants()
+        if below is not None:
+            below = {pid: below[pid] for pid in below.keys() - (self._failed_endings() - awaited)}
+        alive = Alive(self._records.workers() | awaited, self._records.stores(), below)
         if not stop.over(now, alive):
             send_signals(stop.signals(now, alive))
             return False
