@@ -153,15 +153,19 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
     def attached(self, trainer: Trainer) -> Iterator[None]:
         """In this block the callback is part of the trainer, which the script may use for another training later."""
         self._placeless = [one for one in trainer.checkpoint_callbacks if getattr(one, "dirpath", "") is None]
-        fit_loop, loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
         trainer.callbacks.append(self)
-        fit_loop.run = partial(self._run, trainer, fit_loop.run)
-        loop.on_advance_end = partial(self._after_batch, trainer, loop.on_advance_end)
         try:
             yield
         finally:
             trainer.callbacks.remove(self)
-            del fit_loop.run, loop.on_advance_end
+            vars(trainer.fit_loop).pop("run", None)
+            vars(trainer.fit_loop.epoch_loop).pop("on_advance_end", None)
+
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        """Called before the checkpoint is loaded."""
+        fit_loop, loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
+        fit_loop.run = partial(self._run, trainer, partial(type(fit_loop).run, fit_loop))
+        loop.on_advance_end = partial(self._after_batch, trainer, partial(type(loop).on_advance_end, loop))
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         """Called with each checkpoint, also with those of the script."""
