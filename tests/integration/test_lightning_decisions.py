@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import signal
@@ -165,3 +166,24 @@ def test_the_seed_of_the_script_counts(tmp_path: Path, monkeypatch: pytest.Monke
     first = trained(1, "first")
     assert trained(2, "second") != first
     assert trained(2, "first") == first, "a training that continues keeps its seed"
+
+
+def test_a_trainer_may_train_a_second_stage(tmp_path: Path) -> None:
+    def stages(call: seamark.CallWrapper | None, faults: Faults) -> Any:
+        trainer = Trainer(**QUIET, logger=False, enable_checkpointing=False, num_sanity_val_steps=0)
+        model, data = Model(faults), (DataLoader(SAMPLES, 4), DataLoader(SAMPLES, 8))
+        for epochs in (1, 3):
+            trainer.fit_loop.max_epochs = epochs
+            fit(trainer, call, model, *data, directory=tmp_path, every=1) if call else trainer.fit(model, *data)
+        return model.layer.weight.tolist(), [one.scheduler.state_dict() for one in trainer.lr_scheduler_configs]
+
+    @seamark.unwrapped
+    def main(faults: Faults, call: seamark.CallWrapper) -> Any:
+        call.number = 0
+        return stages(call, faults)
+
+    faults, result = Faults("raise"), None
+    while result is None:
+        with contextlib.suppress(InterruptedError):
+            result = main(faults)
+    assert result == stages(None, Faults())

@@ -208,7 +208,8 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
             restore_metrics(trainer, loaded["metrics"][trainer.global_rank % len(loaded["metrics"])])
 
         if loaded and not 0 <= max_steps < trainer.global_step:
-            loop.advance = advance
+            # After an earlier training of this trainer, the epoch would count as validated.
+            loop.advance, loop.val_loop._has_run = advance, False
             if max_steps == trainer.global_step:
                 # Otherwise the loop would not begin, and the last validation would be left out.
                 loop.max_steps += 1
