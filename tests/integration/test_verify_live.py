@@ -11,7 +11,7 @@ pytestmark = pytest.mark.inprocess
 
 FROM_MEMORY = "0 steps repeated\nrank 1 killed"
 EQUAL = {
-    "for_days": (FROM_MEMORY, "in the first 24 steps", "buffers"),
+    "for_days": (FROM_MEMORY, "in the first 24 steps", "saves every 6 steps, not every 1000"),
     "mixed_precision": (FROM_MEMORY, "in all 20 steps", "tracked values"),
     "gan": (FROM_MEMORY,),
     "two_optimizers": (FROM_MEMORY, "in all 20 steps"),

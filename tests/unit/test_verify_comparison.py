@@ -37,7 +37,7 @@ def killed(noise: float = 0.0) -> Trace:
     """The script saves every 5 steps."""
     parts = [range(1, 12), range(11, 14), range(11, 17), range(16, STEPS + 1)]
     ranks = {rank: [step(n, kills, noise) for kills, part in enumerate(parts) for n in part] for rank in (0, 1)}
-    return Trace(ranks, KILLS, Stop("end"))
+    return Trace(ranks, KILLS, Stop("end"), world_size=2)
 
 
 def at(run: Trace, rank: int, kills: int, number: int) -> Step:
@@ -77,7 +77,7 @@ def test_trainings_that_begin_with_equal_parameters_are_told_apart() -> None:
 def test_repeated_steps_are_equal_and_counted() -> None:
     found = verdict(killed())
     assert (found.is_equal, found.may_be_chance, found.lines[0]) == (True, False, "EQUAL bit by bit, in all 20 steps.")
-    assert kill_lines(killed(), 2, found) == [
+    assert kill_lines(killed(), found) == [
         "rank 0 killed in step 12: went on with step 11, 1 step repeated",
         "rank 1 killed in step 14: went on with step 11, 3 steps repeated",
         "all ranks killed in step 17: went on with step 16, 1 step repeated",
@@ -90,7 +90,7 @@ def test_the_earliest_difference_of_any_rank_is_named() -> None:
     at(run, 1, 1, 11).before["lr"] = plain(0.2)
     found = verdict(run)
     assert found.lines[0] == "DIFFERENT: lr is 0.2 with kills, and 0.1 without (rank 1, step 11)."
-    assert (found.is_equal, found.may_be_chance, len(kill_lines(run, 2, found))) == (False, True, 1)
+    assert (found.is_equal, found.may_be_chance, len(kill_lines(run, found))) == (False, True, 1)
 
 
 def test_beginning_again_is_no_success_although_all_bits_are_equal() -> None:

@@ -70,13 +70,16 @@ def main(directory: str, script: str, *arguments: str) -> None:
     else:
         sys.meta_path.insert(0, AfterTorch(begin))
     sys.argv = [script, *arguments]
+    # The script stays ``__main__`` after its end, as under Python: its files may refer to its classes.
+    module = sys.modules["__main__"] = ModuleType("__main__")
     try:
         if plan.module:
-            runpy.run_module(script, run_name="__main__", alter_sys=True)
+            runpy._run_module_as_main(script)  # type: ignore[attr-defined]
         else:
             if not sys.flags.safe_path:
                 sys.path[0] = os.path.dirname(os.path.realpath(script))
-            runpy.run_path(script, run_name="__main__")
+            module.__file__ = script
+            exec(compile(Path(script).read_bytes(), script, "exec", dont_inherit=True), vars(module))
     except SystemExit as end:
         if end.code:
             raise

@@ -73,9 +73,10 @@ class Probe:
             given.apply_defaults()
             if given.arguments["directory"]:
                 self._guard.before_write(given.arguments["directory"])
-            if self._plan.kills:
-                # A save is complete when the next one begins. So each kill finds one, whatever the script has chosen.
-                given.arguments["every"] = min(given.arguments["every"], (self._plan.kills[0].step - 1) // 2)
+            # A save is complete when the next one begins. So each kill finds one, whatever the script has chosen.
+            if self._plan.kills and (every := (self._plan.kills[0].step - 1) // 2) < given.arguments["every"]:
+                self._files.put("every", (every, given.arguments["every"]))
+                given.arguments["every"] = every
             made = original(*given.args, **given.kwargs)
             self._live = weakref.ref(made)
             return made

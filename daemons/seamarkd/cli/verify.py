@@ -178,8 +178,7 @@ def _verify(runs: Runs, scratch: Scratch) -> int:
         )
         _say(*runs.notes, f"NOT SHOWN: the script has ended after {steps} optimizer steps.", cure)
         return FAILED
-    ranks = reference.world_size
-    kills = plan_kills(steps, ranks)
+    kills = plan_kills(steps, reference.world_size)
     killed = runs.run("killed", "run with kills", kills, "undisturbed")
     failure = runs.failure
     verdict = judge(reference, killed, kills, failure, Tolerance())
@@ -188,7 +187,7 @@ def _verify(runs: Runs, scratch: Scratch) -> int:
         if runs.failure:
             return _without_result(runs, scratch)
         verdict = judge(reference, killed, kills, failure, tolerance_of(reference, second))
-    _say(*runs.notes, *kill_lines(killed, ranks, verdict), *verdict.lines)
+    _say(*runs.notes, *kill_lines(killed, verdict), *verdict.lines)
     return SUCCEEDED if verdict.is_equal else FAILED
 
 
