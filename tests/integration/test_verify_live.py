@@ -20,9 +20,23 @@ EQUAL = {
     "fsdp": (),
     "own_seed": (FROM_MEMORY,),
     "tensor_parallel": (),
+    "sweep": (FROM_MEMORY, "in all 24 steps"),
+    "best_in_a_dict": (FROM_MEMORY, "21 tracked values", "4 saved values"),
+    "generator": (FROM_MEMORY, "tracked value"),
+    "hidden_state": (FROM_MEMORY, "1 tracked value"),
+    "unfreezing": (FROM_MEMORY,),
+    "skipped_steps": (FROM_MEMORY, "in all 20 steps"),
+    "fake_group": (FROM_MEMORY,),
+    "nested_optimizer_state": (FROM_MEMORY,),
+    "shuffled_stream": (FROM_MEMORY, "note: the state of the loader of Stream does not restore its batches"),
 }
 REFUSED = {
     "step_outside_commit": (3, "model.0.weight was changed outside of live.commit()"),
+    "pipeline": (3, "model.weight differs between the ranks"),
+    "zero": (1, "a ZeroRedundancyOptimizer, whose step communicates"),
+    "load_after_live": (3, "model.0.weight was changed between call.live() and step 0"),
+    "ema_not_in_build": (3, "changes a Sequential that build() does not return"),
+    "directory_by_process": (3, "the ranks give call.live() different directories"),
 }
 
 

@@ -18,7 +18,7 @@ WITH_CHECKPOINTS = {
     "forgotten_buffers": "DIFFERENT: buffer Sequential.2.running_mean",
     "forgotten_ema wrapped": "DIFFERENT: parameter 0.weight of the Sequential from with_checkpoints.py:",
     "forgotten_random_numbers": "DIFFERENT: parameter Sequential.0.weight differs",
-    "forgotten_step": "DIFFERENT: the last step of rank 0 is 24 with kills, and 20 without",
+    "forgotten_step": "DIFFERENT: rank 0 ends after 24 steps with kills, and 20 without",
     "not_deterministic_and_forgotten_optimizer": "DIFFERENT: AdamW's exp_avg of Sequential.0.weight is missing",
     "no_seed": "NOT SHOWN: two runs without kills differ so much",
     "cannot_load": "FAILED after the kill:\njob killed failed: rank",

@@ -30,12 +30,12 @@ def step(number: int, kills: int = 0, noise: float = 0.0) -> Step:
 
 
 def calm(noise: float = 0.0) -> Trace:
-    return Trace({rank: [step(n, 0, noise) for n in range(1, STEPS + 1)] for rank in (0, 1)}, [], Stop("end"))
+    return Trace({rank: [step(n, 0, noise) for n in range(STEPS)] for rank in (0, 1)}, [], Stop("end"))
 
 
 def killed(noise: float = 0.0) -> Trace:
     """The script saves every 5 steps."""
-    parts = [range(1, 12), range(11, 14), range(11, 17), range(16, STEPS + 1)]
+    parts = [range(11), range(10, 13), range(10, 16), range(15, STEPS)]
     ranks = {rank: [step(n, kills, noise) for kills, part in enumerate(parts) for n in part] for rank in (0, 1)}
     return Trace(ranks, KILLS, Stop("end"), world_size=2)
 
@@ -51,7 +51,7 @@ def verdict(run: Trace, tolerance: Tolerance = EXACT, reference: Trace | None = 
 @pytest.mark.parametrize("steps", [*range(10, 60), 1000])
 def test_kills_are_in_the_second_half_with_a_step_between_them(steps: int) -> None:
     first, second, third = (kill.step for kill in plan_kills(steps, 4))
-    assert steps // 2 < first <= second - 2 <= third - 4 <= steps - 4
+    assert steps // 2 <= first <= second - 2 <= third - 4 < steps - 4
     assert [kill.ranks for kill in plan_kills(steps, 4)] == [(0,), (3,), (0, 1, 2, 3)]
     assert [kill.ranks for kill in plan_kills(steps, 1)] == [(0,), (0,)]
 
@@ -78,23 +78,23 @@ def test_repeated_steps_are_equal_and_counted() -> None:
     found = verdict(killed())
     assert (found.is_equal, found.may_be_chance, found.lines[0]) == (True, False, "EQUAL bit by bit, in all 20 steps.")
     assert kill_lines(killed(), found) == [
-        "rank 0 killed in step 12: went on with step 11, 1 step repeated",
-        "rank 1 killed in step 14: went on with step 11, 3 steps repeated",
-        "all ranks killed in step 17: went on with step 16, 1 step repeated",
+        "rank 0 killed in step 11: went on with step 10, 1 step repeated",
+        "rank 1 killed in step 13: went on with step 10, 3 steps repeated",
+        "all ranks killed in step 16: went on with step 15, 1 step repeated",
     ]
 
 
 def test_the_earliest_difference_of_any_rank_is_named() -> None:
     run = killed()
-    at(run, 0, 2, 11).before["weight"] = at(run, 0, 1, 12).after["weight"] = tensor(0.0)
-    at(run, 1, 1, 11).before["lr"] = plain(0.2)
+    at(run, 0, 2, 10).before["weight"] = at(run, 0, 1, 11).after["weight"] = tensor(0.0)
+    at(run, 1, 1, 10).before["lr"] = plain(0.2)
     found = verdict(run)
-    assert found.lines[0] == "DIFFERENT: lr is 0.2 with kills, and 0.1 without (rank 1, step 11)."
+    assert found.lines[0] == "DIFFERENT: lr is 0.2 with kills, and 0.1 without (rank 1, step 10)."
     assert (found.is_equal, found.may_be_chance, len(kill_lines(run, found))) == (False, True, 1)
 
 
 def test_beginning_again_is_no_success_although_all_bits_are_equal() -> None:
-    run = Trace({0: [*calm().ranks[0][:11], step(1, 1)]}, KILLS[:1], Stop("again"))
+    run = Trace({0: [*calm().ranks[0][:11], step(0, 1)]}, KILLS[:1], Stop("again"))
     found = verdict(run)
     assert (found.is_equal, found.may_be_chance, found.lines[0][:9]) == (False, False, "NO RESUME")
 
@@ -107,7 +107,7 @@ def test_a_run_without_all_its_kills_shows_nothing() -> None:
 def test_a_rank_that_ends_early_differs() -> None:
     run = killed()
     run.ranks[1].pop()
-    assert verdict(run).lines[0] == "DIFFERENT: the last step of rank 1 is 19 with kills, and 20 without."
+    assert verdict(run).lines[0] == "DIFFERENT: rank 1 ends after 19 steps with kills, and 20 without."
 
 
 def test_a_failure_is_no_success() -> None:
@@ -118,7 +118,7 @@ def test_noise_is_tolerated_but_no_other_learning_rate() -> None:
     tolerance, run = tolerance_of(calm(), calm(noise=0.01)), killed(noise=0.03)
     assert verdict(run, tolerance).lines[0].startswith("EQUAL within the tolerance")
     assert not verdict(killed(noise=0.1), tolerance).is_equal
-    at(run, 0, 1, 12).before["lr"] = plain(0.10001)
+    at(run, 0, 1, 11).before["lr"] = plain(0.10001)
     assert verdict(run, tolerance).lines[0].startswith("DIFFERENT: lr")
 
 
@@ -137,7 +137,7 @@ def test_a_time_is_left_out_and_named() -> None:
     assert (found.lines[0][:16], found.lines[-1][-9:]) == ("EQUAL bit by bit", " seconds.")
 
 
-@pytest.mark.parametrize(("changes_in", "differs"), [(range(STEPS + 1), True), ([5, 10], False)])
+@pytest.mark.parametrize(("changes_in", "differs"), [(range(STEPS + 1), True), ([4, 9], False)])
 def test_another_model_counts_only_when_it_has_just_changed(changes_in: range | list[int], differs: bool) -> None:
     reference, run = calm(), killed()
     for one in [*reference.ranks[0], *run.ranks[0]]:

@@ -51,9 +51,9 @@ def plan_kills(steps: int, ranks: int) -> list[Kill]:
 
     A kill before the backward pass finds what a repeated step does twice. One at the update finds what is left out.
     """
-    first = steps * 55 // 100 + 1
-    second = max(first + 2, steps * 68 // 100 + 1)
-    third = max(second + 2, steps * 80 // 100 + 1)
+    first = steps * 55 // 100
+    second = max(first + 2, steps * 68 // 100)
+    third = max(second + 2, steps * 80 // 100)
     kills = [Kill((0,), first, "backward"), Kill((ranks - 1,), second, "update")]
     return kills if ranks == 1 else [*kills, Kill(tuple(range(ranks)), third, "update")]
 
@@ -94,7 +94,7 @@ def pairs(reference: Trace, run: Trace) -> Iterator[Pair]:
                 continue
             for name in twin.before | step.before:
                 yield Pair(name, twin.before.get(name), step.before.get(name), rank, step, is_first)
-            earlier = {} if is_first or step.number == 1 else known[step.number - 1].after
+            earlier = {} if is_first or not step.number else known[step.number - 1].after
             for name, value in (step.after | twin.after).items():
                 # A model that is neither trained nor tracked may be a copy that the script fills before each use. So it
                 # counts only when it has just changed, as an average of the weights does in each step.
@@ -147,10 +147,9 @@ def typical_step(reference: Trace) -> float:
 
 def resumed_at(run: Trace, kills: int) -> int | None:
     """The earliest step with which a rank went on after so many kills; None if none made another step."""
-    firsts = (next((step.number for step in steps if step.kills == kills), None) for steps in run.ranks.values())
-    return min(filter(None, firsts), default=None)
+    return min((step.number for steps in run.ranks.values() for step in steps if step.kills == kills), default=None)
 
 
-def last_steps(run: Trace) -> dict[int, int]:
-    """By rank, the number of its last step."""
-    return {rank: steps[-1].number for rank, steps in run.ranks.items() if steps}
+def lengths(run: Trace) -> dict[int, int]:
+    """By rank, the steps of its training. Repeated ones count once."""
+    return {rank: steps[-1].number + 1 for rank, steps in run.ranks.items() if steps}

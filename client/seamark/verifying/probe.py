@@ -44,8 +44,8 @@ class Probe:
         self._live: Callable[[], Any] = lambda: None
         self._attempt: object = ()
         """Changes with each call of a wrapped function."""
-        self._done = 0
-        """The number of the last step."""
+        self._step = 0
+        """The number of the present or next step."""
         self._is_located = False
         self._kills = 0
         """Those that have happened before this attempt."""
@@ -74,7 +74,7 @@ class Probe:
             if given.arguments["directory"]:
                 self._guard.before_write(given.arguments["directory"])
             # A save is complete when the next one begins. So each kill finds one, whatever the script has chosen.
-            if self._plan.kills and (every := (self._plan.kills[0].step - 1) // 2) < given.arguments["every"]:
+            if self._plan.kills and (every := self._plan.kills[0].step // 2) < given.arguments["every"]:
                 self._files.put("every", (every, given.arguments["every"]))
                 given.arguments["every"] = every
             made = original(*given.args, **given.kwargs)
@@ -100,7 +100,7 @@ class Probe:
         if not self._is_rank():
             return
         if not self._open:
-            if self._is_located and self._done >= self._plan.steps:
+            if self._is_located and self._step >= self._plan.steps:
                 self._meet("end", MEETING)
                 self._finish("limit")
                 threading.Event().wait()
@@ -118,20 +118,19 @@ class Probe:
         if all(before.get(name) == value for name, value in after.items() if value.kind == "parameter"):
             # This is no step of the training. torch.distributed.checkpoint makes one to get an optimizer's state.
             return
-        if self._is_located:
-            self._done += 1
-        else:
+        if not self._is_located:
             reference = RunFiles(Path(self._plan.reference)).steps(self._rank)
-            self._done, self._is_located = locate(before, reference, self._plan.kills[self._kills - 1].step), True
-        self._files.add(self._rank, Step(self._done, self._kills, before, after))
-        self._files.put("progress", self._done)
-        if self._kills and self._done == 1:
+            self._step, self._is_located = locate(before, reference, self._plan.kills[self._kills - 1].step), True
+        self._files.add(self._rank, Step(self._step, self._kills, before, after))
+        if self._kills and not self._step:
             self._stop(Stop("again"))
+        self._step += 1
+        self._files.put("progress", self._step)
 
     def _reach(self, moment: Moment) -> None:
         """Kills this rank if it is time. A step without a backward pass has its kill at the update."""
         kill = self._next_kill if self._is_rank() and self._is_located else None
-        if kill is None or self._done + 1 < kill.step or moment not in (kill.moment, "update"):
+        if kill is None or self._step < kill.step or moment not in (kill.moment, "update"):
             return
         self._next_kill = None
         # With all ranks at the same point, each verification of a script has the same result.

@@ -39,7 +39,7 @@ class Step(Struct):
     """The state of one rank around one step of an optimizer.
 
     Attributes:
-        number: from 1, as in the run without kills.
+        number: from 0, as in the run without kills.
         kills: that have happened before it.
     """
 

@@ -14,7 +14,7 @@ import click
 
 from seamark.environment import CHECKPOINT_DIR
 from seamark.shortening import listed
-from seamark.verifying.comparison import FEWEST_STEPS, Tolerance, last_steps, plan_kills, tolerance_of
+from seamark.verifying.comparison import FEWEST_STEPS, Tolerance, lengths, plan_kills, tolerance_of
 from seamark.verifying.guard import has_landlock
 from seamark.verifying.records import Plan
 from seamarkd.cli.errors import CommandError
@@ -166,7 +166,7 @@ def _check_options(script: str, of_run: dict[str, Any]) -> None:
 
 def _verify(runs: Runs, scratch: Scratch) -> int:
     reference = runs.run("undisturbed", "run without kills")
-    steps = min(last_steps(reference).values(), default=0)
+    steps = min(lengths(reference).values(), default=0)
     if runs.failure:
         return _without_result(runs, scratch)
     if steps < FEWEST_STEPS:

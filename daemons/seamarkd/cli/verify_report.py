@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from seamark.shortening import listed, shortened
-from seamark.verifying.comparison import Pair, Tolerance, first_difference, last_steps, pairs, resumed_at, typical_step
+from seamark.verifying.comparison import Pair, Tolerance, first_difference, lengths, pairs, resumed_at, typical_step
 from seamark.verifying.records import Kill, Trace, Value
 
 ROUNDING = 1e-5
@@ -45,16 +45,16 @@ def judge(reference: Trace, run: Trace, planned: Sequence[Kill], failure: list[s
     if is_again:
         lines = [
             "NO RESUME: after the kill, the training began again with the parameters of its first step.",
-            f"The script loads no checkpoint, or has saved none in its first {planned[done - 1].step - 1} steps. If it "
+            f"The script loads no checkpoint, or has saved none in its first {planned[done - 1].step} steps. If it "
             "saves less often, raise --steps to twice the steps between two saves.",
         ]
         return Verdict(lines, may_be_chance=difference is not None)
     if failure:
         return Verdict([f"FAILED {'after the' if done else 'before any'} kill:", *failure])
-    expected, found = last_steps(reference), last_steps(run)
-    for rank, last in expected.items():
-        if found.get(rank) != last:
-            text = f"DIFFERENT: the last step of rank {rank} is {found.get(rank, 0)} with kills, and {last} without."
+    expected, found = lengths(reference), lengths(run)
+    for rank, length in expected.items():
+        if found.get(rank) != length:
+            text = f"DIFFERENT: rank {rank} ends after {found.get(rank, 0)} steps with kills, and {length} without."
             return Verdict([text, "Does the script restore the number of its step?"], may_be_chance=True)
     if difference:
         return Verdict(_difference(difference), may_be_chance=True)
@@ -74,7 +74,9 @@ def kill_lines(run: Trace, verdict: Verdict) -> list[str]:
         who = "all ranks" if len(kill.ranks) == run.world_size > 1 else f"rank {kill.ranks[0]}"
         step = resumed_at(run, number)
         repeated = max(0, kill.step - (step or 0))
-        then = f"went on with step {step}, {_count(repeated, 'step')} repeated" if step else "no further step"
+        then = (
+            f"went on with step {step}, {_count(repeated, 'step')} repeated" if step is not None else "no further step"
+        )
         lines.append(f"{who} killed in step {kill.step}: {then}")
     return lines
 
@@ -112,7 +114,7 @@ def _equal(reference: Trace, run: Trace, tolerance: Tolerance) -> list[str]:
         how = f"within the tolerance of a script that is not deterministic (parameters: {tolerance.of_tensors:.1g})"
     which = "the first" if run.stop and run.stop.why == "limit" else "all"
     lines = [
-        f"EQUAL {how}, in {which} {max(last_steps(run).values())} steps.",
+        f"EQUAL {how}, in {which} {max(lengths(run).values())} steps.",
         f"Compared: {', '.join(_count(count, kind) for kind, count in counts.items())}.",
     ]
     if unchecked:

@@ -145,7 +145,7 @@ class Runs:
                     step, step_at = newest, now
                 if now - step_at > self._patience:
                     return False
-                line = f"{title}: {f'step {step}' if step else 'starting'}, {now - began:.0f} s"
+                line = f"{title}: {f'{step} steps' if step else 'starting'}, {now - began:.0f} s"
                 if line != shown and (is_terminal or now - shown_at >= PRINT_INTERVAL):
                     click.echo(f"\r\x1b[K{line}" if is_terminal else line, err=True, nl=not is_terminal)
                     shown, shown_at = line, now

@@ -120,15 +120,13 @@ def best_in_a_dict(call):
     live = call.live(lambda: {**with_adam(), "best": {"loss": 1e9, "history": []}}, "ckpt")
     model = ddp(live.model)
 
-    def note(step):
-        live.best["history"].append(validation_loss(step))
-        live.best["loss"] = min(live.best["history"])
-
     for step in live.steps(STEPS):
-        loss_of(model, batch(step)).backward()
-        live.commit(live.optimizer.step, live.optimizer.zero_grad, lambda step=step: note(step))
-        if dist.get_rank() == 0 and live.best["loss"] == validation_loss(step):
+        live.best["history"].append(loss := validation_loss(step))
+        if loss < live.best["loss"] and dist.get_rank() == 0:
             torch.save({"model": live.model.state_dict(), "time": time.time()}, "best.pt")
+        live.best["loss"] = min(loss, live.best["loss"])
+        loss_of(model, batch(step)).backward()
+        live.commit(live.optimizer.step, live.optimizer.zero_grad)
 
 
 def generator(call):
@@ -140,9 +138,9 @@ def hidden_state(call):
     live = call.live(lambda: {**with_adam(), "carried": {"inputs": torch.zeros(4, 8)}}, "ckpt")
     model = ddp(live.model)
     for step in live.steps(STEPS):
-        inputs = batch(step) + live.carried["inputs"] / 2
+        inputs = live.carried["inputs"] = batch(step) + live.carried["inputs"] / 2
         loss_of(model, inputs).backward()
-        live.commit(live.optimizer.step, live.optimizer.zero_grad, lambda x=inputs: live.carried.update(inputs=x))
+        live.commit(live.optimizer.step, live.optimizer.zero_grad)
 
 
 def unfreezing(call):
