@@ -59,7 +59,8 @@ def make_socket(context: zmq.Context[Any], kind: int, *, identity: bytes | None 
     socket.setsockopt(zmq.RCVHWM, QUEUE_LENGTH)
     socket.setsockopt(zmq.MAXMSGSIZE, MAX_BODY)
     socket.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_MS)
-    socket.setsockopt(zmq.RECONNECT_IVL, random.randint(*RECONNECT_MS))
+    # Not from the global generator: in a worker, that would change the random numbers of the script.
+    socket.setsockopt(zmq.RECONNECT_IVL, random.SystemRandom().randint(*RECONNECT_MS))
     socket.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MAX_MS)
     socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_MS)
     socket.setsockopt(zmq.BACKLOG, CONNECTIONS_WAITING)
