@@ -11,6 +11,8 @@ from typing import Any
 
 import pytest
 
+from seamark.inprocess.call_wrapper import CallWrapper
+
 
 @pytest.fixture
 def mesh() -> Iterator[Any]:
@@ -31,8 +33,9 @@ def mesh() -> Iterator[Any]:
 class Call:
     """Stands for the call of a wrapped function."""
 
-    number = 0
-    trainings = (-1, 0)
+    _number = 0
+    _trainings = (-1, 0)
+    next_place = CallWrapper.next_place
     state = SimpleNamespace(restarts=0)
     atomic = saving = nullcontext
 

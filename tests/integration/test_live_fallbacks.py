@@ -39,7 +39,7 @@ def attempt(call, name, *, adds, before=lambda: None, until=4):
     if dist.get_rank() == 0:
         before()
     dist.barrier()
-    call.kept_live, call.trainings = None, (-1, 0)  # as if all processes had begun again
+    call.kept_live, call._trainings = None, (-1, 0)  # as if all processes had begun again
     live = call.live(build, str(CKPT), every=2)
     first = live.step
     for _ in live.steps(until):

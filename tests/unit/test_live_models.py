@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import random
+from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -391,3 +393,57 @@ def test_a_loaded_optimizer_computes_as_the_one_that_was_saved(kind: str) -> Non
     skeleton, tensors = pack(sender.packed())
     receiver.load(unpack(skeleton, lambda empty: empty.copy_(tensors.pop(0))))
     assert step(receiver) == step(sender)
+
+
+@pytest.mark.parametrize("zeroed", ["never", "to None", "in place"])
+def test_gradients_that_are_never_deleted_are_named(call, caplog, zeroed) -> None:
+    live = Live(call, lambda: objects_of(Plain), "", every=9, seed=0)
+    for step in live.steps(3):
+        loss = live.model(torch.ones(9, 4), step).sum()
+        if zeroed != "never":
+            live.optimizer.zero_grad(set_to_none=zeroed == "to None")
+        loss.backward()
+        live.commit(live.optimizer.step)
+    assert ("adds to gradients of the step before" in caplog.text) == (zeroed == "never")
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+def test_a_write_to_data_outside_of_the_commit_is_named(call, caplog, when) -> None:
+    live = Live(call, lambda: objects_of(Plain), "", every=9, seed=0)
+    for _ in live.steps(1):
+        live.model.layers[2].bias.data.add_(when == "before")
+        live.commit()
+        live.model.layers[2].bias.data.add_(when == "after")
+    assert "model.layers.2.bias was changed outside of live.commit()" in caplog.text
+
+
+@pytest.mark.parametrize("where", ["in the commit", "after it", "nowhere"])
+def test_a_model_that_build_does_not_return_is_found_inside_a_helper(call, caplog, where) -> None:
+    live = Live(call, lambda: objects_of(Plain), "", every=9, seed=0)
+
+    class Helper:
+        def __init__(self):
+            self.shadow = nn.Linear(4, 4)
+
+        @torch.no_grad()
+        def follow(self, now):
+            self.shadow.weight.data.lerp_(live.model.layers[0].weight, 0.1 if where == now else 0.0)
+
+    helper = Helper()
+    ends = pytest.raises(RestartAbort, match=r"changes a Linear that build\(\) does not return")
+    with ends if where == "in the commit" else nullcontext():
+        for _ in live.steps(1):
+            live.commit(partial(helper.follow, "in the commit"))
+            helper.follow("after it")
+    assert ("the loop changes a Linear that build() does not return" in caplog.text) == (where == "after it")
+
+
+def test_the_state_of_a_communication_hook_is_named(call, caplog) -> None:
+    from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
+
+    live = Live(call, lambda: objects_of(Plain), "", every=9, seed=0)
+    ddp = nn.parallel.DistributedDataParallel(live.model)
+    ddp.register_comm_hook(PowerSGDState(None), powerSGD_hook)
+    for _ in live.steps(1):
+        live.commit()
+    assert "a fault resets the PowerSGDState of DDP's communication hook" in caplog.text

@@ -16,6 +16,7 @@ from seamark.store.state_dict import StateDict
 
 if TYPE_CHECKING:
     from seamark.live.live import Live
+    from seamark.live.recovery import KeptTraining
 
 
 _calls = itertools.count()
@@ -42,13 +43,13 @@ class CallWrapper:
     def __init__(self, interrupter: Interrupter, page: ProgressPage) -> None:
         self._interrupter = interrupter
         self._page = page
-        self.number = next(_calls)
+        self._number = next(_calls)
         """How many wrapped calls of the script came before this one."""
-        self.trainings = (-1, 0)
+        self._trainings = (-1, 0)
         """An iteration, and how often the function has called `live` in it."""
         self.fence = Fence(interrupter, 0)
         """Keeps the results of this iteration's aborted collectives from being saved."""
-        self.kept_live: Live | None = None
+        self.kept_live: KeptTraining | None = None
         """The training state of the last iteration, if this process has one."""
         self.stamp: Callable[[str], None] = lambda name: None
         """Notes the time at which a phase of the restart has ended."""
@@ -85,6 +86,12 @@ class CallWrapper:
         from seamark.live.live import Live
 
         return Live(self, build, directory, every=every, seed=seed)
+
+    def next_place(self) -> tuple[int, int]:
+        """Where the script calls `live` now: the number of this wrapped call, and that of the ``live`` in it."""
+        earlier = self._trainings[1] if self._trainings[0] == self.iteration else 0
+        self._trainings = self.iteration, earlier + 1
+        return self._number, earlier
 
     def committed(self, step: int) -> None:
         """Counts a committed step as progress, as a checkpoint does."""

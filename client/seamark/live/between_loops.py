@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from seamark.live.data import Batches
 from seamark.live.group import gather
 from seamark.live.loop_source import Loop
 from seamark.live.misuse import ChangeOutsideCommit
+from seamark.live.own_state import OwnState
 from seamark.live.state import TrainingState
 from seamark.notices import tell_user
 
@@ -46,20 +48,66 @@ class IdleParameters:
             )
 
 
+class Resumption:
+    """A training that goes on at a later step, while the script's function has begun again.
+
+    Args:
+        state, own: the objects of the training, and this rank's copies.
+        step: the next step.
+        is_first_of_run: whether the job has found this step saved, and not committed a later one.
+        has_ended_step: whether the code after the last commit has run on all ranks.
+    """
+
+    def __init__(
+        self, state: TrainingState, own: OwnState, step: int, *, is_first_of_run: bool, has_ended_step: bool
+    ) -> None:
+        self._state = state
+        self._own = own
+        self._step = step
+        self._is_first_of_run = is_first_of_run
+        self._has_ended_step = has_ended_step
+        self._has_passed_a_loop = False
+
+    def undo_setup(self) -> None:
+        """Undoes what the code before the loop has done a second time."""
+        self._own.put_back_values()
+        self._state.buffers.put_back()
+        # At the begin of a run, the script may override a saved setting.
+        if not self._is_first_of_run:
+            self._state.settings.put_back()
+
+    def name_losses(self, until: int, loop: Loop, variables: Mapping[str, Any]) -> None:
+        """Tells the user what the function does not get back, as it comes to a loop that ends at this step."""
+        if self._step > until and not self._has_passed_a_loop:
+            self._has_passed_a_loop = True
+            tell_user(
+                f"the state is that of step {self._step}, later than the end of live.steps({until}): that loop makes "
+                "no step, and the code after it runs with the later weights"
+            )
+        elif self._step == until and self._is_first_of_run:
+            tell_user(f"this run makes no step in live.steps({until}), because the saved training is that far already")
+        if self._step <= until and not self._has_ended_step and loop.has_code_after_commit:
+            tell_user(
+                "after an interruption, the code behind live.commit() is not repeated, and may not have run in one "
+                "step. If it evaluates, saves or stops the training, move it to the begin of the step"
+            )
+        objects = self._state.objects.values()
+        inner = (value for one in objects if isinstance(one, dict) for value in one.values())
+        # An equal number or text may be the same object without being the same variable.
+        restored = {id(one) for one in (*objects, *inner) if not isinstance(one, int | float | str | None)}
+        if names := loop.carried(variables, lambda one: id(one) in restored or isinstance(one, Batches)):
+            tell_user(
+                "the training goes on, but these variables of its loop have their first values again: "
+                f"{_some(names, ', ')}. If the result depends on them, return them from build() in a dict; take "
+                "batches from live.data()"
+            )
+
+
 def name_continuation(step: int, directory: str, wanted: Mapping[str, str], saved: Mapping[str, str]) -> None:
     """Tells the user that a run continues a saved state, and which settings of the script have no effect."""
     replaced = [f"{name} is {saved[name]}, not {one}" for name, one in wanted.items() if saved.get(name, one) != one]
     settings = f", with its settings: {_some(replaced, '; ')}. For a new training, name another directory"
     tell_user(f"the training continues from step {step}, which is saved in {directory}{settings if replaced else ''}")
-
-
-def name_carried(loop: Loop, variables: Mapping[str, Any], is_restored: Callable[[object], bool]) -> None:
-    """Tells the user which variables of a loop have begun again, although the training has not."""
-    if names := loop.carried(variables, is_restored):
-        tell_user(
-            f"the training goes on, but the loop's variables {_some(names, ', ')} have their first values again. If "
-            "the result depends on them, return them from build() in a dict; take batches from live.data()"
-        )
 
 
 def _some(texts: list[str], between: str) -> str:

@@ -14,6 +14,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.live.equal_ranks import hash_of, wrappers_of
+from seamark.live.own_state import OwnState
 from seamark.live.plain import is_sharded, local, parameters_of
 from seamark.live.reach import reachable, used_by
 from seamark.live.state import TrainingState
@@ -38,12 +39,12 @@ class StepChecks:
 
     Args:
         state: what is checked.
-        others: returns the states of the objects that a fault does not put back.
+        own: its objects that each rank copies.
     """
 
-    def __init__(self, state: TrainingState, others: Callable[[], dict[str, Any]]) -> None:
+    def __init__(self, state: TrainingState, own: OwnState) -> None:
         self._state = state
-        self._others = others
+        self._own = own
         self._is_thorough = False
         self._values: dict[str, object] = {}
         self._before_ddp: dict[str, int] | None = None
@@ -116,6 +117,10 @@ class StepChecks:
                         "then differ from that of a run without faults"
                     )
 
+    def large_objects(self) -> dict[str, Any]:
+        """The states of the objects that a fault does not put back, and that may change only in a commit."""
+        return self._state.other_states(but=self._own.copied | self._own.values)
+
     def _check_parameters(self, step: int) -> None:
         changed = self._state.stepped_optimizer()
         if self._before_ddp is None:
@@ -133,7 +138,7 @@ class StepChecks:
     def _present_values(self) -> dict[str, object]:
         if not self._is_thorough:
             return {}
-        return {**self._state.checksums(), **{name: hash_of(state) for name, state in self._others().items()}}
+        return {**self._state.checksums(), **{name: hash_of(state) for name, state in self.large_objects().items()}}
 
     def _name_changed_values(self) -> None:
         """It is no error: scripts of release 0.2.0 may do this, and an object may only count for a log."""

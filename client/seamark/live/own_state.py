@@ -231,8 +231,8 @@ class OwnState:
             )
         return all(history.latest == Moment.BEGIN.at(step) for history in told)
 
-    def undo_setup(self) -> None:
-        """Undoes what the code before the loop has done to the values, when it runs again after a fault."""
+    def put_back_values(self) -> None:
+        """Undoes what the code before the loop has done to them, when it runs again after a fault."""
         newest = self._history.copies[self._history.latest]
         self._load({name: data for name, data in newest.items() if name in self.values})
 

@@ -101,12 +101,12 @@ class Seeding:
         """What the function draws after its loop is the same also if a restart has left no step to compute."""
         self._set(self._seed_of_steps(), step, self._seeds.twin_of(dist.get_rank()), is_watched=False)
 
-    def name_difference(self) -> None:
+    def name_difference(self, *, has_drawn: bool = False) -> None:
         """Tells the user if the script has drawn numbers that it would not have drawn without Seamark."""
-        if self._as_seeded and self._as_seeded != to_bytes(get_random_numbers()):
+        if self._as_seeded and (has_drawn or self._as_seeded != to_bytes(get_random_numbers())):
             tell_user(
-                "the random numbers of each step come from the script's seed, the step and the rank, so they are not "
-                "those of the script without Seamark. To keep those, pass seed=None to call.live()"
+                "the random numbers of steps and loaders come from the script's seed, the step and the rank, so "
+                "they are not those of the script without Seamark. To keep those, pass seed=None to call.live()"
             )
         self._as_seeded = b""
 

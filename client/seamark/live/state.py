@@ -321,6 +321,8 @@ def _check(objects: object) -> None:
                 f"build() returned {name!r}, a ZeroRedundancyOptimizer, whose step communicates and so can't be "
                 "committed: use a plain optimizer, and fully_shard() to divide its state among the ranks"
             )
+        if as_value(one) and name in ("state", "step", "steps", "data", "commit", "update", "report"):
+            raise TypeError(f"build() returned {name!r}, but live.{name} is Seamark's own: give it another name")
         if as_value(one) and any(hasattr(leaf, "state_dict") for leaf in tree_leaves(one)):
             raise TypeError(
                 f"build() returned {name!r}, a {type(one).__name__} with a model, optimizer or schedule in it: return "

@@ -1,0 +1,305 @@
+"""What a process keeps of a training through a fault, and how the ranks get a common state at each start."""
+
+from __future__ import annotations
+
+import gc
+import logging
+import os
+import secrets
+import time
+from collections.abc import Callable, Mapping
+from types import EllipsisType
+from typing import TYPE_CHECKING, Any
+
+import torch.distributed as dist
+
+from seamark import gpu
+from seamark.environment import NODE
+from seamark.inprocess import nccl
+from seamark.live.accelerate_rules import AccelerateRules
+from seamark.live.agreement import Agreement, InMemory, Introduction, Shard, agree
+from seamark.live.between_loops import IdleParameters, name_continuation
+from seamark.live.building import build_to_load
+from seamark.live.equal_ranks import check_names
+from seamark.live.group import gather
+from seamark.live.misuse import Updates
+from seamark.live.own_state import OF_EACH_RANK, Moment, OwnState
+from seamark.live.plain import local
+from seamark.live.plan import Phase, Plan
+from seamark.live.positions import Positions
+from seamark.live.reach import shared_with
+from seamark.live.restoring import StateReader
+from seamark.live.saved import ATTEMPT, SavedStates, committed_steps
+from seamark.live.seeding import SEEDS, Seeding
+from seamark.live.state import TrainingState
+from seamark.live.trainings import OpenTraining
+from seamark.live.transfer import Arrival, send_state
+
+if TYPE_CHECKING:
+    from seamark.inprocess.call_wrapper import CallWrapper
+
+log = logging.getLogger("seamark.live")
+
+POSITIONS = " positions"
+"""The positions of all ranks in their data, in a saved state."""
+
+STOPPED = " stopped in the commit"
+"""In a saved state: True if ranks have ended before the code after the commit."""
+
+Build = Callable[[], Mapping[str, Any]]
+
+
+class KeptTraining:
+    """A training in this process. All ranks make it together.
+
+    Its state comes from the iteration before, from another rank, from a saved step, or is new.
+    """
+
+    state: TrainingState
+
+    def __init__(self, call: CallWrapper, build: Build, directory: str, seed: int | EllipsisType | None) -> None:
+        began = time.monotonic()
+        self._call = call
+        self._rank: int = dist.get_rank()
+        self._updates: Updates = ()
+        self._phase = Phase.EMPTY
+        self.step = 0
+        """The next step to compute."""
+        self._open_step = -1
+        self._after_loop: IdleParameters | None = None
+        self._training: OpenTraining = OpenTraining(call.next_place(), directory, after_restart=call.state.restarts > 0)
+        if call.kept_live and call.kept_live._training.number < self._training.number:
+            call.kept_live = None
+        restarted = self._kept is not None
+        agreed = self._agree()
+        plan, arrival = agreed.plan, None
+        if self._gets_whole_model(agreed) and agreed.hosts[plan.sources[self._rank]] != agreed.hosts[self._rank]:
+            # To build a sharded model, all ranks have to communicate. A whole one can travel before it is built here.
+            arrival = Arrival(plan.sources[self._rank])
+        self._make_objects(agreed, build, seed)
+        plan = self._take_over(agreed)
+        if restarted and self.state.is_sharded and gpu.is_used():
+            # The old objects refer to each other, and the GPU may have no room for them in a step.
+            gc.collect()
+        reader = StateReader(self._training.directory, self._training.memory, self._parts)
+        if plan.step is None:
+            plan, of_each_rank, was_stopped = self._restore(plan, reader)
+            self._exchange(plan, agreed, arrival)
+            self._own.start_from(plan.step or 0, of_each_rank)
+            self._begin(plan)
+            was_interrupted = agreed.committed == self.step and not self._training.has_ended
+            self._step_has_ended = not was_stopped and not was_interrupted
+            """Whether the code after the last commit has run on all ranks."""
+        else:
+            self._exchange(plan, agreed, arrival)
+            self._begin(plan)
+            self._step_has_ended = self._own.recover(self.step)
+        self._training.mark(self.step, has_ended=self._training.has_ended)
+        call.repeated_steps = max(0, agreed.committed - self.step) if agreed.committed else -1
+        if self._rank == 0 and (restarted or self.step or reader.left_out):
+            log.warning("step %d: %s (%.2f s)", self.step, plan.why, time.monotonic() - began)
+
+    @property
+    def _kept(self) -> KeptTraining | None:
+        """The same training in the last iteration. After a fault in a later one, the script comes to this one first."""
+        kept = self._call.kept_live
+        return kept if kept and kept._training.number == self._training.number else None
+
+    def _agree(self) -> Agreement:
+        kept, memory = self._kept, self._training.memory
+        self._is_plain: bool = kept is not None and kept._is_plain
+        """Whether the state can be sent and saved: it consists of tensors and plain data."""
+        self._positions: Positions = Positions(memory, kept._positions if kept else None)
+        own = Introduction(
+            memory=kept.report() if kept else InMemory(),
+            committed=committed_steps(memory),
+            host=os.environ.get(NODE, ""),
+            pid=os.getpid(),
+            random_id=secrets.token_hex(8),
+        )
+        agreed = agree(gather(own))
+        self._attempt = agreed.attempt
+        self._call.stamp("state_agreed")
+        self._training.begin()
+        if kept and (agreed.plan.step is None or self._rank in agreed.plan.sources):
+            # This rank gets a new state: first free the memory of the old one.
+            self._call.kept_live = None
+        return agreed
+
+    def _gets_whole_model(self, agreed: Agreement) -> bool:
+        return self._rank in agreed.plan.sources and agreed.parts[self._rank] == ()
+
+    def _make_objects(self, agreed: Agreement, build: Build, seed: int | EllipsisType | None) -> None:
+        """Goes on with the objects of the last iteration, or builds new ones."""
+        kept = self._kept
+        self._seeding: Seeding = kept._seeding if kept else Seeding(seed)
+        if kept:
+            kept._go_back(updates=self._rank in agreed.plan.updating)
+        if kept and kept._fits(build):
+            self.state = kept.state
+            self._shared: set[int] = kept._shared
+            """The ids of the objects that the script has not only from this one."""
+            return
+        self._training.repeat_random_numbers()
+        # Without a seed, the script's later random numbers depend on those that build has drawn.
+        may_skip_weights = self._gets_whole_model(agreed) and seed is not None
+        self.state = build_to_load(build) if may_skip_weights else TrainingState(build())
+        self._shared = shared_with(build, self.state.objects.values())
+        self._seeding.after_build()
+
+    def _take_over(self, agreed: Agreement) -> Plan:
+        """Gives the objects the state of the last iteration, if this rank keeps it. Returns the plan that holds."""
+        kept, plan, memory = self._kept, agreed.plan, self._training.memory
+        self._computed_in: str | None = kept._computed_in if kept else None
+        """The attempt that has computed the last step of the state."""
+        part = agreed.parts[self._rank] if plan.step is not None else ()
+        if part and not all(gather(self._has_part(part))):
+            # All ranks continue from the saved state, which can be divided in any way.
+            plan = Plan(None, why="the model is divided in another way than before")
+            if kept:
+                kept = self._call.kept_live = None
+        elif kept and kept.state is not self.state:
+            self.state.load(kept.state.packed())
+        self.accelerate_rules: AccelerateRules = AccelerateRules(self.state)
+        self._parts: list[Shard] = agreed.parts if plan.step is not None else gather(self.state.shard)
+        """By rank: the part of the model that it has."""
+        self._saved = SavedStates(self._training.directory, memory, self._parts, agreed.hosts)
+        own_objects = self.state.of_this_rank() | self._seeding.to_keep()
+        self._own: OwnState = OwnState(own_objects, memory, kept._own if kept else None)
+        if kept:
+            # Before the transfers, so that another fault finds this state.
+            self._begin(plan)
+        return plan
+
+    def _has_part(self, part: Shard) -> bool:
+        """Whether `build` has divided the model as the plan says, and as this rank had it before the fault."""
+        states = self.state, (self._kept or self).state
+        shapes = [[local(one).shape for one in state.all_parameters()] for state in states]
+        return self.state.shard == part and shapes[0] == shapes[1]
+
+    def _restore(self, lost: Plan, reader: StateReader) -> tuple[Plan, Any, bool]:
+        """Reads the newest saved state. Without one, each rank begins with the objects that it has built.
+
+        Returns:
+            The plan, and the values of `OF_EACH_RANK` and `STOPPED`.
+        """
+        check_names(self.state, self._parts)
+        self._seeding.take_from_script()
+        self._computed_in = None
+        found = reader.read_newest(self.state.packed)
+        if found is None:
+            return Plan(0, why=f"{lost.why}: started with a new state"), None, False
+        step, state = found
+        wanted = self.state.settings.first | self._seeding.described()
+        if state is not None:
+            try:
+                self._load(state)
+            except (KeyError, RuntimeError, ValueError) as error:
+                raise RuntimeError(
+                    f"the saved state of step {step} does not fit what build() returns ({type(error).__name__}: "
+                    f"{error}): continue with the program that has saved it, or name another directory in call.live()"
+                ) from error
+            self._positions.saved = state.get(POSITIONS)
+        has_state, stopped = zip(*gather((state is not None, state and state.get(STOPPED))), strict=True)
+        if self._training.first_step is None and self._rank == has_state.index(True):
+            saved = self.state.settings.first | self._seeding.described()
+            name_continuation(step, self._training.directory or "memory", wanted, saved)
+        first: dict[Shard, int] = {}
+        for rank, shard in enumerate(self._parts):
+            if has_state[rank]:
+                first.setdefault(shard, rank)
+        sources = {rank: first[shard] for rank, shard in enumerate(self._parts) if first[shard] != rank}
+        plan = Plan(step, sources=sources, why=f"{lost.why}: continued from the saved state of step {step}")
+        return plan, state and state.get(OF_EACH_RANK), any(stopped)
+
+    def _exchange(self, plan: Plan, agreed: Agreement, arrival: Arrival | None) -> None:
+        """Sends and receives the states, as the plan says."""
+        for to, source in plan.sources.items():
+            if self._rank == source:
+                is_near = agreed.hosts[to] == agreed.hosts[source]
+                send_state(self._packed(), to, reader=agreed.pids[to] if is_near else 0)
+            elif self._rank == to:
+                self._load((arrival or Arrival(source, self.state.memory())).state())
+                self._is_plain = True
+        self.state.undo_forward()
+
+    def _packed(self) -> dict[str, Any]:
+        return {**self.state.packed(), ATTEMPT: self._computed_in, SEEDS: self._seeding.packed()}
+
+    def _load(self, state: Mapping[str, Any]) -> None:
+        self.state.load(state)
+        self._computed_in = state.get(ATTEMPT)
+        self._seeding.load(state.get(SEEDS))
+
+    def _begin(self, plan: Plan) -> None:
+        self.step, self._phase = plan.step or 0, Phase.WHOLE
+        if self._kept or not self._call.kept_live:
+            self._call.kept_live = self
+
+    # --- the end of a step ---------------------------------------------------------------------------------
+
+    @property
+    def is_in_step(self) -> bool:
+        """Whether a step has begun and is not committed yet."""
+        return self.step == self._open_step
+
+    def update(self) -> None:
+        """Applies the functions of the last commit."""
+        before = _collectives_begun()
+        self._phase = Phase.TORN
+        for update in self._updates:
+            update()
+        if _collectives_begun() != before:
+            raise RuntimeError(
+                f"step {self.step}: a function in live.commit() has communicated with other ranks, which can't be "
+                "repeated after a fault: call it before commit"
+            )
+        self._updates = ()
+        self.state.buffers.keep()
+        self.state.settings.keep()
+        self.state.begin_step()
+        self._computed_in = self._attempt
+        self.step += 1
+        self._own.keep(Moment.COMMITTED, self.step)
+        self._phase = Phase.WHOLE
+
+    def _save(self, *, stops: bool = False) -> None:
+        more = {POSITIONS: self._positions.save(self.step), OF_EACH_RANK: self._own.to_save(), STOPPED: stops}
+        # Not interrupted: starting a thread takes locks of Python's own, which an interrupt would leave locked.
+        with self._call.atomic(), self._call.saving():
+            self._saved.save(self.step, {**self._packed(), **more})
+
+    # --- after a fault -------------------------------------------------------------------------------------
+
+    def close_loaders(self) -> None:
+        """Lets go of the loaders of the interrupted function, which makes new ones."""
+        self._positions.close()
+
+    def report(self) -> InMemory:
+        """What this rank has in memory."""
+        # The code after the loop may have loaded the best weights, or merged adapters, and it runs again.
+        phase = Phase.TORN if self._after_loop and self._after_loop.changed() else self._phase
+        return InMemory(phase, self.step, self.state.shard, self._parts, was_rank_0=self._rank == 0)
+
+    def _go_back(self, *, updates: bool) -> None:
+        """Completes or undoes the interrupted step."""
+        self.state.restore_parameters()
+        if updates:
+            self._own.put_back_values()
+            with self._call.atomic(), self.accelerate_rules.as_at_the_commit():
+                self.update()
+        self.state.settings.put_back()
+        self.state.undo_forward()
+
+    def _fits(self, build: Build) -> bool:
+        """Whether the function can go on with these objects."""
+        if self.state.is_sharded:
+            # They refer to the process groups of the last iteration, which are gone.
+            return False
+        # If build only hands on objects of the function, then the function may have made new ones.
+        return not self._shared or self._shared == shared_with(build, self.state.objects.values())
+
+
+def _collectives_begun() -> int:
+    """How many collectives this process has begun in its process groups."""
+    return nccl.collectives_begun(dist.distributed_c10d._world.pg_map)
