@@ -45,6 +45,8 @@ def restore_metrics(trainer: Any, saved: Mapping[str, Any]) -> None:
     saved = _on(device, saved)
     modules = dict(_torchmetrics(trainer))
     results = trainer.fit_loop.epoch_loop._results
+    # It may have those of an earlier training of this trainer.
+    results.clear()
     for one in saved["sums"]:
         options = one["options"]
         value = modules.get(options["metric_attribute"], torch.zeros((), device=device))
