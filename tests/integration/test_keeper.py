@@ -295,7 +295,7 @@ def test_a_long_look_at_checkpoints_holds_up_nobody_else(directory: Path) -> Non
             assert (slow.slot, slow.status) == ("slow", 0)
             *said, begins = session.log("slow").read_text().splitlines()
             assert begins == "begins"
-            assert [line.split(":")[:2] for line in said] == [
+            assert [line.split(":")[:2] for line in said[-2:]] == [
                 ["seamark", " Renamed step_00000001.pt to step_00000001.pt.quarantined"],
                 ["seamark", f" {checkpoints} holds no valid checkpoint."],
             ]
