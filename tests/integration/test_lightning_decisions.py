@@ -82,7 +82,7 @@ def outcome(home: Path, faults: Faults, monitor: str, interval: str, every: int,
 
     @seamark.unwrapped
     def main(call: seamark.CallWrapper) -> Any:
-        call.number, preemption._sigterm_received = 0, False  # as in a new process
+        call._number, preemption._sigterm_received = 0, False  # as in a new process
         best, stop = ModelCheckpoint(monitor="val"), EarlyStopping("val", min_delta=0.02, patience=2)
         limits = {"max_epochs": 4} | options
         trainer = Trainer(**QUIET, **limits, logger=CSVLogger(home), log_every_n_steps=1, callbacks=[best, stop])
@@ -141,7 +141,7 @@ def test_each_training_of_a_sweep_has_its_own_state(tmp_path: Path, caplog: pyte
 
     @seamark.unwrapped
     def sweep(number: int, rates: list[float], call: seamark.CallWrapper) -> list[list[float]]:
-        call.number = number
+        call._number = number
         return [trained(call, lr) for lr in rates]
 
     plain = [trained(None, lr) for lr in (0.1, 0.2, 0.3)]
@@ -155,7 +155,7 @@ def test_each_training_of_a_sweep_has_its_own_state(tmp_path: Path, caplog: pyte
 def test_the_seed_of_the_script_counts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     @seamark.unwrapped
     def trained(seed: int, directory: str, call: seamark.CallWrapper) -> list[float]:
-        call.number = 0
+        call._number = 0
         monkeypatch.setattr(os, "environ", os.environ.copy())
         seed_everything(seed, verbose=False)
         trainer = Trainer(**QUIET, logger=False, enable_checkpointing=False, max_epochs=2, limit_val_batches=0)
@@ -179,7 +179,7 @@ def test_a_trainer_may_train_a_second_stage(tmp_path: Path) -> None:
 
     @seamark.unwrapped
     def main(faults: Faults, call: seamark.CallWrapper) -> Any:
-        call.number = 0
+        call._number = 0
         return stages(call, faults)
 
     faults, result = Faults("raise"), None

@@ -67,7 +67,7 @@ class Training:
     def start(self) -> Any:
         @seamark.unwrapped
         def main(call: seamark.CallWrapper) -> None:
-            call.number = 0  # as in a new process
+            call._number = 0  # as in a new process
             quiet = dict.fromkeys(QUIET, False)
             trainer = Trainer(
                 accelerator="cpu", devices=1, default_root_dir=self.home, max_epochs=EPOCHS, **quiet | self.options

@@ -40,7 +40,7 @@ def trained(
 
     @seamark.unwrapped
     def main(call: seamark.CallWrapper) -> tuple[int, list[float]]:
-        call.number = number
+        call._number = number
         quiet = {"use_cpu": True, "report_to": "none", "disable_tqdm": True}
         settings = TrainingArguments(str(home), per_device_train_batch_size=2, **quiet, **arguments)
         data = [{"inputs": torch.tensor([float(one)]), "labels": torch.ones(1)} for one in range(8)]

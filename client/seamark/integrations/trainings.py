@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from weakref import WeakKeyDictionary
 
 from seamark.environment import JOB
 from seamark.inprocess.call_wrapper import CallWrapper
@@ -18,16 +17,14 @@ from seamark.notices import report_found, tell_user
 LIST = "trainings.txt"
 """The job's name, then its trainings in this directory. A replacement leaves out calls, so it can't count them."""
 
-_begun: WeakKeyDictionary[CallWrapper, list[int]] = WeakKeyDictionary()
-"""For each call, the iteration of each training that it has begun."""
 _named: set[Path] = set()
+"""The lists that this process has used. In a job that has not restarted, any other is from an earlier job."""
 
 
 def next_training(call: CallWrapper) -> str:
     """The name of the training that begins now. Each rank calls this once for each training."""
-    iterations = _begun.setdefault(call, [])
-    iterations.append(call.iteration)
-    return f"call {call.number + 1}, training {iterations.count(call.iteration)}"
+    calls, trainings = call.next_place()
+    return f"call {calls + 1}, training {trainings + 1}"
 
 
 def directory_of(training: str, call: CallWrapper, named: Path) -> Path:
