@@ -91,6 +91,7 @@ def loop(state, steps, commit, kill=lambda name, step, rank: None):
         state["run"]["losses"].append(out.sum().item())
         kill("forward", step == 3, 1)
         out.square().mean().backward()
+        kill("backward", step == 4, 1)
         kill("both", step == 7, RANK)
         commit(state["optimizer"].step, lambda: kill("commit", step == 10, 0), state["optimizer"].zero_grad)
     return state["model"][0].weight.tolist(), state["run"]["losses"]
@@ -178,8 +179,8 @@ def test_each_rank_gets_its_own_values_back_and_the_bits_are_those_of_the_plain_
     said, terminal = run_script(tmp_path, OWN)
     assert said["live"] == said["plain"]
     assert said["live"][0][1] != said["live"][1][1]
-    assert {"forward-1", "both-0", "both-1", "commit-0"} <= {path.name for path in tmp_path.iterdir()}
-    assert "has cost rank" not in terminal
+    assert {"forward-1", "backward-1", "both-0", "both-1", "commit-0"} <= {path.name for path in tmp_path.iterdir()}
+    assert "has an older value" not in terminal
 
 
 def test_ranks_of_a_split_layer_draw_alike_and_an_optimizer_may_have_its_own_format(tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import math
 import pickle
 import random
@@ -71,6 +72,40 @@ def test_values_and_random_numbers_are_those_of_the_plain_script(call, tmp_path,
     live = Live(call.restarted(), with_values, directory, every=2, seed=None)
     assert live.step == (fault_at if source == "the same process" else fault_at // 2 * 2)
     assert train(live.state.objects, live.steps(7), live.commit) == expected
+
+
+class Noisy(torch.utils.data.Dataset):
+    def __len__(self):
+        return 12
+
+    def __getitem__(self, index):
+        return index + torch.rand(())
+
+
+@pytest.mark.parametrize("has_generator", [False, True])
+@pytest.mark.parametrize("fault_at", [2, 4, 6])
+def test_without_a_seed_a_loader_shuffles_as_in_the_plain_script(call, caplog, has_generator, fault_at) -> None:
+    def loader():
+        torch.manual_seed(1)
+        generator = torch.Generator().manual_seed(2) if has_generator else None
+        return torch.utils.data.DataLoader(Noisy(), 3, shuffle=True, generator=generator)
+
+    def function(fault_at):
+        made = loader()
+        live = Live(call.restarted(), lambda: {"seen": []}, "", every=9, seed=None)
+        batches = live.data(made)
+        for step in live.steps(12):
+            live.seen.append((next(batches) + torch.rand(())).tolist())
+            if step == fault_at:
+                raise Fault
+            live.commit()
+        return live.seen
+
+    with pytest.raises(Fault):
+        function(fault_at)
+    seen, plain = function(-1), loader()
+    assert seen == [(batch + torch.rand(())).tolist() for _ in range(3) for batch in plain]
+    assert "other batches" not in caplog.text
 
 
 def test_a_value_is_not_replaced_and_has_no_name_of_seamark(call) -> None:
@@ -183,24 +218,62 @@ def test_code_before_and_after_the_loop_has_its_effect_once(call, tmp_path: Path
     assert function(tmp_path) == function(tmp_path) == expected
 
 
+class Meter:
+    def __init__(self):
+        self.sum, self.last, self.files, self.is_on = 0, 0, [], True
+
+    def update(self, value):
+        self.last = value
+        self.sum += value
+
+    @torch.no_grad()
+    def __call__(self, name):
+        files = self.files
+        self.files.append(name)
+        return files
+
+
+def evaluate(meter, rows):
+    global BEST
+    total = 0
+    for row in rows:
+        total += row
+        meter.update(row)
+    if total > BEST:
+        BEST = total
+
+
+BEST = 0
+
+
+def loop_with(body: str, tmp_path: Path) -> Loop:
+    (tmp_path / "script.py").write_text(f"for step in live.steps(9):\n    {body}\n")
+    return Loop(str(tmp_path / "script.py"), 1)
+
+
 @pytest.mark.parametrize(
     ("body", "carried"),
     [
         ("loss = f(); total += loss", ["total"]),
         ("y = f(x); x = g()", ["x"]),
         ("x = g(); y = f(x, [total for total in y2])", []),
+        ("if step == 2: x = g()\n    f(x)", ["x"]),
+        ("if step == 2: meter.is_on = False", ["meter.is_on"]),
         ("if f() < self.best: self.best = f()", ["self.best"]),
         ("losses.append(f()); counts['a'] += 1; kept['a'] = losses[0]", ["losses", "counts"]),
-        ("x = next(batches); print(losses, file=log); log.write('')", ["batches"]),
+        ("x = next(batches); log.write('')", ["batches"]),
+        ("meter.update(1); meter('a')", ["meter.sum", "meter.files"]),
+        ("evaluate(meter, rows=losses)", ["meter.sum", "BEST"]),
+        ("meter = Meter(); meter.update(1)", []),
     ],
 )
 def test_variables_that_carry_something_from_step_to_step_are_found(body, carried, tmp_path: Path) -> None:
     kept, trainer = {}, nn.Module()
     trainer.best = 1.0
-    with (tmp_path / "log").open("w") as log:
-        variables = {"total": 0, "x": 1, "self": trainer, "losses": [], "counts": {}, "batches": iter(()), "log": log}
-        loop = Loop(f"for step in live.steps(9):\n    {body}\n", 1)
-        assert loop.carried({**variables, "kept": kept}, lambda one: one is kept) == carried
+    variables = {"total": 0, "x": 1, "self": trainer, "losses": [], "counts": {}, "batches": iter(()), "kept": kept}
+    variables |= {"log": io.StringIO(), "meter": Meter(), "evaluate": evaluate}
+    effects = loop_with(body, tmp_path).effects(variables, lambda one: one is kept)
+    assert (effects.carried, effects.writes_files) == (carried, "log.write" in body)
 
 
 @pytest.mark.parametrize(
@@ -213,8 +286,8 @@ def test_variables_that_carry_something_from_step_to_step_are_found(body, carrie
         ("train_step()", True),
     ],
 )
-def test_code_after_the_commit_is_found(body, has_code) -> None:
-    assert Loop(f"for step in live.steps(9):\n    {body}\n", 1).has_code_after_commit == has_code
+def test_code_after_the_commit_is_found(body, has_code, tmp_path: Path) -> None:
+    assert loop_with(body, tmp_path).has_code_after_commit == has_code
 
 
 def test_after_a_fault_the_terminal_names_reset_variables_and_code_that_was_left_out(call, caplog) -> None:

@@ -20,6 +20,8 @@ class InMemory(NamedTuple):
     parts: Sequence[Shard] = ()
     """By rank: the part that it had before the fault."""
     was_rank_0: bool = False
+    has_own_objects: bool = False
+    """Whether each rank has objects of its own, which a lost one may not have copied in this step."""
 
 
 class Introduction(NamedTuple):
@@ -62,8 +64,8 @@ def agree(ranks: Sequence[Introduction]) -> Agreement:
             for one, part in zip(memories, wanted, strict=True)
         ]
         # Only rank 0 of the interrupted step knows whether it has sent all buffers that it has changed. A host's note
-        # of the commit proves it, too.
-        certain = any(one.was_rank_0 for one in memories)
+        # of the commit proves that all ranks have got as far as the vote.
+        certain = any(one.was_rank_0 and not one.has_own_objects for one in memories)
         certain |= max(rank.committed for rank in ranks) == max(one.step for one in memories) + 1
         plan = decide(reports, gradients_are_certain=certain)
         if plan.step == 0:

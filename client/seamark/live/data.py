@@ -15,7 +15,7 @@ import torch
 from torch.utils.data import IterableDataset
 
 from seamark.live.batch_digest import digest_of_batch
-from seamark.live.random_numbers import mixed_seed, own_random_numbers
+from seamark.live.random_numbers import get_random_numbers, mixed_seed, own_random_numbers, put_back_random_numbers
 from seamark.notices import tell_user
 
 Batch = TypeVar("Batch")
@@ -37,6 +37,7 @@ class Position(NamedTuple):
         digests: by ``taken``, those of the epoch's first batch and of the latest ones.
         rank: whose position it is; None if release 0.2.0 has saved it.
         division: the fields of a ``positions.Division``; empty if release 0.2.0 has saved it.
+        random_numbers: without a seed, the states of the generators at the begin of the epoch.
     """
 
     epoch: int = 0
@@ -48,6 +49,7 @@ class Position(NamedTuple):
     digests: dict[int, int] = {}  # noqa: RUF012
     rank: int | None = None
     division: tuple[Any, ...] = ()
+    random_numbers: dict[str, Any] | None = None
 
 
 class Batches(Generic[Batch]):
@@ -81,7 +83,10 @@ class Batches(Generic[Batch]):
             position = position._replace(loader=None, states={position.taken: position.loader})
         self._position = position
         self._batches: Iterator[Batch] | None = None
+        before = get_random_numbers() if seed is None else None
         self._return_to(position, on_all_ranks)
+        if before:
+            put_back_random_numbers(before)
 
     @property
     def epoch(self) -> int:
@@ -97,7 +102,9 @@ class Batches(Generic[Batch]):
         except StopIteration:
             if not self._position.taken:
                 raise ValueError(f"{self._loader!r} gives no batches") from None
-        self._position = self._position._replace(epoch=self._position.epoch + 1, taken=0, states={}, digests={})
+        self._position = self._position._replace(
+            epoch=self._position.epoch + 1, taken=0, states={}, digests={}, random_numbers=None
+        )
         self._batches = None
         return next(self)
 
@@ -192,7 +199,9 @@ class Batches(Generic[Batch]):
         before = self._position
         taken = before.taken + 1
         digests = {one: digest for one, digest in before.digests.items() if one == 1 or one > taken - 2 * COMPARED}
-        digests[taken] = digest_of_batch(batch)
+        # Without a seed, the steps draw between two batches, so an augmentation can't be repeated. The order can.
+        is_repeatable = self._seed is not None or taken == 1 or self._is_stream
+        digests[taken] = digest_of_batch(batch) if is_repeatable else 0
         self._position = before._replace(taken=taken, total=before.total + 1, digests=digests)
         return batch
 
@@ -203,6 +212,8 @@ class Batches(Generic[Batch]):
             set_epoch = getattr(one, "set_epoch", None)
             if set_epoch is not None:
                 set_epoch(epoch)
+        if self._seed is None:
+            self._repeat_shuffle()
         with self._random_numbers(0):
             if self._seed is not None and self._generator is not None:
                 # Not mixed with the rank: some samplers need the same order on all ranks.
@@ -218,6 +229,21 @@ class Batches(Generic[Batch]):
                 return next(self._batches)
         return self._take(self._batches)
 
+    def _repeat_shuffle(self) -> None:
+        """Remembers the generators at the begin of an epoch, or sets them as they were when it began first."""
+        if states := self._position.random_numbers:
+            put_back_random_numbers(states)
+            if self._generator is not None and "loader" in states:
+                self._generator.set_state(states["loader"])
+        else:
+            states = {name: state for name, state in get_random_numbers().items() if name != "cuda"}
+            states |= {} if self._generator is None else {"loader": self._generator.get_state()}
+            self._position = self._position._replace(random_numbers=states)
+
+    @property
+    def _is_stream(self) -> bool:
+        return isinstance(getattr(self._loader, "dataset", None), IterableDataset)
+
     def _take(self, batches: Iterator[Batch]) -> Batch:
         with self._random_numbers(self._position.taken):
             return next(batches)
@@ -232,8 +258,7 @@ class Batches(Generic[Batch]):
 
     def _start_persistent_workers(self) -> None:
         """Their start draws a random number. In the epoch of a restart, that would change how the sampler shuffles."""
-        is_stream = isinstance(getattr(self._loader, "dataset", None), IterableDataset)
-        if getattr(self._loader, "persistent_workers", False) and not is_stream:
+        if getattr(self._loader, "persistent_workers", False) and not self._is_stream:
             with self._random_numbers(-1):
                 iter(self._loader)
 

@@ -140,7 +140,7 @@ class Live(KeptTraining):
         variables, where = variables_of(caller), (caller.f_code.co_filename, caller.f_lineno)
         if self._resumption:
             if self._rank == 0:
-                self._resumption.name_losses(until, Loop.at(*where), variables)
+                self._resumption.name_losses(until, Loop(*where), variables)
             if self.step <= until:
                 self._resumption.undo_setup()
                 self._resumption = None
@@ -151,7 +151,7 @@ class Live(KeptTraining):
             )
         if self.step < until:
             idle, self._before_loop, self._after_loop = self._after_loop or self._before_loop, None, None
-            if idle and (self.step or not Loop.at(*where).setup_asks_for_step):
+            if idle and (self.step or not Loop(*where).setup_asks_for_step):
                 idle.check(self.step, self._raise_if_interrupted)
             if idle and self.step == 0:
                 equal_ranks.make_equal(self.state, self._parts, idle.checksums, is_seeded=self._seeding.script_has_seed)

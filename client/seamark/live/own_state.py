@@ -37,7 +37,7 @@ RANDOM_NUMBERS = "random numbers"
 LIMIT = 1 << 20
 """Bytes. A larger object is not copied, because that would slow down each step."""
 
-KEPT_MOMENTS = 4
+KEPT_MOMENTS = 5
 
 
 class Moment(IntEnum):
@@ -220,8 +220,8 @@ class OwnState:
         self.keep(Moment.BEGIN, step)
         if plan.lost[self._rank]:
             tell_user(
-                f"the fault has cost rank {self._rank} its own {', '.join(sorted(plan.lost[self._rank]))} of step "
-                f"{step}. It goes on with an older value or that of another rank, so the result may differ"
+                f"rank {self._rank} was lost with its host or in a commit, and has an older value or that of another "
+                f"rank for: {', '.join(sorted(plan.lost[self._rank]))}. So the result may differ"
             )
         if self._rank == 0 and (large := sorted(self.values & self.not_copied)):
             tell_user(

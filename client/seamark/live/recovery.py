@@ -279,7 +279,7 @@ class KeptTraining:
         """What this rank has in memory."""
         # The code after the loop may have loaded the best weights, or merged adapters, and it runs again.
         phase = Phase.TORN if self._after_loop and self._after_loop.changed() else self._phase
-        return InMemory(phase, self.step, self.state.shard, self._parts, was_rank_0=self._rank == 0)
+        return InMemory(phase, self.step, self.state.shard, self._parts, self._rank == 0, bool(self._own.copied))
 
     def _go_back(self, *, updates: bool) -> None:
         """Completes or undoes the interrupted step."""

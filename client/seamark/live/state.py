@@ -323,15 +323,17 @@ def _check(objects: object) -> None:
             )
         if as_value(one) and name in ("state", "step", "steps", "data", "commit", "update", "report"):
             raise TypeError(f"build() returned {name!r}, but live.{name} is Seamark's own: give it another name")
-        if as_value(one) and any(hasattr(leaf, "state_dict") for leaf in tree_leaves(one)):
+        leaves = [leaf for leaf in tree_leaves(one) if not isinstance(leaf, dict | list) and leaf is not one]
+        if as_value(one) and any(hasattr(leaf, "state_dict") or as_value(leaf) for leaf in leaves):
             raise TypeError(
-                f"build() returned {name!r}, a {type(one).__name__} with a model, optimizer or schedule in it: return "
+                f"build() returned {name!r}, a {type(one).__name__} with a model, optimizer or generator in it: return "
                 "each of these under its own name"
             )
         if not hasattr(one, "state_dict") and not as_value(one):
             raise TypeError(
                 f"build() returned {name!r}, a {type(one).__name__} without state_dict(): put numbers and tensors into "
-                f'a dict, as {{"values": {{"{name}": ...}}}}, and change them as live.values["{name}"]'
+                f'a dict, as {{"values": {{"{name}": ...}}}}. Use a list in place of a deque or set, and a tensor in '
+                "place of an array"
             )
 
 
