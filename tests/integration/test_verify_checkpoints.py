@@ -20,7 +20,7 @@ OWN = {
     "gan": ("6 parameters",),
     "two_stages wrapped": ("in all 24 steps",),
 }
-FRAMEWORKS = ["trainer", "with_lightning", "accelerate"]
+FRAMEWORKS = ["trainer", "with_lightning", "accelerate", "metric"]
 
 
 @pytest.mark.parametrize("name", OWN)

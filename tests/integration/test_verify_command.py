@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 from standalone import wait_for
-from verifying import verify, verifying
+from verifying import TRAININGS, verify, verifying
 
 from seamark.verifying.guard import has_landlock
 
@@ -69,6 +69,19 @@ def test_data_is_read_and_checkpoints_are_neither_continued_nor_overwritten(tmp_
     code, output = verify(project, "--input", "out/b.pt", "train.py", "out/last.pt")
     assert (code, "EQUAL bit by bit, in all 12 steps" in output) == (0, True), output
     assert "the script uses out/last.pt for its outputs" in output
+    assert contents(tmp_path) == before
+
+
+def test_the_saved_live_state_of_an_earlier_run_is_not_continued(tmp_path: Path) -> None:
+    words = ("--nproc-per-node", "2", TRAININGS / "with_live.py", "own_seed")
+    (tmp_path / "ckpt").mkdir()
+    assert verify(tmp_path, "--writable", "ckpt", *words)[0] == 1, "the run with kills finds a finished training"
+    before = contents(tmp_path)
+    code, output = verify(tmp_path, *words)
+    assert (code, "the script uses ckpt for its outputs" in output, "in all 20 steps" in output) == (0, True, True), (
+        output
+    )
+    assert tmp_path / "ckpt/step_00000020.pt" in before
     assert contents(tmp_path) == before
 
 

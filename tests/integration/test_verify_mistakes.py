@@ -28,6 +28,7 @@ WITH_LIVE = {
     "batch_fetched_ahead": "DIFFERENT: parameter model.0.weight differs",
     "no_zero_grad": "DIFFERENT: parameter model.0.weight differs",
     "ema_after_commit": "DIFFERENT: parameter ema.0.weight differs",
+    "hook_not_in_build": "DIFFERENT: parameter model.0.weight differs",
     "state_not_loaded": "DIFFERENT: tracked object tokens.seen is 0 with kills, and 44 without",
 }
 

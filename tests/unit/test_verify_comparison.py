@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-
 import pytest
 from msgspec.structs import replace
 
@@ -117,9 +115,18 @@ def test_a_failure_is_no_success() -> None:
 def test_noise_is_tolerated_but_no_other_learning_rate() -> None:
     tolerance, run = tolerance_of(calm(), calm(noise=0.01)), killed(noise=0.03)
     assert verdict(run, tolerance).lines[0].startswith("EQUAL within the tolerance")
-    assert not verdict(killed(noise=0.1), tolerance).is_equal
+    assert not verdict(killed(noise=0.2), tolerance).is_equal
     at(run, 0, 1, 11).before["lr"] = plain(0.10001)
     assert verdict(run, tolerance).lines[0].startswith("DIFFERENT: lr")
+
+
+def test_a_number_near_zero_gets_the_noise_that_it_has_in_other_steps() -> None:
+    first, second, run = calm(), calm(noise=1e-4), killed()
+    for trace, noise, near_zero in ((first, 0.0, 1e-9), (second, 1e-6, 1.001e-9), (run, -1e-6, -1e-6)):
+        for one in trace.ranks[0]:
+            one.before["average"] = tensor(near_zero if one.number == 12 else 1.0 + noise, "optimizer state")
+    tolerance = tolerance_of(first, second)
+    assert (verdict(run, tolerance, first).is_equal, tolerance.unchecked) == (True, [])
 
 
 def test_a_tolerance_that_would_hide_a_step_shows_nothing() -> None:
@@ -132,7 +139,7 @@ def test_a_time_is_left_out_and_named() -> None:
     for trace, seconds in ((first, 1.0), (second, 1.01), (run, 9.0)):
         trace.ranks[0][-1].before["seconds"] = plain(seconds, "tracked object")
     tolerance = tolerance_of(first, second)
-    assert tolerance == Tolerance({"seconds": math.inf})
+    assert tolerance == Tolerance(unchecked=["seconds"])
     found = verdict(run, tolerance, first)
     assert (found.lines[0][:16], found.lines[-1][-9:]) == ("EQUAL bit by bit", " seconds.")
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from statistics import median
 from typing import NamedTuple
 
@@ -11,7 +11,7 @@ from seamark.verifying.records import Kill, Step, Trace, Value, Values
 
 FEWEST_STEPS = 10
 """Three kills need them, with a step between each two."""
-MARGIN = 5.0
+LEAST_MARGIN, MOST_MARGIN = 5.0, 100.0
 """A run with kills may differ so many times as much as two runs without."""
 
 
@@ -34,16 +34,32 @@ class Pair(NamedTuple):
     def distance(self) -> float:
         return distance(self.expected, self.found)
 
+    @property
+    def gap(self) -> float:
+        """The absolute difference. Near zero, the distance of a number says little about its noise."""
+        if self.expected and self.found and len(self.expected.sums) == len(self.found.sums):
+            return math.dist(self.expected.sums, self.found.sums)
+        return math.inf
+
 
 class Tolerance(NamedTuple):
-    """By name, how far an object may be from that of the first run; and the same for all other tensors."""
+    """How far an object may be from that of the first run.
 
-    by_name: Mapping[str, float] = {}
+    Attributes:
+        gaps: by name, for the tensors that vary without kills.
+        of_tensors: a distance for all tensors, since one may be equal in two runs by chance.
+        unchecked: objects that vary so much that they may be anything, such as a time.
+    """
+
+    gaps: Mapping[str, float] = {}
     of_tensors: float = 0.0
+    unchecked: Collection[str] = ()
 
     def allows(self, pair: Pair) -> bool:
-        is_tensor = pair.expected is not None and pair.expected.is_tensor and pair.expected.kind != "setting"
-        return pair.distance <= max(self.by_name.get(pair.name, 0.0), self.of_tensors if is_tensor else 0.0)
+        if not pair.distance or pair.name in self.unchecked:
+            return True
+        is_near = pair.distance <= self.of_tensors or pair.gap <= self.gaps.get(pair.name, -1.0)
+        return is_near and pair.expected is not None and pair.expected.is_tensor
 
 
 def plan_kills(steps: int, ranks: int) -> list[Kill]:
@@ -117,20 +133,23 @@ def first_difference(reference: Trace, run: Trace, tolerance: Tolerance) -> Pair
 
 
 def tolerance_of(reference: Trace, second: Trace) -> Tolerance:
-    """The tolerance for a script whose two runs without kills are these.
-
-    A plain value that varies, such as a time, may be anything. A tensor may be equal in two runs by chance, so each
-    gets at least the tolerance of a typical parameter.
-    """
-    by_name: dict[str, float] = {}
-    parameters = set()
+    """The tolerance for a script whose two runs without kills are these."""
+    varying: dict[str, list[Pair]] = {}
     for pair in pairs(reference, second):
         if pair.distance:
-            is_tensor = pair.expected and pair.found and pair.expected.is_tensor
-            by_name[pair.name] = max(by_name.get(pair.name, 0.0), MARGIN * pair.distance if is_tensor else math.inf)
-            if pair.expected and pair.expected.kind == "parameter":
-                parameters.add(pair.name)
-    return Tolerance(by_name, median(by_name[name] for name in parameters) if parameters else 0.0)
+            varying.setdefault(pair.name, []).append(pair)
+    parameters = [some for some in varying.values() if some[0].expected and some[0].expected.kind == "parameter"]
+    noise = median([max(pair.distance for pair in some) for some in parameters] or [0.0])
+    # One more run tells little about the noise. So the margin is wide, as far as it stays well below a step.
+    margin = min(max(typical_step(reference) / 10 / noise, LEAST_MARGIN), MOST_MARGIN) if noise else LEAST_MARGIN
+    gaps, unchecked = {}, []
+    for name, some in varying.items():
+        gap = margin * max(pair.gap for pair in some)
+        if any(pair.expected and pair.expected.is_tensor and gap < math.hypot(*pair.expected.sums) for pair in some):
+            gaps[name] = gap
+        else:
+            unchecked.append(name)
+    return Tolerance(gaps, margin * noise, unchecked)
 
 
 def typical_step(reference: Trace) -> float:

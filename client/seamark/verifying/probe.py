@@ -52,10 +52,12 @@ class Probe:
         self._next_kill: Kill | None = None
         self._open: list[Values] = []
         """The states before the steps that have begun: an optimizer may contain another one."""
-        register_optimizer_step_pre_hook(lambda optimizer, *_: self._before_step(optimizer))
-        register_optimizer_step_post_hook(lambda optimizer, *_: self._after_step(optimizer))
+        # torch.compile must not trace the hooks. Unlike torch.compiler.disable, this does not import the compiler yet.
+        uncompiled = torch._disable_dynamo
+        register_optimizer_step_pre_hook(uncompiled(lambda optimizer, *_: self._before_step(optimizer)))
+        register_optimizer_step_post_hook(uncompiled(lambda optimizer, *_: self._after_step(optimizer)))
         after_call(CallWrapper, "__init__", lambda call: setattr(self, "_call", call))
-        _before_call(torch.autograd, "backward", lambda *_, **__: self._reach("backward"))
+        _before_call(torch.autograd, "backward", uncompiled(lambda *_, **__: self._reach("backward")))
         _before_call(torch, "save", self._before_save)
         after_call(Optimizer, "load_state_dict", lambda optimizer: guard.before_resume() if optimizer.state else None)
         self._watch_live()

@@ -193,10 +193,9 @@ def _verify(runs: Runs, scratch: Scratch) -> int:
 
 def _without_result(runs: Runs, scratch: Scratch) -> int:
     _say(*runs.notes, "FAILED without any kill:", *runs.failure)
-    text = "\n".join(runs.failure)
-    if scratch.outputs and "No such file" in text:
+    if scratch.outputs and runs.code == FAILED:
         _say(f"If the script reads from {_names(scratch.outputs)}, name these files with --input PATH.")
-    if "Permission denied" in text:
+    if any("Permission denied" in line for line in runs.failure):
         _say("The script can't write to your files. Name its outputs with --output PATH, or a cache with --writable.")
     return runs.code
 

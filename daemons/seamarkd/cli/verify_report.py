@@ -106,11 +106,11 @@ def _likely_cause(pair: Pair) -> str:
 
 
 def _equal(reference: Trace, run: Trace, tolerance: Tolerance) -> list[str]:
-    unchecked = [name for name, width in tolerance.by_name.items() if width >= 1.0]
+    unchecked = tolerance.unchecked
     kinds = {pair.name: pair.expected.kind for pair in pairs(reference, run) if pair.expected}
     counts = Counter(COUNTED_AS.get(kind, kind) for name, kind in kinds.items() if name not in unchecked)
     how = "bit by bit"
-    if len(tolerance.by_name) > len(unchecked):
+    if tolerance.gaps or tolerance.of_tensors:
         how = f"within the tolerance of a script that is not deterministic (parameters: {tolerance.of_tensors:.1g})"
     which = "the first" if run.stop and run.stop.why == "limit" else "all"
     lines = [

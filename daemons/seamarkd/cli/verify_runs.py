@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import getpass
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -40,6 +41,7 @@ PR_SET_PDEATHSIG = 1
 POLL = 0.02
 PRINT_INTERVAL = 10.0
 LOG_LINES = 15
+CRASH = re.compile("Traceback|terminate called|Fatal Python error")
 
 
 class FoundOutputs(Exception):
@@ -175,9 +177,9 @@ class Runs:
 
 
 def _log(files: RunFiles) -> list[str]:
-    """The last lines of the first log that has an exception, or else of the first log."""
+    """The last lines of the first log that shows a crash, or else of the first log."""
     logs = [path.read_text(errors="replace") for path in sorted(files.directory.glob("logs/rank_*.log"))]
-    text = next((log for log in logs if "Traceback" in log), "".join(logs[:1]))
+    text = next((log for log in logs if CRASH.search(log)), "".join(logs[:1]))
     return [f"  {line}" for line in text.splitlines()[-LOG_LINES:]]
 
 

@@ -1,12 +1,13 @@
-"""Trainings with transformers, Lightning and Accelerate: ``with_frameworks.py FUNCTION``"""
+"""Trainings with transformers, Lightning, Accelerate and torchmetrics: ``with_frameworks.py FUNCTION``"""
 
 import sys
 
 import lightning.pytorch as lightning
 import torch
+import torchmetrics
 import transformers
 from accelerate import Accelerator
-from parts import SAMPLES, STEPS, loss_of, network, with_adam
+from parts import SAMPLES, STEPS, batch, ddp, loss_of, network, with_adam
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
@@ -89,6 +90,16 @@ def accelerate(call):
     for _ in live.steps(STEPS):
         accelerator.backward(loss_of(model, next(batches)))
         live.commit(optimizer.step, schedule.step, optimizer.zero_grad)
+
+
+def metric(call):
+    torch.distributed.init_process_group("gloo")
+    live = call.live(lambda: {**with_adam(), "losses": torchmetrics.MeanMetric()}, "ckpt")
+    model = ddp(live.model)
+    for step in live.steps(STEPS):
+        (loss := loss_of(model, batch(step))).backward()
+        live.losses.update(loss.detach())
+        live.commit(live.optimizer.step, live.optimizer.zero_grad)
 
 
 @seamark.Wrapper()

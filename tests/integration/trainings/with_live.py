@@ -327,6 +327,16 @@ def ema_after_commit(call):
             old.data.lerp_(new.data, 0.1)
 
 
+def hook_not_in_build(call):
+    from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
+
+    live = call.live(with_adam, "ckpt")
+    # Over Gloo, the collective of find_unused_parameters could overtake those of the hook.
+    model = nn.parallel.DistributedDataParallel(live.model)
+    model.register_comm_hook(PowerSGDState(None, start_powerSGD_iter=2), powerSGD_hook)
+    train(live, model=model)
+
+
 class Tokens:
     seen = 0
 
