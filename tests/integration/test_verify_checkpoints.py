@@ -20,7 +20,7 @@ OWN = {
     "gan": ("6 parameters",),
     "two_stages wrapped": ("in all 24 steps",),
 }
-FRAMEWORKS = ["trainer", "with_lightning", "accelerate", "metric"]
+FRAMEWORKS = ["trainer", "with_lightning", "lightning_plateau", "lightning_model_parallel", "accelerate", "metric"]
 
 
 @pytest.mark.parametrize("name", OWN)

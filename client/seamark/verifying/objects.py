@@ -62,6 +62,8 @@ class Objects:
         self._made = weakref.WeakValueDictionary[tuple[int, str], Any]()
         """By a serial number, and the line of the script that has made it."""
         self._serial = itertools.count()
+        self._trained = weakref.WeakValueDictionary[int, Any]()
+        """By id. The model of a finished training may linger, but not in a new process."""
         after_call(nn.Module, "__setstate__", self._add)
         for kind in (nn.Module, *RARE_SCHEDULES):
             after_call(kind, "__init__", self._add)
@@ -112,7 +114,7 @@ class Objects:
         return values
 
     def _models(self, optimizer: Optimizer, objects: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-        """The models that are tracked or that this optimizer trains, and all others, by name."""
+        """The models that are tracked or that this optimizer trains, and those that none has trained, by name."""
         trained = {name: one for name, one in objects.items() if isinstance(one, nn.Module)}
         others = {}
         known = {id(one) for model in trained.values() for one in model.parameters()}
@@ -124,9 +126,10 @@ class Objects:
             name = type(model).__name__
             if own & updated - known:
                 trained[f"{name}#{len(trained) + 1}" if name in trained else name] = model
-            elif own - known:
+            elif own - known and id(model) not in self._trained:
                 others[f"{name} from {line}"] = model
             known |= own
+        self._trained.update({id(model): model for model in trained.values()})
         return trained, others
 
 

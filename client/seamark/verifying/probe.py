@@ -46,8 +46,8 @@ class Probe:
         """Changes with each call of a wrapped function."""
         self._step = 0
         """The number of the present or next step."""
-        self._is_located = False
-        self._kills = 0
+        self._is_located = True
+        self._kills = self._restarts = 0
         """Those that have happened before this attempt."""
         self._next_kill: Kill | None = None
         self._open: list[Values] = []
@@ -91,10 +91,12 @@ class Probe:
             return False
         state = getattr(self._call, "state", None)
         if state is not self._attempt:
-            self._attempt, self._open, self._kills = state, [], len(self._files.kills())
-            self._is_located = not self._kills
+            kills, restarts = len(self._files.kills()), state.restarts if state else 0
+            # The next training of a script is another call, but no restart: its steps count on.
+            self._is_located &= kills == self._kills and restarts <= self._restarts
+            self._attempt, self._open, self._kills, self._restarts = state, [], kills, restarts
             self._next_kill = next(iter(self._plan.kills[self._kills :]), None)
-            if state is not None and state.restarts and not self._kills:
+            if restarts and not self._kills:
                 self._stop(Stop("fault"))
         return True
 

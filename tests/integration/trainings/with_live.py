@@ -1,4 +1,4 @@
-"""Trainings with ``call.live``: ``with_live.py FUNCTION``"""
+"""Trainings with ``call.live``: ``with_live.py FUNCTION [LEARNING_RATES]``"""
 
 import copy
 import itertools
@@ -104,9 +104,14 @@ def fsdp(call):
     train(live, model=live.model)
 
 
-def sweep(call):
-    for lr in (0.1, 0.01, 0.001):
-        train(call.live(lambda lr=lr: with_adam(lr=lr), f"ckpt-{lr}"), steps=8)
+def sweep(call, lr):
+    train(call.live(lambda: with_adam(lr=lr), f"ckpt-{lr}"), steps=6)
+
+
+def two_stages(call):
+    first = call.live(with_adam, "first")
+    train(first, steps=12)
+    train(call.live(lambda: with_adam(copy.deepcopy(first.model), lr=0.001), "second"), steps=12)
 
 
 def own_seed(call):
@@ -353,10 +358,11 @@ def state_not_loaded(call):
 
 
 @seamark.Wrapper()
-def main(call: seamark.CallWrapper):
+def main(options: dict, call: seamark.CallWrapper):
     dist.init_process_group("gloo")
-    globals()[sys.argv[1]](call)
+    globals()[sys.argv[1]](call, **options)
 
 
 if __name__ == "__main__":
-    main()
+    for options in [{"lr": float(lr)} for lr in sys.argv[2:]] or [{}]:
+        main(options)
