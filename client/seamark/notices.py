@@ -9,6 +9,7 @@ import logging
 import os
 import secrets
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -91,18 +92,26 @@ def _warn(text: str) -> None:
 
 def _send(notice: str = "", **save: Any) -> None:
     """Sends a note or the fields of a ``SaveReport`` to the coordinator, if there is one, from any thread."""
+    from seamark.protocol.messages import SharedState
+
+    # Version 0 changes no shared state, also in a coordinator that knows no notices.
+    hand_over(SharedState, 0, json.dumps(save) if save else "", notice, may_hurry=bool(save))
+
+
+def hand_over(kind: Callable[..., Any], *fields: object, may_hurry: bool = False) -> bool:
+    """Sends a message of this worker to the agent, with the fields after its names. Returns whether it has arrived."""
     global _agent_is_away
     try:
         worker = WorkerEnvironment.read()
     except MissingEnvironmentError:
-        return
+        return False
     if worker.alone:
-        return
+        return False
     # Imported only here: a script that saves checkpoints without daemons needs no sockets.
     import zmq
 
     from seamark.protocol.codec import encode
-    from seamark.protocol.messages import SharedState, WorkerHello
+    from seamark.protocol.messages import WorkerHello
     from seamark.protocol.sockets import check_address, make_socket
 
     me = worker.job, worker.member, worker.incarnation
@@ -112,9 +121,10 @@ def _send(notice: str = "", **save: Any) -> None:
         contextlib.closing(make_socket(context, zmq.DEALER, identity=secrets.token_hex(8).encode())) as socket,
     ):
         socket.connect(check_address(worker.address))
-        # Version 0 changes no shared state, also in a coordinator that knows no notices.
-        socket.send_multipart(encode(SharedState(*me, 0, json.dumps(save) if save else "", notice)), zmq.NOBLOCK)
+        socket.send_multipart(encode(kind(*me, *fields)), zmq.NOBLOCK)
         # An agent of any release answers a greeting, and this one has no other effect, because it is not from the
         # worker's own socket. After the answer, neither a later message nor the end of this process can overtake it.
         socket.send_multipart(encode(WorkerHello(*me, os.getpid(), wrapped=False)), zmq.NOBLOCK)
-        _agent_is_away = not socket.poll(AWAY_TIMEOUT_MS if save and _agent_is_away else ANSWER_TIMEOUT_MS)
+        _agent_is_away = not socket.poll(AWAY_TIMEOUT_MS if may_hurry and _agent_is_away else ANSWER_TIMEOUT_MS)
+        return not _agent_is_away
+    return False

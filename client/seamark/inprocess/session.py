@@ -25,6 +25,7 @@ import zmq
 from seamark.environment import WorkerEnvironment
 from seamark.inprocess.error_report import TEXT_LIMIT
 from seamark.inprocess.exceptions import AgentConnectionError, RestartAbort, StaleMemberError
+from seamark.notices import hand_over
 from seamark.passwords import without_passwords
 from seamark.protocol.codec import ProtocolError, decode, encode, expect
 from seamark.protocol.messages import (
@@ -204,7 +205,9 @@ class Session:
     def abort_job(self, reason: str) -> None:
         """End the whole job."""
         sentence = shortened(without_passwords(reason), TEXT_LIMIT) or "RestartAbort"
-        self._post(AbortJob(*self._me, sentence))
+        # Otherwise the end of this process may overtake the reason.
+        if not hand_over(AbortJob, sentence):
+            self._post(AbortJob(*self._me, sentence))
 
     def close(self) -> None:
         """Send what is left and end the thread. Its socket and descriptors are closed when this returns.
