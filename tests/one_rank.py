@@ -52,10 +52,11 @@ class Call:
     def replace_process(self) -> None:
         """Forgets all that a new process, or a new run of the script, would not know."""
         from seamark import notices
+        from seamark.checkpointing import job_lock
         from seamark.live import trainings
 
         self.kept_live = None
-        trainings._process.unlock()
+        job_lock.unlock_all()
         trainings._process = trainings._Process()
         notices.tell_user.cache_clear()
 

@@ -21,6 +21,7 @@ from torchmetrics import MeanMetric
 import seamark
 from seamark import preemption
 from seamark.integrations.lightning import fit
+from seamark.notices import tell_user
 
 pytestmark = pytest.mark.inprocess
 
@@ -152,7 +153,7 @@ def test_each_training_of_a_sweep_has_its_own_state(tmp_path: Path, caplog: pyte
     assert f"continues after step 3, from {tmp_path}/training-3/" in caplog.text
 
 
-def test_the_seed_of_the_script_counts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_seed_of_the_script_counts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog) -> None:
     @seamark.unwrapped
     def trained(seed: int, directory: str, call: seamark.CallWrapper) -> list[float]:
         call._number = 0
@@ -163,9 +164,11 @@ def test_the_seed_of_the_script_counts(tmp_path: Path, monkeypatch: pytest.Monke
         fit(trainer, call, model, DataLoader(SAMPLES, 2, shuffle=True), directory=tmp_path / directory, every=5)
         return model.layer.weight.tolist()
 
+    tell_user.cache_clear()
     first = trained(1, "first")
     assert trained(2, "second") != first
     assert trained(2, "first") == first, "a training that continues keeps its seed"
+    assert "they are not those of trainer.fit() without Seamark" in caplog.text
 
 
 def test_a_trainer_may_train_a_second_stage(tmp_path: Path) -> None:

@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch import nn
 
+from seamark.checkpointing import job_lock
 from seamark.environment import SNAPSHOT_DIR
-from seamark.live import trainings
 from seamark.live.live import Live
 from seamark.live.trainings import Training, WrongDirectory, identify
 
@@ -124,10 +124,11 @@ def test_a_directory_is_refused_while_another_job_uses_it(call, tmp_path: Path, 
     monkeypatch.setenv("SEAMARK_JOB", "monday")
     live = Live(call, lambda: objects(0.01), str(tmp_path), every=2, seed=0)
     loop(live, live.model)
-    first_job, trainings._process, call.kept_live = trainings._process, trainings._Process(), None
+    _, first_job = job_lock._locked.popitem()
+    call.replace_process()
     with pytest.raises(WrongDirectory, match=f"the running job monday .* saves its training in {tmp_path}: end that"):
         Live(call.restarted(), lambda: objects(0.01), str(tmp_path), every=2, seed=0)
-    first_job.unlock()
+    first_job.close()
     assert Live(call.restarted(), lambda: objects(0.01), str(tmp_path), every=2, seed=0).step == 5
 
 

@@ -20,6 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 try:
@@ -42,8 +43,9 @@ from seamark.integrations.lightning_metrics import metrics_of, restore_metrics
 from seamark.integrations.preemption import a_rank_has_to_end, end_if_told, sigterm_asks_to_save
 from seamark.integrations.saved_steps import newest_of_lightning, outdated_of_lightning
 from seamark.integrations.trainings import directory_of, next_training, tell_of_continuing
-from seamark.live.random_numbers import set_random_numbers
-from seamark.notices import report_save
+from seamark.live.own_state import to_bytes
+from seamark.live.random_numbers import get_random_numbers, set_random_numbers
+from seamark.notices import report_save, tell_user
 from seamark.preemption import take_sigterm_back
 
 KEEP = 2
@@ -52,6 +54,9 @@ LOADING = 2**40
 """Added to the number of a batch for the random numbers with which it is loaded."""
 OWN = "seamark"
 """The key of what `fit` adds to its own checkpoints."""
+
+_torch_seeds: dict[str, int] = {}
+"""By training: torch's seed when it first began. After a restart, torch has that of the last batch."""
 
 
 def fit(
@@ -77,7 +82,7 @@ def fit(
             ``default_root_dir``. Each further training of the job that names it gets a directory inside it.
         every: the steps of the optimizer between two checkpoints.
         seed: each batch sets the random numbers from this seed, its number and the rank, so that a repeated step gives
-            the same result. By default it is that of ``seed_everything``, or 0.
+            the same result. By default it is the script's own, or 0.
         options: further arguments of ``trainer.fit``. The training begins with its ``ckpt_path`` if ``directory`` has
             no checkpoint.
 
@@ -99,7 +104,7 @@ def fit(
         given = None if given == "last" else given
         check_first_checkpoint(place, newest, given, "ckpt_path", restarted=has_restarted(call))
     # All ranks have to begin with the same step, also if a host sees new files late.
-    place, newest = trainer.strategy.broadcast((place, newest))
+    place, newest, own_seed = trainer.strategy.broadcast((place, newest, _own_seed(training)))
     if newest is not None:
         options["ckpt_path"] = str(newest)
         if "weights_only" in inspect.signature(trainer.fit).parameters:
@@ -107,9 +112,15 @@ def fit(
             options.setdefault("weights_only", False)
         if trainer.is_global_zero:
             tell_of_continuing(int(newest.stem.removeprefix("step_")), newest)
-    callback = SeamarkCallback(call, place, every=every, seed=seed, continues=newest is not None)
+    callback = SeamarkCallback(call, place, every=every, seed=seed, continues=newest is not None, own_seed=own_seed)
     with sigterm_asks_to_save(), callback.attached(trainer):
         trainer.fit(model, *data, **options)
+
+
+def _own_seed(training: str) -> int:
+    """That of ``seed_everything`` or ``torch.manual_seed``. Without one, torch has chosen one of 64 bits."""
+    seed = int(os.environ.get("PL_GLOBAL_SEED", _torch_seeds.setdefault(training, torch.initial_seed())))
+    return seed if seed < 2**32 else 0
 
 
 class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be installed
@@ -121,13 +132,20 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
     """
 
     def __init__(
-        self, call: CallWrapper, directory: Path, *, every: int, seed: int | None, continues: bool = False
+        self,
+        call: CallWrapper,
+        directory: Path,
+        *,
+        every: int,
+        seed: int | None,
+        continues: bool = False,
+        own_seed: int = 0,
     ) -> None:
         self._call = call
         self._directory = directory
         self._every = every
         self._given_seed = seed
-        self._seed = int(os.environ.get("PL_GLOBAL_SEED", "0")) if seed is None else seed
+        self._seed = own_seed if seed is None else seed
         self._continues = continues
         """Whether the checkpoint that the trainer loads is one of this training."""
         self._loaded: Mapping[str, Any] = {}
@@ -146,6 +164,9 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
         """The epoch in which this process begins."""
         self._loaders: list[Mapping[str, Any]] = []
         """The states of the loaders in the checkpoint from which the training continues."""
+        self._as_seeded = b""
+        """The generators at the begin of the first batch."""
+        self._is_shuffled = False
         self._fetcher: Any = None
         """What had the loaders when the training began."""
 
@@ -228,9 +249,9 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
         if is_after_last_batch(trainer):
             begin_next_epoch(trainer)
         self._first_epoch = trainer.current_epoch
-        is_shuffled = self._begin_epoch(trainer)
+        self._is_shuffled = self._begin_epoch(trainer)
         # The state of a loader that shuffles with a generator does not lead back to the same order.
-        states = [] if is_shuffled else self._loaders
+        states = [] if self._is_shuffled else self._loaders
         before_epoch = self._batches - in_epoch
         begin_at(trainer, in_epoch, states, lambda taken: self._before_loading(trainer, before_epoch + taken))
         self._loaders, self._loaded, self._fetcher = [], {}, fetcher_of(trainer)
@@ -256,11 +277,19 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
         """Called before each batch."""
         self._set_random_numbers(trainer, self._batches)
+        if self._batches == 0 and trainer.is_global_zero and self._given_seed is None:
+            self._as_seeded = to_bytes(get_random_numbers())
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
         """Called after each batch."""
+        if self._as_seeded and (self._is_shuffled or self._as_seeded != to_bytes(get_random_numbers())):
+            tell_user(
+                "the random numbers of each batch come from the script's seed, the batch and the rank, so they are not "
+                "those of trainer.fit() without Seamark"
+            )
+        self._as_seeded = b""
         self._batches += 1
         self._call.ping()
 

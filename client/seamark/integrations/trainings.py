@@ -9,6 +9,9 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from seamark.checkpointing.files import make_directory
+from seamark.checkpointing.job_lock import lock_directory, new_job_label, unlock_all
+from seamark.checkpointing.places import place_for_saving
 from seamark.environment import JOB
 from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.integrations.first_checkpoint import has_restarted
@@ -16,6 +19,8 @@ from seamark.notices import report_found, tell_user
 
 LIST = "trainings.txt"
 """The job's name, then its trainings in this directory. A replacement leaves out calls, so it can't count them."""
+
+_LABEL = new_job_label()
 
 _named: set[Path] = set()
 """The lists that this process has used. In a job that has not restarted, any other is from an earlier job."""
@@ -28,8 +33,16 @@ def next_training(call: CallWrapper) -> str:
 
 
 def directory_of(training: str, call: CallWrapper, named: Path) -> Path:
-    """Where a training has its checkpoints if the script has named this directory. Only rank 0 calls this."""
-    file, job = named.absolute() / LIST, os.environ.get(JOB, "")
+    """Where a training has its checkpoints if the script has named this directory. Only rank 0 calls this.
+
+    Raises:
+        WrongDirectory: another running job uses it.
+    """
+    unlock_all()
+    # After a restart, the lock may still be that of this job's own earlier process.
+    lock_directory(str(named), _LABEL, is_checked=not has_restarted(call))
+    make_directory(named)
+    file, job = place_for_saving(named.absolute()) / LIST, os.environ.get(JOB, "")
     is_known = (has_restarted(call) or file in _named) and file.exists()
     lines = file.read_text().splitlines() if is_known else []
     _named.add(file)
@@ -37,7 +50,6 @@ def directory_of(training: str, call: CallWrapper, named: Path) -> Path:
         lines = [job]
     if training not in lines:
         lines.append(training)
-        named.mkdir(parents=True, exist_ok=True)
         (new := file.with_suffix(".new")).write_text("\n".join(lines))
         new.replace(file)
     number = lines.index(training)

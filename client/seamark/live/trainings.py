@@ -9,20 +9,15 @@ from __future__ import annotations
 import contextlib
 import os
 import pickle
-import secrets
 import shutil
-import socket
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple
+from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
-from seamark.checkpointing.files import lock, make_directory
-from seamark.checkpointing.places import place_for_saving
-from seamark.environment import JOB
-from seamark.inprocess.exceptions import RestartAbort
+from seamark.checkpointing.job_lock import WrongDirectory, lock_directory, new_job_label, unlock_all
 from seamark.live.group import gather
 from seamark.live.random_numbers import get_random_numbers, put_back_random_numbers
 from seamark.live.saved import host_memory
@@ -31,15 +26,8 @@ from seamark.notices import tell_user
 LIST = "trainings"
 """The file in a host's memory with the `Known` trainings."""
 
-LOCK = "job"
-"""The file that the ranks lock while they use a directory. It names their job."""
-
 Place = tuple[int, int]
 """The number of a wrapped call in the script, and the number of a ``call.live`` in it."""
-
-
-class WrongDirectory(RestartAbort):
-    """Ends the job. Its saved steps would be mixed with those of another training, or be spread over directories."""
 
 
 class Training(NamedTuple):
@@ -103,13 +91,8 @@ class _Process:
     """What outlives a wrapped call."""
 
     known: Known = field(default_factory=Known)
-    locked: dict[str, BinaryIO] = field(default_factory=dict)
     random_numbers: dict[int, dict[str, Any]] = field(default_factory=dict)
     """By training: the generators before its first ``build``."""
-
-    def unlock(self) -> None:
-        while self.locked:
-            self.locked.popitem()[1].close()
 
 
 _process = _Process()
@@ -129,8 +112,7 @@ class OpenTraining:
 
     def __init__(self, place: Place, directory: str, *, after_restart: bool) -> None:
         self._host_memory = host_memory()
-        job = f"{os.environ.get(JOB, 'a job')} (on {socket.gethostname()}, id {secrets.token_hex(4)})"
-        own = max(_process.known, self._read(), Known(job=job))
+        own = max(_process.known, self._read(), Known(job=new_job_label()))
         told = gather((own, directory, directory and os.path.abspath(directory)))
         known: Known = max(one for one, _, _ in told)
         given = list(dict.fromkeys(name for _, name, _ in told if name)) or [""]
@@ -150,10 +132,10 @@ class OpenTraining:
             self.directory = os.path.join(self.directory, f"training-{training.earlier_uses + 1}")
         self.memory = self._memory_of(training)
         if self._is_new:
-            _process.unlock()
+            unlock_all()
         if dist.get_rank() == 0:
             # A job that has lost all its hosts can't tell their locks from those of another job.
-            self._lock(known.job, is_checked=bool(known.trainings) or not after_restart)
+            lock_directory(self.directory, known.job, is_checked=bool(known.trainings) or not after_restart)
             if not is_as_named:
                 tell_user(
                     "after a restart, call.live() got another directory than before. The training goes on in "
@@ -168,7 +150,7 @@ class OpenTraining:
 
     def begin(self) -> None:
         """Notes the training. Call it after a collective, which shows that rank 0 has not refused the directory."""
-        self._lock(self._known.job, is_checked=False)
+        lock_directory(self.directory, self._known.job, is_checked=False)
         if self.memory:
             self.memory.mkdir(mode=0o700, exist_ok=True)
         if self._training not in self._known.trainings:
@@ -227,24 +209,3 @@ class OpenTraining:
                 new = self._host_memory / f"{LIST}.{dist.get_rank()}"
                 new.write_bytes(pickle.dumps(known))
                 new.replace(self._host_memory / LIST)
-
-    def _lock(self, job: str, *, is_checked: bool) -> None:
-        """Takes a shared lock on the directory. Where it can't be written, or has no locks, nothing is checked."""
-        if not self.directory or self.directory in _process.locked:
-            return
-        with contextlib.suppress(OSError):
-            make_directory(Path(self.directory))
-            path = place_for_saving(Path(self.directory)) / LOCK
-            file = os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o666), "r+b", buffering=0)
-            _process.locked[self.directory] = file
-            is_held = is_checked and lock(file.fileno()) == "held"
-            owner = file.read().decode(errors="replace").strip()
-            if is_held and owner != job:
-                _process.locked.pop(self.directory).close()
-                raise WrongDirectory(
-                    f"the running job {owner} saves its training in {self.directory}: end that job, or name another "
-                    "directory in call.live()"
-                )
-            lock(file.fileno(), shared=True)
-            if owner != job:
-                os.pwrite(file.fileno(), job.ljust(len(owner)).encode(), 0)
