@@ -34,6 +34,7 @@ from seamark.integrations.lightning_data import (
     begin_at,
     begin_next_epoch,
     fetcher_of,
+    has_random_order,
     is_after_last_batch,
     set_order,
     states_in,
@@ -166,7 +167,6 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
         """The states of the loaders in the checkpoint from which the training continues."""
         self._as_seeded = b""
         """The generators at the begin of the first batch."""
-        self._is_shuffled = False
         self._fetcher: Any = None
         """What had the loaders when the training began."""
 
@@ -249,9 +249,9 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
         if is_after_last_batch(trainer):
             begin_next_epoch(trainer)
         self._first_epoch = trainer.current_epoch
-        self._is_shuffled = self._begin_epoch(trainer)
+        is_shuffled = self._begin_epoch(trainer)
         # The state of a loader that shuffles with a generator does not lead back to the same order.
-        states = [] if self._is_shuffled else self._loaders
+        states = [] if is_shuffled else self._loaders
         before_epoch = self._batches - in_epoch
         begin_at(trainer, in_epoch, states, lambda taken: self._before_loading(trainer, before_epoch + taken))
         self._loaders, self._loaded, self._fetcher = [], {}, fetcher_of(trainer)
@@ -284,7 +284,7 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
         """Called after each batch."""
-        if self._as_seeded and (self._is_shuffled or self._as_seeded != to_bytes(get_random_numbers())):
+        if self._as_seeded and (has_random_order(trainer) or self._as_seeded != to_bytes(get_random_numbers())):
             tell_user(
                 "the random numbers of each batch come from the script's seed, the batch and the rank, so they are not "
                 "those of trainer.fit() without Seamark"

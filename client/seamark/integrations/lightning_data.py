@@ -29,6 +29,12 @@ def set_order(trainer: Any, seed: int) -> bool:
     return found
 
 
+def has_random_order(trainer: Any) -> bool:
+    """Whether a sampler takes its order from a generator, its own or the global one."""
+    loaders = fetcher_of(trainer).combined_loader.flattened
+    return any(one is not loader and hasattr(one, "generator") for loader in loaders for one in _samplers(loader))
+
+
 def begin_at(trainer: Any, taken: int, states: list[Mapping[str, Any]], before_loading: Callable[[int], None]) -> None:
     """Begin the present epoch again, after so many batches.
 
