@@ -50,7 +50,7 @@ class StepChecks:
         self._before_ddp: dict[str, int] | None = None
         self._known_updates: set[object] = set()
         self._in_function = Outsiders(state, ())
-        self._in_commit = Outsiders(state, ())
+        self._in_commit: Outsiders | None = None
         self._gradients = LeftGradients(state)
 
     def begin_loop(self, variables: Iterable[object]) -> None:
@@ -84,9 +84,9 @@ class StepChecks:
 
     def after_commit(self) -> None:
         """Ends the job if the commit has changed an object whose state would be lost."""
-        for kind in self._in_commit.changed():
-            raise ChangeOutsideCommit(_not_returned(kind))
-        self._in_commit = Outsiders(self._state, ())
+        watched, self._in_commit = self._in_commit, None
+        if watched and (changed := watched.changed()):
+            raise ChangeOutsideCommit(_not_returned(changed[0]))
         self._gradients.after_commit()
         self._values = self._present_values()
 
@@ -157,7 +157,9 @@ class Outsiders:
         self._state = state
         kinds = (torch.nn.Module, torch.optim.Optimizer, LRScheduler, torch.amp.GradScaler)
         found = (_unprepared(one) for one in reachable(roots) if issubclass(type(one), kinds))
-        outside = [one for one in found if not state.has(one)]
+        # A layer of a sharded model may have other parameters for the moment, so it is known by itself.
+        layers = {id(layer) for _, model in state.models() for layer in model.modules()}
+        outside = [one for one in found if id(one) not in layers and not state.has(one)]
         # An object of the state answers for those inside it, as a SequentialLR does.
         holders = (one for one in state.objects.values() if outside and not isinstance(one, torch.nn.Module))
         inside = set(map(id, reachable(getattr(one, "__dict__", None) for one in holders)))

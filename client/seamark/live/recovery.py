@@ -70,6 +70,9 @@ class KeptTraining:
         self._training: OpenTraining = OpenTraining(call.next_place(), directory, after_restart=call.state.restarts > 0)
         if call.kept_live and call.kept_live._training.number < self._training.number:
             call.kept_live = None
+        if self._training.first_step is None:
+            # The memory of the training before is about to be freed, and a loop that was left early may still save.
+            SavedStates.wait()
         restarted = self._kept is not None
         agreed = self._agree()
         plan, arrival = agreed.plan, None

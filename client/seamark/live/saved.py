@@ -137,7 +137,8 @@ class SavedStates:
             with contextlib.suppress(OSError):
                 remove(self._own_disk, self._last[0])
 
-    def wait(self) -> None:
+    @staticmethod
+    def wait() -> None:
         """Waits until the last state is saved, also one from before a restart."""
         for thread in threading.enumerate():
             if thread.name == WRITER:

@@ -192,7 +192,7 @@ class TrainingState:
         """Whether the state of this object is a part of this one. DDP has the model as its module."""
         if {id(one), id(getattr(one, "module", None))} & set(map(id, self.objects.values())):
             return True
-        known = {id(parameter) for _, _, parameter in self._all_parameters()}
+        known = set(map(id, self.all_parameters()))
         return isinstance(one, nn.Module) and {id(parameter) for parameter in one.parameters()} <= known
 
     def all_parameters(self) -> Iterator[nn.Parameter]:
