@@ -44,12 +44,13 @@ def attempt(call, name, build, directory="", skips=-1, wrap=lambda model: model)
             if (step, RANK) != (skips, 1):
                 live.commit(live.optimizer.step, live.optimizer.zero_grad)
         say(name, [one.tolist() for value in live.state.memory().values() for one in value.values()])
+        say(f"{name}, shadow", [one.tolist() for one in live.state.objects.get("shadow", ())])
     except seamark.RestartAbort as error:
         say(name, error.reason)
 
 def with_average():
     model = seeded(RANK)
-    return objects(model, average=copy.deepcopy(model).requires_grad_(False))
+    return objects(model, average=copy.deepcopy(model).requires_grad_(False), shadow=[model.bias.detach().clone()])
 
 def with_counter():
     model = seeded()
@@ -172,7 +173,8 @@ def test_ranks_that_differ_are_refused_with_the_cause(tmp_path: Path) -> None:
     first, second = said["seeded by rank"]
     assert len(first) == 4
     assert first == second, "DDP says that they are equal, and so is their copy"
-    assert "the buffer model.seen differs by rank" in terminal
+    assert said["seeded by rank, shadow"] == [[first[3]], [first[3]]]
+    assert "buffers such as model.seen differ by rank" in terminal
 
 
 def test_each_rank_gets_its_own_values_back_and_the_bits_are_those_of_the_plain_loop(tmp_path: Path) -> None:

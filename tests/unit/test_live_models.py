@@ -447,3 +447,13 @@ def test_the_state_of_a_communication_hook_is_named(call, caplog) -> None:
     for _ in live.steps(1):
         live.commit()
     assert "a fault resets the PowerSGDState of DDP's communication hook" in caplog.text
+
+
+@pytest.mark.parametrize("training", [True, False])
+def test_a_teacher_whose_statistics_change_is_named(call, caplog, training) -> None:
+    live = Live(call, lambda: objects_of(Plain), "", every=9, seed=0)
+    teacher = nn.BatchNorm1d(4).requires_grad_(False).train(training)
+    for _ in live.steps(1):
+        teacher(torch.randn(8, 4))
+        live.commit()
+    assert ("the loop changes a BatchNorm1d that build() does not return" in caplog.text) == training

@@ -259,6 +259,7 @@ def loop_with(body: str, tmp_path: Path) -> Loop:
         ("x = g(); y = f(x, [total for total in y2])", []),
         ("if step == 2: x = g()\n    f(x)", ["x"]),
         ("if step == 2: meter.is_on = False", ["meter.is_on"]),
+        ("losses[1].p += 0.1", ["losses[1].p"]),
         ("if f() < self.best: self.best = f()", ["self.best"]),
         ("losses.append(f()); counts['a'] += 1; kept['a'] = losses[0]", ["losses", "counts"]),
         ("x = next(batches); log.write('')", ["batches"]),

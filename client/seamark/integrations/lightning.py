@@ -44,6 +44,7 @@ from seamark.integrations.lightning_metrics import metrics_of, restore_metrics
 from seamark.integrations.preemption import a_rank_has_to_end, end_if_told, sigterm_asks_to_save
 from seamark.integrations.saved_steps import newest_of_lightning, outdated_of_lightning
 from seamark.integrations.trainings import directory_of, next_training, tell_of_continuing
+from seamark.integrations.unsaved import name_unsaved
 from seamark.live.own_state import to_bytes
 from seamark.live.random_numbers import get_random_numbers, set_random_numbers
 from seamark.notices import report_save, tell_user
@@ -55,6 +56,7 @@ LOADING = 2**40
 """Added to the number of a batch for the random numbers with which it is loaded."""
 OWN = "seamark"
 """The key of what `fit` adds to its own checkpoints."""
+UNSAVED_CURE = "give a callback state_dict and load_state_dict, and a module on_save_checkpoint and on_load_checkpoint"
 
 _torch_seeds: dict[str, int] = {}
 """By training: torch's seed when it first began. After a restart, torch has that of the last batch."""
@@ -113,9 +115,15 @@ def fit(
             options.setdefault("weights_only", False)
         if trainer.is_global_zero:
             tell_of_continuing(int(newest.stem.removeprefix("step_")), newest)
+            callbacks = (one for one in trainer.callbacks if not _saves_state(one, Callback))
+            name_unsaved(callbacks, UNSAVED_CURE, None if _saves_state(model, LightningModule) else model)
     callback = SeamarkCallback(call, place, every=every, seed=seed, continues=newest is not None, own_seed=own_seed)
     with sigterm_asks_to_save(), callback.attached(trainer):
         trainer.fit(model, *data, **options)
+
+
+def _saves_state(thing: object, base: type) -> bool:
+    return any(getattr(type(thing), hook) is not getattr(base, hook) for hook in ("state_dict", "on_save_checkpoint"))
 
 
 def _own_seed(training: str) -> int:

@@ -24,10 +24,12 @@ from seamark.integrations.first_checkpoint import check_first_checkpoint, has_re
 from seamark.integrations.preemption import a_rank_has_to_end, end_if_told, sigterm_asks_to_save
 from seamark.integrations.saved_steps import is_torn, newest_of_trainer, remove_torn_random_state
 from seamark.integrations.trainings import directory_of, next_training, tell_of_continuing
+from seamark.integrations.unsaved import name_unsaved
 from seamark.notices import report_save
 
 ENDED = "ended.txt"
 """Names the checkpoint of the last step, until the next job begins: a callback may have stopped the training early."""
+UNSAVED_CURE = "make the callback an ExportableState, or save its tensors in on_save and load them in on_train_begin"
 
 
 def train(trainer: Trainer, call: CallWrapper, **options: Any) -> Any:
@@ -100,6 +102,8 @@ def _train(trainer: Trainer, call: CallWrapper, directory: Path, options: dict[s
         state = TrainerState.load_from_json(str(newest / "trainer_state.json"))
         if trainer.is_world_process_zero():
             tell_of_continuing(state.global_step, newest)
+            callbacks = trainer.callback_handler.callbacks
+            name_unsaved((one for one in callbacks if not hasattr(one, "from_state")), UNSAVED_CURE)
         _restore_callbacks(trainer, state)
         if stopped or _has_ended(state, trainer.args):
             return _load_trained(trainer, state, newest)

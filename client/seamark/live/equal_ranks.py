@@ -10,13 +10,14 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils._pytree import tree_leaves
 
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.live.agreement import Shard
 from seamark.live.group import gather
 from seamark.live.plain import is_sharded, local
 from seamark.live.state import TrainingState
-from seamark.live.transfer import Arrival, fingerprint, send_state
+from seamark.live.transfer import Arrival, checksum, fingerprint, send_state
 from seamark.notices import tell_user
 
 TOLERANCE = 1e-4
@@ -89,11 +90,29 @@ def make_equal(state: TrainingState, parts: Sequence[Shard], built: Mapping[str,
     Raises:
         RanksDiffer: neither DDP nor a device mesh says that a differing parameter is the same on all ranks.
     """
-    rank, parameters = dist.get_rank(), state.named_parameters()
+    parameters = state.named_parameters()
     told = gather(state.checksums())
     differing = [_differences(told, parts, other) for other in range(len(parts))]
-    if not any(differing):
-        return
+    if any(differing):
+        _take_from_first(state, parts, built, differing, is_seeded=is_seeded)
+    # A helper that has copied this rank's first weights, as an average does, follows them too.
+    changed = [name for name, now in state.checksums().items() if now != built[name] != 0]
+    replaced = {built[name]: local(parameters[name]) for name in changed}
+    for leaf in tree_leaves(state.other_states()) if replaced else ():
+        weights = replaced.get(checksum(leaf)) if isinstance(leaf, torch.Tensor) else None
+        if weights is not None and (weights.shape, weights.dtype) == (leaf.shape, leaf.dtype):
+            leaf.detach().copy_(weights)
+
+
+def _take_from_first(
+    state: TrainingState,
+    parts: Sequence[Shard],
+    built: Mapping[str, int],
+    differing: list[list[str]],
+    *,
+    is_seeded: bool,
+) -> None:
+    rank, parameters = dist.get_rank(), state.named_parameters()
     replicated = {id(one) for ddp in wrappers_of(state) for one in _reduced_by(ddp)}
     replicated |= {id(one) for one in parameters.values() if is_sharded(one) and one.device_mesh.size() == len(parts)}
     replicated |= {id(one) for one in parameters.values() if one.requires_grad and not is_seeded}
@@ -122,9 +141,7 @@ def check_still_equal(state: TrainingState, parts: Sequence[Shard], step: int, o
         others: the states of the objects that a new process gets from another rank.
     """
     rank, parameters = dist.get_rank(), state.named_parameters()
-    # DDP itself gives all ranks the buffers of rank 0.
-    from_rank_0 = {id(one) for ddp in wrappers_of(state) if ddp.broadcast_buffers for one in ddp.module.buffers()}
-    buffers = {name: one for name, one in state.buffers.named().items() if id(one) not in from_rank_0}
+    buffers = state.buffers.named()
     named = {name: hash_of(one) for name, one in {**buffers, **others}.items()}
     sums, rest = zip(*gather((_sums(parameters), named)), strict=True)
     limits = torch.tensor([_tolerance(one) for one in parameters.values()], device="cpu")
@@ -140,11 +157,11 @@ def check_still_equal(state: TrainingState, parts: Sequence[Shard], step: int, o
     odd = sorted({name for other in range(len(parts)) for name in _differences(rest, parts, other)})
     if rank != 0:
         return
-    # The statistics of BatchNorm on other ranks are never used for training.
-    if odd_buffers := [name for name in odd if name in buffers and "running_" not in name]:
+    if odd_buffers := [name for name in odd if name in buffers]:
         tell_user(
-            f"the buffer {odd_buffers[0]} differs by rank, but a commit or a fault replaces it with that of rank 0: "
-            "to keep one for each rank, return it from build() in a dict"
+            f"buffers such as {odd_buffers[0]} differ by rank, and all ranks get those of rank 0 at each commit. So "
+            "an evaluation on another rank may differ from that without Seamark. To keep a tensor for each rank, "
+            "return it from build() in a dict"
         )
     for name in (name for name in odd if name in others):
         tell_user(f"{name} differs by rank and is too large to be kept for each: a new process gets another rank's")

@@ -110,7 +110,7 @@ class Effects:
             is_set = isinstance(node.ctx, ast.Store)
             is_filled = is_set if isinstance(node, ast.Subscript) else getattr(node, "attr", "") in CHANGING_METHODS
             name = ast.unparse(getattr(node, "value", node) if is_filled else node).partition("[")[0]
-            root, dot, rest = name.partition(".")
+            root, dot, _ = name.partition(".")
             if is_set and not is_filled and name not in seen and (is_certain or not (is_loop or dot or declared)):
                 fresh.add(name)
             seen.add(name)
@@ -125,7 +125,8 @@ class Effects:
                 is_used_up = isinstance(path[-1], CHANGED_BY_USE) and not hasattr(path[-1], "write")
                 is_changed = is_used_up or (is_filled and isinstance(path[-1], CONTAINERS))
                 is_carried = is_changed and not self._is_restored(path[-1])
-            if is_carried and (shown := outer.get(root, root) + dot + rest) not in self.carried:
+            rest = (ast.unparse(node) if is_set and not is_filled else name).removeprefix(root)
+            if is_carried and (shown := outer.get(root, root) + rest) not in self.carried:
                 self.carried.append(shown)
 
     def _follow(self, call: ast.Call, variables: Variables, outer: Mapping[str, str]) -> None:
@@ -155,9 +156,22 @@ class Effects:
             if path := _objects_along(text, variables):
                 root, dot, rest = text.partition(".")
                 inner[parameter], names[parameter] = path[-1], outer.get(root, root) + dot + rest
-        for node in (one for one in _nodes_in(code.co_filename) if isinstance(one, ast.FunctionDef)):
-            if min([node.lineno, *(one.lineno for one in node.decorator_list)]) == code.co_firstlineno:
-                self.read(node.body, inner, outer=names, is_loop=False)
+        for definition in definitions_of(function):
+            self.read(definition.body, inner, outer=names, is_loop=False)
+
+
+def is_of_script(function: object) -> bool:
+    """Whether it is a function that neither Python nor an installed package has defined."""
+    file = function.__code__.co_filename if isinstance(function, FunctionType) else ""
+    return bool(file) and "-packages/" not in file and not file.startswith(NOT_THE_SCRIPT)
+
+
+def definitions_of(function: FunctionType) -> Iterator[ast.FunctionDef]:
+    """Its ``def`` statement, if the file still has it."""
+    code = function.__code__
+    for node in (one for one in _nodes_in(code.co_filename) if isinstance(one, ast.FunctionDef)):
+        if min([node.lineno, *(one.lineno for one in node.decorator_list)]) == code.co_firstlineno:
+            yield node
 
 
 @functools.cache
@@ -182,9 +196,7 @@ def _callee(name: str, variables: Variables) -> tuple[FunctionType | None, str]:
         path = _objects_along(owner, variables)
         found = inspect.getattr_static(type(path[-1]), method, None) if path else None
     found = inspect.unwrap(found) if isinstance(found, FunctionType) else None
-    file = found.__code__.co_filename if isinstance(found, FunctionType) else ""
-    is_library = not file or "-packages/" in file or file.startswith(NOT_THE_SCRIPT)
-    return (None, "") if is_library else (found, owner)
+    return (found, owner) if is_of_script(found) else (None, "")
 
 
 def _ends_with_commit(body: list[ast.stmt]) -> bool:

@@ -174,12 +174,18 @@ class Outsiders:
         if isinstance(one, torch.optim.Optimizer):
             return len(one.state), [checksum(local(parameter)) for parameter in self._outside(parameters_of(one))]
         if isinstance(one, torch.nn.Module):
-            return [checksum(local(parameter)) for parameter in self._outside(one.parameters())]
+            kept = (
+                buffer
+                for layer in one.modules()
+                for name, buffer in layer.named_buffers(recurse=False)
+                if name not in layer._non_persistent_buffers_set
+            )
+            return [checksum(local(tensor)) for tensor in self._outside([*one.parameters(), *kept])]
         return one.last_epoch if isinstance(one, LRScheduler) else one.state_dict()
 
-    def _outside(self, parameters: Iterable[Any]) -> list[Any]:
-        known = set(map(id, self._state.all_parameters()))
-        return [one for one in parameters if id(one) not in known and not one.is_meta and not _is_lazy(one)]
+    def _outside(self, tensors: Iterable[Any]) -> list[Any]:
+        known = set(map(id, (*self._state.all_parameters(), *self._state.buffers.named().values())))
+        return [one for one in tensors if id(one) not in known and not one.is_meta and not _is_lazy(one)]
 
 
 class LeftGradients:
