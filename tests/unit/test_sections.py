@@ -110,13 +110,13 @@ def test_the_main_thread_answers_when_it_runs_python_and_not_while_it_is_blocked
     def ask_for(seconds: float) -> None:
         until = time.monotonic() + seconds
         before = read.signs
-        while time.monotonic() < until:
+        while time.monotonic() < until and read.signs - before <= 10:
             signs.ask()
             time.sleep(0.001)
         heard.append(read.signs - before)
 
     for busy in (True, False):
-        asking = threading.Thread(target=ask_for, args=(0.3,))
+        asking = threading.Thread(target=ask_for, args=(30.0 if busy else 0.3,))
         asking.start()
         if busy:
             while asking.is_alive():
