@@ -131,6 +131,7 @@ def test_torch_finds_no_mismatch_of_collectives_and_all_ranks_save_the_same_file
 
 SECOND_FAULT = """
 from seamark.live import live as live_module
+from seamark.live.group import gather
 
 def build():
     model = torch.nn.Linear(2, 1, bias=False).to(GPU)
@@ -151,7 +152,7 @@ def train(call: seamark.CallWrapper):
     if moment == "before live":
         die_late()
     if moment == "communicator":
-        live_module.connect_ahead = lambda *_: die_late(live_module.gather(True))
+        live_module.connect_ahead = lambda *_: die_late(gather(True))
     live = call.live(build)
     if moment == "broadcast":
         dist._broadcast_coalesced = die_late
