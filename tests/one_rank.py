@@ -34,6 +34,7 @@ class Call:
     """Stands for the call of a wrapped function."""
 
     _number = 0
+    is_given_up = False
     _trainings = (-1, 0)
     next_place = CallWrapper.next_place
     state = SimpleNamespace(restarts=0)

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 from lightning.pytorch import LightningModule, Trainer, seed_everything
-from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+from lightning.pytorch.callbacks import Callback, EarlyStopping, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from torch.optim.lr_scheduler import ReduceLROnPlateau, StepLR
 from torch.utils.data import DataLoader
@@ -169,6 +169,24 @@ def test_the_seed_of_the_script_counts(tmp_path: Path, monkeypatch: pytest.Monke
     assert trained(2, "second") != first
     assert trained(2, "first") == first, "a training that continues keeps its seed"
     assert "they are not those of trainer.fit() without Seamark" in caplog.text
+
+
+def test_a_hook_that_an_epoch_has_missed_is_named(tmp_path: Path, caplog) -> None:
+    class Curriculum(Callback):
+        def on_train_epoch_start(self, trainer, module):
+            module.train()
+
+    @seamark.unwrapped
+    def main(steps: int, call: seamark.CallWrapper) -> None:
+        call._number = 0
+        options = {"max_steps": steps, "limit_val_batches": 0, "callbacks": [Curriculum()]}
+        trainer = Trainer(**QUIET, logger=False, enable_checkpointing=False, **options)
+        fit(trainer, call, Model(Faults()), DataLoader(SAMPLES, 2), directory=tmp_path, every=2)
+
+    main(3)
+    assert "Curriculum" not in caplog.text
+    main(4)
+    assert "does not call on_train_epoch_start of Curriculum again" in caplog.text
 
 
 def test_a_trainer_may_train_a_second_stage(tmp_path: Path) -> None:

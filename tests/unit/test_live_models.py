@@ -457,3 +457,24 @@ def test_a_teacher_whose_statistics_change_is_named(call, caplog, training) -> N
         teacher(torch.randn(8, 4))
         live.commit()
     assert ("the loop changes a BatchNorm1d that build() does not return" in caplog.text) == training
+
+
+@pytest.mark.parametrize("saves_it", [True, False])
+def test_an_optimizer_inside_another_one_is_named_unless_that_saves_it(call, caplog, saves_it) -> None:
+    class Wrapper(torch.optim.Optimizer):
+        def __init__(self, inner):
+            super().__init__(inner.param_groups, {})
+            self.inner = inner
+
+        def step(self):
+            self.inner.step()
+
+        def state_dict(self):
+            return self.inner.state_dict() if saves_it else super().state_dict()
+
+    def build():
+        objects = objects_of(Plain)
+        return {**objects, "optimizer": Wrapper(objects["optimizer"])}
+
+    train(call, build, "")
+    assert ("optimizer.state_dict() leaves out the state of the SGD inside it" in caplog.text) != saves_it

@@ -265,6 +265,8 @@ def loop_with(body: str, tmp_path: Path) -> Loop:
         ("x = next(batches); log.write('')", ["batches"]),
         ("meter.update(1); meter('a')", ["meter.sum", "meter.files"]),
         ("evaluate(meter, rows=losses)", ["meter.sum", "BEST"]),
+        ("live.commit(meter.update)", ["meter.sum"]),
+        ("if step == 7: self.register_forward_hook(f)", ["self.register_forward_hook()"]),
         ("meter = Meter(); meter.update(1)", []),
     ],
 )
@@ -275,6 +277,21 @@ def test_variables_that_carry_something_from_step_to_step_are_found(body, carrie
     variables |= {"log": io.StringIO(), "meter": Meter(), "evaluate": evaluate}
     effects = loop_with(body, tmp_path).effects(variables, lambda one: one is kept)
     assert (effects.carried, effects.writes_files) == (carried, "log.write" in body)
+
+
+def test_weights_that_change_after_a_break_are_not_taken_for_trained_ones(call) -> None:
+    def function():
+        live = Live(call.restarted(), seeded, "", every=9, seed=...)
+        for step in live.steps(9):
+            if step == 3:
+                break
+            live.model(torch.randn(4, 3)).sum().backward()
+            live.commit(live.optimizer.step, live.optimizer.zero_grad)
+        last = live.model[0].weight.tolist()
+        live.model[0].weight.data.zero_()
+        return last
+
+    assert function() == function()
 
 
 @pytest.mark.parametrize(

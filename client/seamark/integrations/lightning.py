@@ -126,6 +126,13 @@ def _saves_state(thing: object, base: type) -> bool:
     return any(getattr(type(thing), hook) is not getattr(base, hook) for hook in ("state_dict", "on_save_checkpoint"))
 
 
+def _with_work_at_epoch_start(trainer: Trainer, model: LightningModule) -> list[str]:
+    """The classes of the module and the callbacks that have this hook, except those that only show or log something."""
+    idle = Callback.on_train_epoch_start, LightningModule.on_train_epoch_start, SeamarkCallback.on_train_epoch_start
+    kinds = (type(one) for one in (model, *trainer.callbacks) if one is not trainer.progress_bar_callback)
+    return [one.__name__ for one in kinds if one.on_train_epoch_start not in idle and "Monitor" not in one.__name__]
+
+
 def _own_seed(training: str) -> int:
     """That of ``seed_everything`` or ``torch.manual_seed``. Without one, torch has chosen one of 64 bits."""
     seed = int(os.environ.get("PL_GLOBAL_SEED", _torch_seeds.setdefault(training, torch.initial_seed())))
@@ -257,6 +264,11 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
         if is_after_last_batch(trainer):
             begin_next_epoch(trainer)
         self._first_epoch = trainer.current_epoch
+        if in_epoch and trainer.is_global_zero and (names := _with_work_at_epoch_start(trainer, pl_module)):
+            tell_user(
+                "the training continues within an epoch, and Lightning does not call on_train_epoch_start of "
+                f"{', '.join(names)} again for it. If that changes the training, the result may differ"
+            )
         is_shuffled = self._begin_epoch(trainer)
         # The state of a loader that shuffles with a generator does not lead back to the same order.
         states = [] if is_shuffled else self._loaders

@@ -102,6 +102,7 @@ def _train(trainer: Trainer, call: CallWrapper, directory: Path, options: dict[s
         state = TrainerState.load_from_json(str(newest / "trainer_state.json"))
         if trainer.is_world_process_zero():
             tell_of_continuing(state.global_step, newest)
+            tell_user("in a training that continues, the trainer's train_loss leaves out the steps before")
             callbacks = trainer.callback_handler.callbacks
             name_unsaved((one for one in callbacks if not hasattr(one, "from_state")), UNSAVED_CURE)
         _restore_callbacks(trainer, state)

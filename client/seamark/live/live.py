@@ -6,7 +6,7 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import EllipsisType, FrameType
 from typing import TYPE_CHECKING, Any
 
@@ -103,7 +103,8 @@ class Live(KeptTraining):
         return self._steps(until, sys._getframe(1))
 
     def _steps(self, until: int, caller: FrameType) -> Iterator[int]:
-        self._begin_loop(until, caller)
+        where = caller.f_code.co_filename, caller.f_lineno
+        self._begin_loop(until, where, variables_of(caller))
         del caller
         first, skipped = self.step, 0
         try:
@@ -128,16 +129,20 @@ class Live(KeptTraining):
                 )
             if self.step == until:
                 self._end_loop(has_computed=first < until)
+        except GeneratorExit:
+            # A fault also ends the loop so, and then the GPU may not answer.
+            if not self._ends and not self._call.is_given_up and Loop(*where).may_be_left_early:
+                self._after_loop = IdleParameters(self.state)
+            raise
         finally:
             # Also if a fault ends the loop: then the other ranks have the state.
             if not self._ends:
                 end_at_sigterm()
 
-    def _begin_loop(self, until: int, caller: FrameType) -> None:
+    def _begin_loop(self, until: int, where: tuple[str, int], variables: Mapping[str, Any]) -> None:
         """Checks the script's code before the loop, and undoes what it has done a second time."""
         self.state.follow_models()
         self.state.settings.freeze_again()
-        variables, where = variables_of(caller), (caller.f_code.co_filename, caller.f_lineno)
         if self._resumption:
             if self._rank == 0:
                 self._resumption.name_losses(until, Loop(*where), variables)

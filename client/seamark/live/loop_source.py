@@ -53,6 +53,11 @@ class Loop:
         return self._loop is None or not _ends_with_commit(self._loop.body)
 
     @property
+    def may_be_left_early(self) -> bool:
+        """Whether the function may go on without the loop's last step."""
+        return self._loop is None or any(isinstance(node, ast.Break | ast.Return) for node in ast.walk(self._loop))
+
+    @property
     def setup_asks_for_step(self) -> bool:
         """Whether the code before the loop depends on the step, as in ``if live.step == 0``."""
         tests = (node for branch in self._before if isinstance(branch, ast.If) for node in ast.walk(branch.test))
@@ -115,7 +120,12 @@ class Effects:
                 fresh.add(name)
             seen.add(name)
             path = _objects_along(name, variables)
-            if not path or {root, name} & fresh or any(map(self._is_restored, path[:-1])):
+            if (
+                not path
+                or getattr(node, "attr", "") == "grad"
+                or {root, name} & fresh
+                or any(map(self._is_restored, path[:-1]))
+            ):
                 continue
             if is_set and not is_filled:
                 # A new wrapper around the same model, as DDP after unfreezing, has nothing of its own.
@@ -136,6 +146,10 @@ class Effects:
         to_file = name == "print" and any(one.arg == "file" and "std" not in ast.unparse(one) for one in call.keywords)
         is_stream = owner.endswith(("stdout", "stderr", "tqdm", "bar"))
         self.writes_files |= to_file or (method in WRITING_METHODS and not is_stream)
+        if method.startswith("register_") and method.endswith("hook") and f"{name}()" not in self.carried:
+            self.carried.append(f"{name}()")
+        for update in call.args if _is_commit(call) else ():
+            self._follow(ast.Call(update, [], []), variables, outer)
         function, bound = _callee(name, variables)
         if (
             function is None

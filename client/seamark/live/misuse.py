@@ -13,9 +13,10 @@ import torch.distributed as dist
 from torch.optim.lr_scheduler import LRScheduler
 
 from seamark.inprocess.exceptions import RestartAbort
+from seamark.live.building import tensors_in
 from seamark.live.equal_ranks import hash_of, wrappers_of
 from seamark.live.own_state import OwnState
-from seamark.live.plain import is_sharded, local, parameters_of
+from seamark.live.plain import is_sharded, local, parameters_of, to_plain
 from seamark.live.reach import reachable, used_by
 from seamark.live.state import TrainingState
 from seamark.live.transfer import checksum
@@ -108,6 +109,11 @@ class StepChecks:
             tell_user(
                 f"the loop changes {_with_article(kind)} that build() does not return, so a fault resets it: make it "
                 "in build(), return it with the others, and change it in live.commit()"
+            )
+        for name, inner in _unsaved_inner_optimizers(self._state):
+            tell_user(
+                f"{name}.state_dict() leaves out the state of the {type(inner).__name__} inside it, so a fault resets "
+                "that: return it from build() too, under a name of its own"
             )
         for ddp in wrappers_of(self._state):
             for _, state in getattr(ddp, "_comm_hooks", ()):
@@ -234,6 +240,20 @@ class LeftGradients:
     def _forget_if_deleted(self, name: str) -> None:
         if name in self._left and not _has_gradient(self._left[name][0]):
             del self._left[name]
+
+
+def _unsaved_inner_optimizers(state: TrainingState) -> Iterator[tuple[str, torch.optim.Optimizer]]:
+    """By the name of a wrapper such as SAM, the optimizer inside it whose tensors the wrapper does not save."""
+
+    def checksums(found: object) -> set[int]:
+        return {checksum(local(one)) for one in tensors_in(found) if one.layout is torch.strided}
+
+    for name, holder in state.objects.items():
+        attributes = {} if isinstance(holder, torch.nn.Module) else getattr(holder, "__dict__", {})
+        for inner in attributes.values():
+            is_candidate = isinstance(inner, torch.optim.Optimizer) and inner.state and not state.has(inner)
+            if is_candidate and not checksums(list(inner.state.values())) <= checksums(to_plain(holder.state_dict())):
+                yield name, inner
 
 
 def _before_backward(watcher: weakref.ref[LeftGradients], name: str, _: torch.Tensor) -> None:

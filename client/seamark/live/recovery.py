@@ -257,7 +257,7 @@ class KeptTraining:
                 f"step {self.step}: a function in live.commit() has communicated with other ranks, which can't be "
                 "repeated after a fault: call it before commit"
             )
-        self._updates = ()
+        self._updates, self._after_loop = (), None
         self.state.buffers.keep()
         self.state.settings.keep()
         self.state.begin_step()
