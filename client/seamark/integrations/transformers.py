@@ -25,7 +25,7 @@ from seamark.integrations.preemption import a_rank_has_to_end, end_if_told, sigt
 from seamark.integrations.saved_steps import is_torn, newest_of_trainer, remove_torn_random_state
 from seamark.integrations.trainings import directory_of, next_training, tell_of_continuing
 from seamark.integrations.unsaved import name_unsaved
-from seamark.notices import report_save
+from seamark.notices import report_save, tell_user
 
 ENDED = "ended.txt"
 """Names the checkpoint of the last step, until the next job begins: a callback may have stopped the training early."""
