@@ -95,7 +95,7 @@ import concurrent.futures, pathlib, time, seamark
 HERE = pathlib.Path(__file__).parent
 with concurrent.futures.ThreadPoolExecutor(1) as background:
     for step in range(1, 100_000):
-        # Nobody asks for the result. A function is nothing that a checkpoint may hold.
+        # The script ignores the result. The save fails, because a checkpoint can't hold a function.
         state = print if step > 2 and not (HERE / "repaired").exists() else step
         concurrent.futures.wait([background.submit(seamark.checkpoints.save, HERE / "ckpt", step, state)])
         (HERE / f"tried-{step}").touch()

@@ -61,6 +61,6 @@ def directory_of(training: str, call: CallWrapper, named: Path) -> Path:
 
 
 def tell_of_continuing(step: int, checkpoint: Path) -> None:
-    """Say on the terminal that a training does not begin anew."""
+    """Say on the terminal from which step and checkpoint a training continues."""
     report_found(checkpoint.parent, step)
     tell_user(f"the training continues after step {step}, from {checkpoint}")

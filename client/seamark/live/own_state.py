@@ -96,7 +96,7 @@ def catch_up(histories: Sequence[History], step: int, values: Collection[str]) -
     Args:
         histories: by rank, up to the begin of the step.
         step: the next step.
-        values: the objects that may differ by rank although nobody has seen it yet.
+        values: the objects that may differ by rank, even if all comparisons have found them equal.
     """
     leader = max(range(len(histories)), key=lambda rank: histories[rank].latest)
     ahead = histories[leader]

@@ -209,7 +209,7 @@ def _write_part(place: Path, step: int, state: dict[str, Any]) -> str:
             remove(place, step)
         # A committed state is right, even if a fault has aborted collectives since.
         save_behind(None, place, step, state, KEPT)
-    except Exception as error:  # in a thread, nobody else would hear of it
+    except Exception as error:  # the writer's thread has no caller that could report it
         return str(error) or repr(error)
     return ""
 
