@@ -219,6 +219,8 @@ def test_code_before_and_after_the_loop_has_its_effect_once(call, tmp_path: Path
 
 
 class Meter:
+    scale = 1.0
+
     def __init__(self):
         self.sum, self.last, self.files, self.is_on = 0, 0, [], True
 
@@ -259,6 +261,7 @@ def loop_with(body: str, tmp_path: Path) -> Loop:
         ("x = g(); y = f(x, [total for total in y2])", []),
         ("if step == 2: x = g()\n    f(x)", ["x"]),
         ("if step == 2: meter.is_on = False", ["meter.is_on"]),
+        ("if step == 2: meter.scale = 0.5", ["meter.scale"]),
         ("losses[1].p += 0.1", ["losses[1].p"]),
         ("if f() < self.best: self.best = f()", ["self.best"]),
         ("losses.append(f()); counts['a'] += 1; kept['a'] = losses[0]", ["losses", "counts"]),
@@ -266,6 +269,7 @@ def loop_with(body: str, tmp_path: Path) -> Loop:
         ("meter.update(1); meter('a')", ["meter.sum", "meter.files"]),
         ("evaluate(meter, rows=losses)", ["meter.sum", "BEST"]),
         ("live.commit(meter.update)", ["meter.sum"]),
+        ("live.commit(f, *([evaluate] if step == 7 else []))", ["BEST"]),
         ("if step == 7: self.register_forward_hook(f)", ["self.register_forward_hook()"]),
         ("meter = Meter(); meter.update(1)", []),
     ],

@@ -148,7 +148,8 @@ class Effects:
         self.writes_files |= to_file or (method in WRITING_METHODS and not is_stream)
         if method.startswith("register_") and method.endswith("hook") and f"{name}()" not in self.carried:
             self.carried.append(f"{name}()")
-        for update in call.args if _is_commit(call) else ():
+        # A commit calls the functions in its arguments, also those in a list or a condition.
+        for update in _names_in(call.args) if _is_commit(call) else ():
             self._follow(ast.Call(update, [], []), variables, outer)
         function, bound = _callee(name, variables)
         if (
@@ -221,6 +222,15 @@ def _ends_with_commit(body: list[ast.stmt]) -> bool:
     return isinstance(last, ast.Expr) and _is_commit(last.value)
 
 
+def _names_in(nodes: Iterable[ast.AST]) -> Iterator[ast.expr]:
+    """The whole names in these expressions: ``meter.update``, but not ``meter``. A lambda makes its own calls."""
+    for node in nodes:
+        if isinstance(node, ast.Name | ast.Attribute):
+            yield node
+        elif not isinstance(node, ast.Lambda):
+            yield from _names_in(ast.iter_child_nodes(node))
+
+
 def _is_commit(node: ast.AST) -> bool:
     return isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr == "commit"
 
@@ -251,6 +261,9 @@ def _objects_along(name: str, variables: Variables) -> list[Any]:
             return []
         path.append(variables[part])
         own = getattr(path[-1], "__dict__", {})
+        # A value in the class is the default of an attribute that the loop may set later.
+        of_classes = (item for kind in type(path[-1]).__mro__[::-1] for item in vars(kind).items())
+        defaults = {name: value for name, value in of_classes if isinstance(value, int | float | str | None)}
         # Modules and live states keep what looks like their attributes elsewhere.
-        variables = {**own.get("_modules", {}), **getattr(own.get("state"), "objects", {}), **own}
+        variables = {**defaults, **own.get("_modules", {}), **getattr(own.get("state"), "objects", {}), **own}
     return path
