@@ -24,13 +24,13 @@ from rich.table import Table
 from harness.command import BenchmarkRun, json_option, work_directory
 from harness.summary import Summary, duration
 from seamark.protocol.messages import Dataset, JobSpec, StoreAddress
-from seamarkd.coordinator.database import Database
-from seamarkd.coordinator.effects import Persist
-from seamarkd.coordinator.job import JobRecord
-from seamarkd.coordinator.job_copier import MIN_PAUSE, PAUSE_FACTOR
-from seamarkd.coordinator.job_copies import store
-from seamarkd.coordinator.ledger import ShardRow, ShardState
-from seamarkd.coordinator.shard_records import ShardChanges
+from seamarkd.coordinator.model.effects import Persist
+from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.shards.ledger import ShardRow, ShardState
+from seamarkd.coordinator.shards.records import ShardChanges
+from seamarkd.coordinator.storage.job_copier import MIN_PAUSE, PAUSE_FACTOR
+from seamarkd.coordinator.storage.job_copies import store
+from seamarkd.coordinator.storage.sqlite import Database
 
 SHARDS = (1_000, 100_000, 1_000_000)
 

@@ -42,13 +42,13 @@ from harness.summary import Summary, duration
 from ledgers.agents import DATASET, JOB, Cluster, Consumer
 from seamark.protocol.messages import CompleteShard, CoordinatorStatus, Dataset, LeaseShard, OpenShards, ShardAnswer
 from seamark.runtime_config import RuntimeConfig
-from seamarkd.cli.status_request import ask_one
-from seamarkd.coordinator.database import Database
-from seamarkd.coordinator.effects import Persist
-from seamarkd.coordinator.ledger import ShardRow, ShardState
-from seamarkd.coordinator.shard_records import ShardChanges
-from seamarkd.coordinator.shard_requests import IdGenerator
-from seamarkd.coordinator.shards import JobShards
+from seamarkd.coordinator.handlers.shard_requests import IdGenerator
+from seamarkd.coordinator.model.effects import Persist
+from seamarkd.coordinator.shards.ledger import ShardRow, ShardState
+from seamarkd.coordinator.shards.records import ShardChanges
+from seamarkd.coordinator.shards.service import JobShards
+from seamarkd.coordinator.storage.sqlite import Database
+from seamarkd.remote.status_request import ask_one
 
 CLIENTS = (1, 8, 64)
 FSYNCS = 200

@@ -10,9 +10,9 @@ from typing import TypeAlias
 
 import pytest
 
-from seamarkd.common.leadership import TABLES
-from seamarkd.coordinator.database import Database
-from seamarkd.coordinator.store import Store
+from seamarkd.coordinator.storage.sqlite import Database
+from seamarkd.coordinator.storage.store import Store
+from seamarkd.runtime.leadership import TABLES
 
 OpenStore: TypeAlias = Callable[[], AbstractContextManager[Store]]
 """Opens the store of this test, as the next coordinator does."""
@@ -37,7 +37,7 @@ def open_store(request: pytest.FixtureRequest, tmp_path: Path) -> OpenStore:
     epochs = count(1)
 
     def open_next() -> AbstractContextManager[Store]:
-        from seamarkd.coordinator.postgres_database import PostgresDatabase
+        from seamarkd.coordinator.storage.postgres.database import PostgresDatabase
 
         epoch = next(epochs)
         lead(url, epoch)

@@ -38,7 +38,7 @@ from seamark.protocol.messages import (
     WorkerStarted,
 )
 from seamark.protocol.sockets import make_socket
-from seamarkd.common.channel import Channel
+from seamarkd.runtime.channel import Channel
 
 JOB, DATASET = "bench", "samples"
 BEAT = 0.5

@@ -7,7 +7,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from seamark.default_addresses import listens
-from seamarkd.coordinator.job import ENDED, JobRecord
+from seamarkd.coordinator.model.job import ENDED, JobRecord
 
 ADDRESS_FILE = "coordinator.address"
 """The file with the coordinator's address, in the job's directory. It is removed when the job ends."""

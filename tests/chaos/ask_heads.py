@@ -14,10 +14,10 @@ import time
 from typing import Any
 
 from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus
-from seamarkd.cli.status_report import assess
-from seamarkd.cli.status_request import ask
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
+from seamarkd.remote.status_request import ask
+from seamarkd.views.status import assess
 
 PAUSE = 0.25
 

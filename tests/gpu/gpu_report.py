@@ -20,8 +20,8 @@ from xml.etree import ElementTree
 import torch
 
 from seamark.protocol.messages import Cause
-from seamarkd.cli.timeline import segments, total
-from seamarkd.coordinator.database_reader import open_read_only
+from seamarkd.common.timeline import segments, total
+from seamarkd.coordinator.storage.reader import open_read_only
 from seamarkd.revision import revision
 
 SIMULATED = "SIMULATED_GPUS" in os.environ

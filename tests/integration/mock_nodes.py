@@ -32,7 +32,7 @@ from seamark.protocol.messages import (
     WorkerStarted,
 )
 from seamark.protocol.sockets import make_socket
-from seamarkd.common.channel import Channel
+from seamarkd.runtime.channel import Channel
 
 BEAT = 0.5
 """Seconds between two beats to the coordinator; the lighthouse gets each fourth, or as many as EACH says."""

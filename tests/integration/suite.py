@@ -18,12 +18,12 @@ import psutil
 import pytest
 from standalone import Run, descendants_of, wait_for
 
-from seamarkd.cli.status import as_data, make_report
-from seamarkd.cli.status_report import assess
-from seamarkd.cli.status_request import ask
-from seamarkd.cli.supervisor import Program, supervisor_of
+from seamarkd.cli.show.status import as_data, make_report
+from seamarkd.cli.suite.supervisor import Program, supervisor_of
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
+from seamarkd.remote.status_request import ask
+from seamarkd.views.status import assess
 from shared_imports import seamark_command
 
 

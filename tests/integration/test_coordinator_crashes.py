@@ -19,9 +19,9 @@ from standalone import Run, wait_for
 from suite import Suite, suite
 
 from seamark.protocol.messages import ShardDecision
-from seamarkd.coordinator.database_reader import DatabaseReader, open_read_only
-from seamarkd.coordinator.ledger import ShardRow, ShardState
-from seamarkd.coordinator.postgres_database import PostgresDatabase
+from seamarkd.coordinator.shards.ledger import ShardRow, ShardState
+from seamarkd.coordinator.storage.postgres.database import PostgresDatabase
+from seamarkd.coordinator.storage.reader import DatabaseReader, open_read_only
 
 pytestmark = pytest.mark.suite
 

@@ -11,7 +11,7 @@ import pytest
 from standalone import standalone, wait_for
 from suite import suite
 
-from seamarkd.coordinator.notes import LONGEST_NOTE, MORE, MOST_NOTES
+from seamarkd.coordinator.model.notes import LONGEST_NOTE, MORE, MOST_NOTES
 from seamarkd.exit_codes import ABORTED, TERMINATED
 
 TWO_RANKS = ("--nproc-per-node", "2", "--preload", "none")

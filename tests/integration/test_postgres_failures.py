@@ -21,12 +21,12 @@ from coordinator_stores import lead
 from job_specs import job_spec
 from postgres_server import PostgresServer, postgres_server
 from seamark.protocol.messages import Dataset, StoreAddress
-from seamarkd.coordinator.effects import Persist
-from seamarkd.coordinator.job import JobRecord
-from seamarkd.coordinator.ledger import ShardRow, ShardState
-from seamarkd.coordinator.postgres_connection import LEADS, PostgresConnection
-from seamarkd.coordinator.postgres_database import PostgresDatabase
-from seamarkd.coordinator.shard_records import ShardChanges
+from seamarkd.coordinator.model.effects import Persist
+from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.shards.ledger import ShardRow, ShardState
+from seamarkd.coordinator.shards.records import ShardChanges
+from seamarkd.coordinator.storage.postgres.connection import LEADS, PostgresConnection
+from seamarkd.coordinator.storage.postgres.database import PostgresDatabase
 from seamarkd.errors import DatabaseFileError, LostConnectionError, LostLeadershipError
 
 KILLS = int(os.environ.get("SEAMARK_DATABASE_KILLS", "3"))

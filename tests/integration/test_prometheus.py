@@ -18,7 +18,7 @@ from test_sizes import mock_nodes
 from job_specs import job_spec
 from prometheus_server import Prometheus, program, prometheus
 from seamark.protocol.messages import JobStatus, SubmitJob
-from seamarkd.cli.daemon_client import DaemonClient
+from seamarkd.remote.client import DaemonClient
 
 pytestmark = pytest.mark.suite
 

@@ -26,8 +26,8 @@ from seamark.protocol.messages import (
     StateAddressRequest,
 )
 from seamark.protocol.sockets import connect, make_socket, new_pair
-from seamarkd.cli.status_request import ask_one
 from seamarkd.lighthouse import Served, serve
+from seamarkd.remote.status_request import ask_one
 
 pytestmark = pytest.mark.replicas
 

@@ -14,7 +14,7 @@ import pytest
 from standalone import Run, wait_for
 from suite import Suite, suite
 
-from seamarkd.cli.report_groups import CLASSES
+from seamarkd.views.accounts import CLASSES
 
 pytestmark = pytest.mark.suite
 

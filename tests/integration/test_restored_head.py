@@ -12,7 +12,7 @@ import pytest
 from standalone import Run, wait_for
 from suite import Suite
 
-from seamarkd.coordinator.adoption import ENDED_UNSEEN
+from seamarkd.coordinator.handlers.adoption import ENDED_UNSEEN
 
 pytestmark = pytest.mark.suite
 

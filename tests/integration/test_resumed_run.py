@@ -13,7 +13,7 @@ import psutil
 import pytest
 from standalone import Run, Standalone, standalone, wait_for
 
-from seamarkd.coordinator.database_reader import open_read_only
+from seamarkd.coordinator.storage.reader import open_read_only
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("own_keepers")]
 

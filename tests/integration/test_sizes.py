@@ -26,11 +26,11 @@ from suite import Suite
 from job_specs import job_spec
 from seamark.checkpointing.marks import Marker
 from seamark.protocol.messages import Cause, Failure, Incident, JobStatus, StoreAddress, SubmitJob
-from seamarkd.cli.daemon_client import DaemonClient
-from seamarkd.coordinator.database import Database
-from seamarkd.coordinator.effects import Persist
-from seamarkd.coordinator.job import JobRecord
-from seamarkd.coordinator.user_requests import ENDED_KEPT
+from seamarkd.coordinator.handlers.user_requests import ENDED_KEPT
+from seamarkd.coordinator.model.effects import Persist
+from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.storage.sqlite import Database
+from seamarkd.remote.client import DaemonClient
 
 pytestmark = pytest.mark.integration
 

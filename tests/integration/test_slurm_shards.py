@@ -10,7 +10,7 @@ from slurm import cluster, why_not
 from standalone import wait_for
 from suite import free_ports
 
-from seamarkd.coordinator.database_reader import open_read_only
+from seamarkd.coordinator.storage.reader import open_read_only
 
 pytestmark = [pytest.mark.inprocess, pytest.mark.skipif(bool(why_not()), reason=f"no Slurm: {why_not()}")]
 

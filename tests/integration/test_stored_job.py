@@ -14,7 +14,7 @@ from releases import RELEASED
 from standalone import wait_for
 from suite import Suite
 
-from seamarkd.coordinator.job import ENDED
+from seamarkd.coordinator.model.job import ENDED
 
 pytestmark = pytest.mark.suite
 

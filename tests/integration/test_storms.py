@@ -16,7 +16,7 @@ from standalone import EVERY, STEPS, wait_for
 from suite import Suite, small_disk, suite
 
 from seamark.protocol.messages import LighthouseStatus, StatusRequest
-from seamarkd.cli.daemon_client import DaemonClient
+from seamarkd.remote.client import DaemonClient
 
 pytestmark = pytest.mark.suite
 

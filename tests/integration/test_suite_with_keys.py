@@ -31,7 +31,7 @@ from seamark.protocol.messages import (
     StopJob,
 )
 from seamark.protocol.sockets import connect, make_socket, new_pair
-from seamarkd.cli.status_report import REFUSALS
+from seamarkd.views.status import REFUSALS
 
 pytestmark = pytest.mark.suite
 

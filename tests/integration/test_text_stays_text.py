@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from suite import Suite, suite
 
-from seamarkd.cli.terminal_text import printable_json
+from seamarkd.views.text import printable_json
 from shared_imports import seamark_command
 
 pytestmark = [pytest.mark.suite]

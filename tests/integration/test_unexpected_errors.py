@@ -18,15 +18,15 @@ STEPS = {
     "the agent's start of a keeper": "seamarkd.agent.actions.keepers:Keepers._spawn",
     "the agent's start of a worker": "seamarkd.agent.actions.start_workers:WorkerStarter._fork",
     "a request to the keeper": "seamark_keeper.launch:Launcher.launch",
-    "the submission": "seamarkd.coordinator.user_requests:UserRequests.submit",
-    "the placement": "seamarkd.coordinator.lifecycle:Lifecycle.prepare",
-    "a report to the coordinator": "seamarkd.coordinator.lifecycle:Lifecycle.store_ready",
-    "a message without a job": "seamarkd.coordinator.lighthouse_events:LighthouseEvents._acknowledged",
-    "the coordinator's commits": "seamarkd.coordinator.database:Database.commit",
+    "the submission": "seamarkd.coordinator.handlers.user_requests:UserRequests.submit",
+    "the placement": "seamarkd.coordinator.handlers.lifecycle:Lifecycle.prepare",
+    "a report to the coordinator": "seamarkd.coordinator.handlers.lifecycle:Lifecycle.store_ready",
+    "a message without a job": "seamarkd.coordinator.handlers.lighthouse_events:LighthouseEvents._acknowledged",
+    "the coordinator's commits": "seamarkd.coordinator.storage.sqlite:Database.commit",
     "the roster at the lighthouse": "seamarkd.lighthouse.core:Lighthouse._roster",
     "the first quorum": "seamarkd.lighthouse.session:Session.advance",
 }
-INTRODUCTION = "seamarkd.coordinator.nodes:Nodes.hello"
+INTRODUCTION = "seamarkd.coordinator.handlers.nodes:Nodes.hello"
 TIMERS = ("seamarkd.coordinator.core:Coordinator.tick", "seamarkd.agent.rules.reports:Reports.due")
 SITE = """
 import importlib.machinery, pathlib, sys

@@ -25,8 +25,8 @@ from test_sizes import mock_nodes
 
 from job_specs import job_spec
 from seamark.protocol.messages import JobStatus, SubmitJob
-from seamarkd.cli.daemon_client import DaemonClient
-from seamarkd.cli.suite import accepts_connections
+from seamarkd.cli.suite.programs import accepts_connections
+from seamarkd.remote.client import DaemonClient
 from seamarkd.web.live import MOST
 
 pytestmark = [

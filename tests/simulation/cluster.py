@@ -46,10 +46,10 @@ from seamarkd.agent.rules import effects as agent
 from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.state import Job, ProcessId
 from seamarkd.common.effects import Probe, ProbeResult, Publish, Send
-from seamarkd.coordinator import effects as coordinator
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.job import JobRecord
-from seamarkd.coordinator.lighthouse_events import STORE_UNREACHABLE
+from seamarkd.coordinator.handlers.lighthouse_events import STORE_UNREACHABLE
+from seamarkd.coordinator.model import effects as coordinator
+from seamarkd.coordinator.model.job import JobRecord
 from seamarkd.lighthouse.core import Lighthouse
 
 JOB = "job"

@@ -38,10 +38,10 @@ from seamark.protocol.messages import (
 from seamark.runtime_config import RuntimeConfig
 from seamark.sharded import leases, result_files, results
 from seamark.sharding import Line
-from seamarkd.coordinator.classification import Evidence
-from seamarkd.coordinator.ledger import ShardState
-from seamarkd.coordinator.shard_requests import IdGenerator
-from seamarkd.coordinator.shards import Answer, JobShards
+from seamarkd.coordinator.handlers.shard_requests import IdGenerator
+from seamarkd.coordinator.shards.classification import Evidence
+from seamarkd.coordinator.shards.ledger import ShardState
+from seamarkd.coordinator.shards.service import Answer, JobShards
 
 ROOT = Path(__file__).parents[2]
 BATCH = 32

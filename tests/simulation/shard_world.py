@@ -26,11 +26,11 @@ from seamark.protocol.messages import (
     ShardRequest,
 )
 from seamark.runtime_config import RuntimeConfig
-from seamarkd.coordinator.classification import Evidence
-from seamarkd.coordinator.ledger import Ledger, ShardRow, ShardState
-from seamarkd.coordinator.shard_records import SavedDataset, SavedShards, ShardChanges
-from seamarkd.coordinator.shard_requests import IdGenerator
-from seamarkd.coordinator.shards import Answer, JobShards
+from seamarkd.coordinator.handlers.shard_requests import IdGenerator
+from seamarkd.coordinator.shards.classification import Evidence
+from seamarkd.coordinator.shards.ledger import Ledger, ShardRow, ShardState
+from seamarkd.coordinator.shards.records import SavedDataset, SavedShards, ShardChanges
+from seamarkd.coordinator.shards.service import Answer, JobShards
 
 REPEAT = 1.0
 GRACE = 10.0

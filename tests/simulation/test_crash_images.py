@@ -22,12 +22,12 @@ from recorder import Recorder, library, recording
 
 from job_specs import job_spec
 from seamark.protocol.messages import Dataset, Incident, ShardAnswer, ShardDecision, StoreAddress
-from seamarkd.coordinator import backups
-from seamarkd.coordinator.database import Database
-from seamarkd.coordinator.effects import Persist
-from seamarkd.coordinator.job import JobRecord
-from seamarkd.coordinator.ledger import ShardRow, ShardState
-from seamarkd.coordinator.shard_records import SavedAnswer, ShardChanges
+from seamarkd.coordinator.model.effects import Persist
+from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.shards.ledger import ShardRow, ShardState
+from seamarkd.coordinator.shards.records import SavedAnswer, ShardChanges
+from seamarkd.coordinator.storage import backups
+from seamarkd.coordinator.storage.sqlite import Database
 from seamarkd.errors import StateError
 
 pytestmark = pytest.mark.skipif(library() is None, reason="the functions of this Python's SQLite can't be reached")
@@ -204,7 +204,7 @@ def read(directory: Path) -> tuple[object, int]:
 
 @pytest.fixture(autouse=True)
 def quiet(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.CRITICAL, "seamarkd.coordinator.database")
+    caplog.set_level(logging.CRITICAL, "seamarkd.coordinator.storage.sqlite")
 
 
 @pytest.fixture(scope="module")

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from job_specs import job_spec
 from seamark.protocol.messages import Roster, Slot, StoreAddress
-from seamarkd.coordinator.job import JobRecord, State
+from seamarkd.coordinator.model.job import JobRecord, State
 
 SPEC = job_spec(nproc_per_node=1, min_nodes=2, max_nodes=2, env={"TOKEN": "secret"})
 SLOTS = [Slot("job/0", 0, 0, "a", 0), Slot("job/1", 1, 0, "b", 1)]

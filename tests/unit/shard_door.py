@@ -20,8 +20,8 @@ from seamark.protocol.messages import (
 )
 from seamark.protocol.sockets import make_socket
 from seamark.runtime_config import RuntimeConfig
-from seamarkd.coordinator.shard_requests import IdGenerator
-from seamarkd.coordinator.shards import JobShards
+from seamarkd.coordinator.handlers.shard_requests import IdGenerator
+from seamarkd.coordinator.shards.service import JobShards
 
 INCARNATION = "i0"
 

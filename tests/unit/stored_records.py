@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from job_specs import job_spec
 from seamark.protocol.messages import Dataset, Incident, ShardDecision, StoreAddress
-from seamarkd.coordinator.job import ENDED, JobRecord
-from seamarkd.coordinator.ledger import ShardRow, ShardState
-from seamarkd.coordinator.shard_records import ShardChanges
+from seamarkd.coordinator.model.job import ENDED, JobRecord
+from seamarkd.coordinator.shards.ledger import ShardRow, ShardState
+from seamarkd.coordinator.shards.records import ShardChanges
 
 
 def record(state: str = "RUNNING") -> JobRecord:

@@ -26,9 +26,9 @@ from seamark.protocol.messages import (
     Timeline,
 )
 from seamarkd.common.json_records import from_json
-from seamarkd.coordinator.account_book import LONGEST_GAP, OPEN, SINGLE_FAULTS
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.job import record
+from seamarkd.coordinator.model.accounts import LONGEST_GAP, OPEN, SINGLE_FAULTS
+from seamarkd.coordinator.model.job import record
 
 NOON = 1_790_000_000.0
 CLASSES = ("productive", "starting", "checkpointing", "repeating", "recovering", "waiting")

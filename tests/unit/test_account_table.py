@@ -14,13 +14,13 @@ from test_node_table import FIRST_RELEASE, WHEEL
 from coordinator_stores import OpenStore, lead
 from seamark.protocol.messages import FaultCost, JobTime, ReportRequest
 from seamarkd.common.json_records import to_json
-from seamarkd.coordinator import account_pages, account_table
-from seamarkd.coordinator.account_book import OPEN
-from seamarkd.coordinator.account_pages import page
-from seamarkd.coordinator.account_table import YEAR
-from seamarkd.coordinator.accounting import midnight
-from seamarkd.coordinator.database import Database
-from seamarkd.coordinator.database_reader import open_read_only
+from seamarkd.coordinator.model.accounting import midnight
+from seamarkd.coordinator.model.accounts import OPEN
+from seamarkd.coordinator.storage import account_pages, account_table
+from seamarkd.coordinator.storage.account_pages import page
+from seamarkd.coordinator.storage.account_table import YEAR
+from seamarkd.coordinator.storage.reader import open_read_only
+from seamarkd.coordinator.storage.sqlite import Database
 
 NOW = 1_790_000_000
 DAY = 86_400
@@ -78,8 +78,8 @@ def test_release_0_1_0_opens_the_file_and_keeps_the_accounts(tmp_path: Path) -> 
 
 
 def test_the_accounts_move_to_postgresql(tmp_path: Path, postgres_url: str) -> None:
-    from seamarkd.coordinator.postgres_database import PostgresDatabase
-    from seamarkd.coordinator.postgres_import import import_database
+    from seamarkd.coordinator.storage.postgres.database import PostgresDatabase
+    from seamarkd.coordinator.storage.postgres.from_sqlite import import_database
 
     with Database(tmp_path / "m.db") as database:
         database.save_accounts({key(NOW): b"1"}, NOW)

@@ -7,7 +7,7 @@ from copied_jobs import SLOTS, SPEC, STORE, record, roster
 from msgspec.structs import replace
 
 from seamark.protocol.messages import Roster, Slot
-from seamarkd.coordinator.adoption import (
+from seamarkd.coordinator.handlers.adoption import (
     ABSENCE_PATIENCE,
     ENDED_UNSEEN,
     PATIENCE,
@@ -17,7 +17,7 @@ from seamarkd.coordinator.adoption import (
     decide,
     ended_unseen,
 )
-from seamarkd.coordinator.job import JobRecord, State
+from seamarkd.coordinator.model.job import JobRecord, State
 
 BOTH = {"a", "b"}
 A, B = roster("job/0"), roster("job/1")

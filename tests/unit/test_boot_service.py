@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from seamarkd.cli import boot_service
-from seamarkd.cli.boot_service import BootService
-from seamarkd.cli.errors import CommandError
-from seamarkd.cli.written_files import FOREIGN
+from seamarkd.cli.suite import systemd as boot_service
+from seamarkd.cli.suite.systemd import BootService
+from seamarkd.cli.suite.written_files import FOREIGN
+from seamarkd.remote.errors import CommandError
 
 SYSTEMCTL = """#!/bin/sh
 echo "$*" >>"$HOME/calls"

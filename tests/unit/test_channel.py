@@ -15,8 +15,8 @@ import zmq
 from seamark.protocol.codec import decode, encode
 from seamark.protocol.messages import Acknowledged, Beat, IncidentsRequest, JobSignalled, Message, Refused, StopJob
 from seamark.protocol.sockets import make_socket
-from seamarkd.common.channel import RUSH_DRAINS, Channel
-from seamarkd.common.unexpected import report_unexpected
+from seamarkd.runtime.channel import RUSH_DRAINS, Channel
+from seamarkd.runtime.unexpected import report_unexpected
 
 MANY = 20_000
 
@@ -88,7 +88,7 @@ def test_a_flood_is_read_in_order_and_a_single_message_after_it() -> None:
 
 @pytest.fixture
 def _every_drain_is_a_rush(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("seamarkd.common.channel.RUSH_GAP", 60.0)
+    monkeypatch.setattr("seamarkd.runtime.channel.RUSH_GAP", 60.0)
 
 
 @pytest.mark.usefixtures("_every_drain_is_a_rush")

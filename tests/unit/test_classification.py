@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from seamark.failures.kinds import KINDS
-from seamarkd.coordinator.classification import (
+from seamarkd.coordinator.shards.classification import (
     DEFAULT_PATTERNS,
     LINE_EXAMINED,
     MAX_PATTERNS,

@@ -62,14 +62,14 @@ from seamark.protocol.messages import (
 )
 from seamarkd.common.effects import Send
 from seamarkd.coordinator import database_queries
-from seamarkd.coordinator.account_book import OPEN
-from seamarkd.coordinator.cluster import NODE_SILENT
 from seamarkd.coordinator.commit_queue import MAX_ANSWERS, shorten
-from seamarkd.coordinator.database import Database
-from seamarkd.coordinator.effects import NotifyFollowers, ToLighthouse
-from seamarkd.coordinator.shard_records import SavedShards, ShardChanges
+from seamarkd.coordinator.model.accounts import OPEN
+from seamarkd.coordinator.model.cluster import NODE_SILENT
+from seamarkd.coordinator.model.effects import NotifyFollowers, ToLighthouse
+from seamarkd.coordinator.shards.records import SavedShards, ShardChanges
 from seamarkd.coordinator.shell import SHORTEN_FROM, CoordinatorShell
-from seamarkd.coordinator.store import Store
+from seamarkd.coordinator.storage.sqlite import Database
+from seamarkd.coordinator.storage.store import Store
 from seamarkd.errors import DatabaseFileError
 
 T = TypeVar("T", bound=Message)
@@ -381,7 +381,7 @@ def test_what_happens_while_the_database_server_is_away_is_stored_later(home: Pa
 
 
 async def _away(home: Path, server: PostgresServer) -> None:
-    from seamarkd.coordinator.postgres_database import PostgresDatabase
+    from seamarkd.coordinator.storage.postgres.database import PostgresDatabase
 
     async with begun(home, lambda _: PostgresDatabase(server.url, 1)) as bench:
         lease = bench.shell.core.jobs["job"].shards._ledgers["d"]._leases[0]  # type: ignore[union-attr]

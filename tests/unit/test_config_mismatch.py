@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from seamarkd.cli.config_mismatch import address_mismatch, key_mismatch
+from seamarkd.cli.checks.config_mismatch import address_mismatch, key_mismatch
 
 
 def test_a_daemon_on_other_sockets_than_the_configured_is_named(tmp_path: Path) -> None:

@@ -14,15 +14,15 @@ import pytest
 from stored_records import DATASET, incident, record, row, rows
 
 from seamark.protocol.messages import Dataset
-from seamarkd.coordinator import backups
-from seamarkd.coordinator import database as databases
 from seamarkd.coordinator.commit_queue import merge_changes
-from seamarkd.coordinator.database import Database
-from seamarkd.coordinator.database_reader import open_read_only
-from seamarkd.coordinator.effects import DeleteJob, Persist
-from seamarkd.coordinator.ledger import ShardState
-from seamarkd.coordinator.resume import count_done, resumed_datasets
-from seamarkd.coordinator.schema import SCHEMA_VERSION
+from seamarkd.coordinator.model.effects import DeleteJob, Persist
+from seamarkd.coordinator.shards.ledger import ShardState
+from seamarkd.coordinator.shards.resume import count_done, resumed_datasets
+from seamarkd.coordinator.storage import backups
+from seamarkd.coordinator.storage import sqlite as databases
+from seamarkd.coordinator.storage.reader import open_read_only
+from seamarkd.coordinator.storage.schema import SCHEMA_VERSION
+from seamarkd.coordinator.storage.sqlite import Database
 from seamarkd.errors import DatabaseFileError
 
 RELEASED = Path(__file__).parents[1] / "released" / "0.1.0"
@@ -259,8 +259,8 @@ NO_NAMESPACE = 77
 READ_ONLY = f"""
 import resource, subprocess, sys
 from pathlib import Path
-from seamarkd.coordinator.effects import DeleteJob
-from seamarkd.coordinator.database import Database
+from seamarkd.coordinator.model.effects import DeleteJob
+from seamarkd.coordinator.storage.sqlite import Database
 from seamarkd.errors import StateError
 
 path = Path(sys.argv[1])

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from seamarkd.coordinator import backups
-from seamarkd.coordinator.database import BALLAST_BYTES, Database
-from seamarkd.coordinator.database_file import FileKind, file_kind
-from seamarkd.coordinator.effects import DeleteJob
-from seamarkd.coordinator.schema import TABLES
+from seamarkd.coordinator.model.effects import DeleteJob
+from seamarkd.coordinator.storage import backups
+from seamarkd.coordinator.storage.database_file import FileKind, file_kind
+from seamarkd.coordinator.storage.schema import TABLES
+from seamarkd.coordinator.storage.sqlite import BALLAST_BYTES, Database
 from seamarkd.errors import DatabaseFileError, StateError
 
 

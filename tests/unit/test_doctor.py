@@ -37,7 +37,7 @@ from seamarkd.cli.checks.network import (
     events_check,
     hostfile,
 )
-from seamarkd.cli.suite_access import suite_access
+from seamarkd.cli.checks.suite_access import suite_access
 from seamarkd.config.loading import load
 from seamarkd.config.slots import Gpus
 

@@ -11,12 +11,12 @@ from msgspec.structs import replace
 from test_database import incident, record
 
 from seamarkd.common.json_records import to_json
-from seamarkd.coordinator import database as databases
-from seamarkd.coordinator import environment_cleanup
-from seamarkd.coordinator.database import Database
-from seamarkd.coordinator.effects import DeleteJob, Persist
-from seamarkd.coordinator.job import JobRecord
-from seamarkd.coordinator.schema import SCHEMA_VERSION, migrate
+from seamarkd.coordinator.model.effects import DeleteJob, Persist
+from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.storage import environment_cleanup
+from seamarkd.coordinator.storage import sqlite as databases
+from seamarkd.coordinator.storage.schema import SCHEMA_VERSION, migrate
+from seamarkd.coordinator.storage.sqlite import Database
 from seamarkd.errors import DatabaseFileError
 
 SECRET = "hunter2-" * 1_000

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from seamarkd.common.daemon_epoch import HIGHEST, EpochError, next_epoch
+from seamarkd.runtime.daemon_epoch import HIGHEST, EpochError, next_epoch
 
 
 def test_it_rises_with_every_start(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from seamarkd.cli.file_conflicts import foreign_files
+from seamarkd.cli.suite.file_conflicts import foreign_files
 
 PROGRAMS = ("lighthouse", "agent-0")
 

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from job_specs import job_spec
 from seamark.protocol.messages import CoordinatorStatus, JobStatus, Message
-from seamarkd.cli import follower
-from seamarkd.cli.daemon_client import SEVERAL_NODES
-from seamarkd.cli.errors import UnreachableError
-from seamarkd.cli.follower import SIGNALS, Follower
+from seamarkd.cli.run import follower
+from seamarkd.cli.run.follower import SIGNALS, Follower
+from seamarkd.remote.client import SEVERAL_NODES
+from seamarkd.remote.errors import UnreachableError
 
 
 class Silent:

@@ -39,7 +39,7 @@ from seamark.protocol.messages import (
     Welcome,
 )
 from seamark.protocol.sockets import connect, make_socket, new_pair
-from seamarkd.cli.status_request import ask_one
+from seamarkd.remote.status_request import ask_one
 
 REVOKED = 400
 QUIET_MS = 300
@@ -121,7 +121,7 @@ def test_a_stranger_is_refused_counted_and_logged_once(peers: Peers, caplog: pyt
     known = own(peers.directory, "node", "a")
     public, secret = new_pair()
     stranger = Key("x", "operator", public, secret, known.daemon)
-    with caplog.at_level(logging.WARNING, "seamarkd.common.key_authentication"):
+    with caplog.at_level(logging.WARNING, "seamarkd.runtime.key_authentication"):
         sockets = [peers.dealer(stranger) for _ in range(3)]
         listening = peers.subscriber(stranger)
         for socket in sockets:
@@ -164,7 +164,7 @@ def test_who_trusts_another_daemon_s_key_tells_this_one_nothing(peers: Peers) ->
 def test_an_agent_that_claims_another_node_is_refused(peers: Peers, caplog: pytest.LogCaptureFixture) -> None:
     a, b = (peers.dealer(own(peers.directory, "node", name)) for name in "ab")
     assert isinstance(ask(b, hello("b")), Welcome)
-    with caplog.at_level(logging.WARNING, "seamarkd.common.channel"):
+    with caplog.at_level(logging.WARNING, "seamarkd.runtime.channel"):
         for _ in range(3):
             refused = ask(a, hello("b"))
             assert isinstance(refused, Refused)

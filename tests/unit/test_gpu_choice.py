@@ -29,9 +29,9 @@ from seamark.protocol.messages import (
 from seamarkd.common.json_records import from_json, to_json
 from seamarkd.config.slots import AMD_VARIABLES, CUDA_VARIABLE
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.effects import ToLighthouse
-from seamarkd.coordinator.gpus import CURE, choose, leaves_the_choice
-from seamarkd.coordinator.job import JobRecord, record, status
+from seamarkd.coordinator.model.effects import ToLighthouse
+from seamarkd.coordinator.model.gpus import CURE, choose, leaves_the_choice
+from seamarkd.coordinator.model.job import JobRecord, record, status
 
 
 @pytest.mark.parametrize(

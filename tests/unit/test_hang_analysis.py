@@ -6,7 +6,7 @@ import pytest
 
 from seamark.hangs.callstack import Call, collective, dumped_threads, in_users_code
 from seamark.protocol.messages import Joined, Whereabouts
-from seamarkd.coordinator.hang_analysis import MissedCollective, blocking_ranks, explain_hang
+from seamarkd.coordinator.model.hang_analysis import MissedCollective, blocking_ranks, explain_hang
 
 
 def rank(number: int, waits_in: str = "", **last: int | None) -> Whereabouts:

@@ -13,15 +13,15 @@ from copied_jobs import record
 from msgspec.structs import replace
 
 from seamark.protocol.messages import Dataset
-from seamarkd.common.daemon_epoch import last_epoch, next_epoch
 from seamarkd.common.json_records import to_json
-from seamarkd.coordinator.database import Database
-from seamarkd.coordinator.effects import Persist
-from seamarkd.coordinator.head_restore import epoch_of_restore, restore
-from seamarkd.coordinator.job import JobRecord
-from seamarkd.coordinator.job_copies import store
-from seamarkd.coordinator.shard_records import ShardChanges
+from seamarkd.coordinator.model.effects import Persist
+from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.shards.records import ShardChanges
+from seamarkd.coordinator.storage.head_restore import epoch_of_restore, restore
+from seamarkd.coordinator.storage.job_copies import store
+from seamarkd.coordinator.storage.sqlite import Database
 from seamarkd.errors import DatabaseFileError, StateError
+from seamarkd.runtime.daemon_epoch import last_epoch, next_epoch
 
 
 def made(directory: Path, *records: JobRecord, ended: bool = False) -> Path:

@@ -9,9 +9,9 @@ from stored_records import record
 from seamark.protocol.messages import SubmitJob
 from seamarkd.common.host_clock import HostClock
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.effects import DeleteJob, Persist, with_clock
-from seamarkd.coordinator.job import JobRecord, on_clock, restored, status
-from seamarkd.coordinator.user_requests import ENDED_KEPT
+from seamarkd.coordinator.handlers.user_requests import ENDED_KEPT
+from seamarkd.coordinator.model.effects import DeleteJob, Persist, with_clock
+from seamarkd.coordinator.model.job import JobRecord, on_clock, restored, status
 
 OLD = HostClock("old", 1_000_000.0)
 """A host that booted at this Unix time."""

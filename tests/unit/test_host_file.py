@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from seamarkd.cli import installation
-from seamarkd.cli.saved_settings import save
-from seamarkd.cli.written_files import remove, write
+from seamarkd.cli.suite import installation
+from seamarkd.cli.suite.saved_settings import save
+from seamarkd.cli.suite.written_files import remove, write
 from seamarkd.config import loading
 from seamarkd.config.host_file import as_toml, host_file
 from seamarkd.config.loading import chosen_values, load

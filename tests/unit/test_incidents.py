@@ -24,10 +24,10 @@ from seamark.protocol.messages import (
     WorkerExited,
     WorkerStarted,
 )
-from seamarkd.cli.timeline import segments, total
-from seamarkd.cli.why_output import show_incidents
+from seamarkd.cli.show.why_output import show_incidents
 from seamarkd.common.detectors import NO_RANK_WORKS
-from seamarkd.coordinator.incidents import IncidentLog
+from seamarkd.common.timeline import segments, total
+from seamarkd.coordinator.model.incidents import IncidentLog
 
 MEMBERS = [Member(f"j/{rank}", f"i{rank}", rank, "n", rank) for rank in range(3)]
 

@@ -27,10 +27,10 @@ from seamark.protocol.messages import (
     WorkerStarted,
 )
 from seamarkd.common.effects import Send
-from seamarkd.coordinator.adoption import ENDED_UNSEEN, SETTLE_TIME
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.effects import Effect, Persist, ToLighthouse
-from seamarkd.coordinator.job import JobRecord, restored
+from seamarkd.coordinator.handlers.adoption import ENDED_UNSEEN, SETTLE_TIME
+from seamarkd.coordinator.model.effects import Effect, Persist, ToLighthouse
+from seamarkd.coordinator.model.job import JobRecord, restored
 
 T = TypeVar("T", bound=Message)
 

@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from coordinator_stores import OpenStore
 from job_specs import job_spec
 from seamark.protocol.messages import StoreAddress
-from seamarkd.coordinator.effects import Persist
-from seamarkd.coordinator.job import JobRecord
-from seamarkd.coordinator.job_copier import JobCopier
-from seamarkd.coordinator.job_copies import copy_path, record_in
-from seamarkd.coordinator.job_copy_results import CopyResult
+from seamarkd.coordinator.handlers.job_copy_results import CopyResult
+from seamarkd.coordinator.model.effects import Persist
+from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.storage.job_copier import JobCopier
+from seamarkd.coordinator.storage.job_copies import copy_path, record_in
 
 SPEC = job_spec()
 RUNNING = JobRecord(SPEC, "RUNNING", 0, 0, 0, 0, "", [], StoreAddress(), "", 0, [], "a")

@@ -11,11 +11,11 @@ from msgspec.structs import replace
 from coordinator_stores import OpenStore
 from job_specs import job_spec
 from seamark.protocol.messages import Dataset, ShardDecision, StoreAddress
-from seamarkd.coordinator.database import Database
-from seamarkd.coordinator.database_reader import open_read_only
-from seamarkd.coordinator.effects import DeleteJob, Persist
-from seamarkd.coordinator.job import JobRecord
-from seamarkd.coordinator.job_copies import (
+from seamarkd.coordinator.model.effects import DeleteJob, Persist
+from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.shards.ledger import ShardRow, ShardState
+from seamarkd.coordinator.shards.records import ShardChanges
+from seamarkd.coordinator.storage.job_copies import (
     check,
     copy_path,
     is_newer,
@@ -25,8 +25,8 @@ from seamarkd.coordinator.job_copies import (
     remove_incomplete,
     store,
 )
-from seamarkd.coordinator.ledger import ShardRow, ShardState
-from seamarkd.coordinator.shard_records import ShardChanges
+from seamarkd.coordinator.storage.reader import open_read_only
+from seamarkd.coordinator.storage.sqlite import Database
 from seamarkd.errors import DatabaseFileError
 
 

@@ -25,12 +25,12 @@ from seamark.protocol.messages import (
 )
 from seamark.runtime_config import RuntimeConfig
 from seamark.sharded.shuffle import shuffled
-from seamarkd.coordinator.classification import Evidence
-from seamarkd.coordinator.ledger import MAX_HELD, Ledger, ShardRow, ShardState
-from seamarkd.coordinator.shard_records import SavedDataset, SavedShards, ShardChanges
-from seamarkd.coordinator.shard_requests import IdGenerator
-from seamarkd.coordinator.shard_texts import MAX_DATASETS, MAX_SHARDS
-from seamarkd.coordinator.shards import Answer, JobShards
+from seamarkd.coordinator.handlers.shard_requests import IdGenerator
+from seamarkd.coordinator.shards.classification import Evidence
+from seamarkd.coordinator.shards.ledger import MAX_HELD, Ledger, ShardRow, ShardState
+from seamarkd.coordinator.shards.records import SavedDataset, SavedShards, ShardChanges
+from seamarkd.coordinator.shards.service import Answer, JobShards
+from seamarkd.coordinator.shards.texts import MAX_DATASETS, MAX_SHARDS
 
 SET = Dataset("set", 8, 4)
 KILLED = Evidence(status=-9)

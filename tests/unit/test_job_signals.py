@@ -10,7 +10,7 @@ import pytest
 
 from seamark.protocol.codec import encode
 from seamark.protocol.messages import JobSignalled, Message, SignalJob, StopJob
-from seamarkd.cli.job_signals import MAX_IGNORED, REPEAT_AFTER, SECOND_CTRL_C_WITHIN, JobSignals
+from seamarkd.cli.run.job_signals import MAX_IGNORED, REPEAT_AFTER, SECOND_CTRL_C_WITHIN, JobSignals
 from seamarkd.common.worker_exits import PREEMPTION_GRACE
 
 

@@ -65,14 +65,14 @@ from seamark.protocol.messages import (
 from seamarkd.common.detectors import NO_RANK_WORKS
 from seamarkd.common.effects import Send
 from seamarkd.common.worker_exits import NOT_STARTED, UNKNOWN_STATUS
-from seamarkd.coordinator.cluster import NODE_SILENT
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.effects import Effect, LoadPreviousRun, NotifyFollowers, Persist, ToLighthouse
-from seamarkd.coordinator.job import FRUITLESS_RESTARTS, NO_PROGRESS, STORE_LOSSES, Job, record, status
-from seamarkd.coordinator.nodes import SILENT_KEPT
-from seamarkd.coordinator.placement import refusal
-from seamarkd.coordinator.resume import PreviousRun
-from seamarkd.coordinator.user_requests import ENDED_KEPT
+from seamarkd.coordinator.handlers.nodes import SILENT_KEPT
+from seamarkd.coordinator.handlers.user_requests import ENDED_KEPT
+from seamarkd.coordinator.model.cluster import NODE_SILENT
+from seamarkd.coordinator.model.effects import Effect, LoadPreviousRun, NotifyFollowers, Persist, ToLighthouse
+from seamarkd.coordinator.model.job import FRUITLESS_RESTARTS, NO_PROGRESS, STORE_LOSSES, Job, record, status
+from seamarkd.coordinator.model.placement import refusal
+from seamarkd.coordinator.shards.resume import PreviousRun
 
 T = TypeVar("T", bound=Message)
 STORE = StoreAddress("127.0.0.1", 20002, "s0")

@@ -24,16 +24,16 @@ from stored_records import record
 
 from postgres_server import PostgresServer
 from seamark.protocol.messages import HeadStatus
-from seamarkd.common import channel, daemon, leadership
-from seamarkd.common.daemon_epoch import last_epoch
-from seamarkd.common.leadership import Leadership
-from seamarkd.common.lease import ALIVE, LENGTH
-from seamarkd.common.postgres import connect, why_not
 from seamarkd.config.settings import SettingsError
-from seamarkd.coordinator.effects import Persist
-from seamarkd.coordinator.postgres_database import PostgresDatabase
+from seamarkd.coordinator.model.effects import Persist
 from seamarkd.coordinator.shell import CoordinatorShell
+from seamarkd.coordinator.storage.postgres.database import PostgresDatabase
 from seamarkd.exit_codes import FAILED
+from seamarkd.runtime import channel, daemon, leadership
+from seamarkd.runtime.daemon_epoch import last_epoch
+from seamarkd.runtime.leadership import Leadership
+from seamarkd.runtime.lease import ALIVE, LENGTH
+from seamarkd.runtime.postgres import connect, why_not
 
 A, B = "tcp://a:1", "tcp://b:1"
 
@@ -320,7 +320,7 @@ def test_a_leader_that_hears_no_node_gives_way_to_a_standby_that_has_given_a_sig
 LEAD = """
 import asyncio, sys
 from pathlib import Path
-from seamarkd.common import leadership
+from seamarkd.runtime import leadership
 leadership.SILENCE = 2.0
 async def lead(url, role, file):
     one = leadership.Leadership(url, role, "tcp://a:1", {role: ["tcp://a:1"]}, Path(file))

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from seamarkd.common.lease import FIRST_LOOK, LENGTH, LOOK, OWN_LENGTH, RENEWAL, Lease, Renewals, may_take
+from seamarkd.runtime.lease import FIRST_LOOK, LENGTH, LOOK, OWN_LENGTH, RENEWAL, Lease, Renewals, may_take
 
 SEEDS = int(os.environ.get("SEAMARK_SEEDS", "50"))
 

@@ -8,9 +8,9 @@ from typing import get_args
 import pytest
 
 from seamark.protocol.messages import JobSpec
-from seamarkd.coordinator.job import ENDED, Job, State
-from seamarkd.coordinator.lifecycle import TRANSITIONS, change_state
-from seamarkd.coordinator.restart_budget import RestartBudget
+from seamarkd.coordinator.handlers.lifecycle import TRANSITIONS, change_state
+from seamarkd.coordinator.model.job import ENDED, Job, State
+from seamarkd.coordinator.model.restart_limits import RestartBudget
 
 
 def job(state: State) -> Job:

@@ -8,7 +8,7 @@ import pytest
 
 from job_specs import job_spec
 from seamark.protocol.messages import Cause
-from seamarkd.coordinator.links import (
+from seamarkd.coordinator.model.links import (
     ALL_PAIRS,
     connected,
     explained,
@@ -19,7 +19,7 @@ from seamarkd.coordinator.links import (
     proven,
     unreachable,
 )
-from seamarkd.coordinator.placement import fill, place, waits_for
+from seamarkd.coordinator.model.placement import fill, place, waits_for
 
 
 def links(text: str) -> set[tuple[str, str]]:

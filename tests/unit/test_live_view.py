@@ -8,8 +8,8 @@ import pytest
 from rich.console import Console
 from test_status import coordinator, job, lighthouse, member
 
-from seamarkd.cli.live_view import Fault, draw_live, share
-from seamarkd.cli.status_report import Report, assess
+from seamarkd.cli.show.live_view import Fault, draw_live, share
+from seamarkd.views.status import Report, assess
 
 FAULTS = [
     Fault(-1.0, f"j: rank {number} on n lost: killed by SIGKILL, and much more text than a line has room for")

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from seamarkd.cli import suite
-from seamarkd.cli.errors import CommandError
-from seamarkd.cli.suite import locked_run_directory
+from seamarkd.cli.suite import programs as suite
+from seamarkd.cli.suite.programs import locked_run_directory
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
+from seamarkd.remote.errors import CommandError
 
 
 @pytest.fixture

@@ -24,15 +24,15 @@ from seamark.protocol.messages import (
     Refused,
     Slot,
 )
-from seamarkd.cli import other_hosts
-from seamarkd.cli.daemon_client import REPEAT_INTERVAL
+from seamarkd.cli.show import other_hosts
 from seamarkd.common.effects import Send
-from seamarkd.coordinator.cluster import NODE_SILENT
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.effects import Effect
-from seamarkd.coordinator.job import Job
-from seamarkd.coordinator.log_requests import BURST, BYTES_PER_SECOND, FIRST_RELEASE, PATIENCE
-from seamarkd.coordinator.restart_budget import RestartBudget
+from seamarkd.coordinator.handlers.log_requests import BURST, BYTES_PER_SECOND, FIRST_RELEASE, PATIENCE
+from seamarkd.coordinator.model.cluster import NODE_SILENT
+from seamarkd.coordinator.model.effects import Effect
+from seamarkd.coordinator.model.job import Job
+from seamarkd.coordinator.model.restart_limits import RestartBudget
+from seamarkd.remote.client import REPEAT_INTERVAL
 
 SLOTS = [Slot(f"job/{rank}", rank, rank % 2, f"n{rank // 2}", rank // 2) for rank in range(4)]
 LIST, READ = ListLogs(7, "job"), ReadLog(8, "job", 2)

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from seamarkd.common.logs import configure
+from seamarkd.runtime.logs import configure
 
 log = logging.getLogger("seamarkd.test")
 

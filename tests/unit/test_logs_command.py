@@ -19,7 +19,7 @@ from seamarkd.agent.host.log_reading import LogFile, by_rank, log_files, start_o
 from seamarkd.agent.host.own_logs import create_log
 from seamarkd.cli import log_tail
 from seamarkd.cli.log_tail import Tail
-from seamarkd.cli.logs import Selection, find, no_match, ranks_at_fault, show
+from seamarkd.cli.show.logs import Selection, find, no_match, ranks_at_fault, show
 
 
 def file_of(text: bytes) -> Any:

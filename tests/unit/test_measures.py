@@ -28,8 +28,8 @@ from seamarkd.agent.measures import measure as measure_agent
 from seamarkd.agent.rules.state import Job, Node, ProcessId, Worker
 from seamarkd.common.detectors import MISSED_HEARTBEATS
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.job import Process, record, restored
 from seamarkd.coordinator.measures import measure as measure_coordinator
+from seamarkd.coordinator.model.job import Process, record, restored
 from seamarkd.lighthouse.core import Lighthouse
 from seamarkd.lighthouse.measures import measure as measure_lighthouse
 from seamarkd.metrics.catalogue import AGENT, COORDINATOR, JOBS_SHOWN, LIGHTHOUSE, NODES_SHOWN, Metric

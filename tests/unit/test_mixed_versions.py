@@ -34,8 +34,8 @@ from seamark.protocol.messages import (
 )
 from seamark.protocol.releases import takes_new_fields
 from seamark.protocol.sockets import make_socket
-from seamarkd.common.channel import Channel
 from seamarkd.common.json_records import with_all_fields
+from seamarkd.runtime.channel import Channel
 
 WHEEL = Path(__file__).parents[1] / "released" / "0.1.0" / "seamark-0.1.0-py3-none-any.whl"
 NEW = {

@@ -10,8 +10,8 @@ import pytest
 from seamark import interfaces
 from seamark.monitor.launch import MonitorError, Place
 from seamark.replicas.group_store import own_address_towards
-from seamarkd.common import own_names
 from seamarkd.config.settings import SettingsError
+from seamarkd.runtime import own_names
 
 UNKNOWN = "n" * 64
 """Too long for a name server, so none is asked."""

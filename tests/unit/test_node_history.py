@@ -10,10 +10,10 @@ from test_jobs import drains, lose_node, lost_node, wide
 
 from seamark.protocol.messages import Acknowledged, Beat, Cause, Failure, ForgetNode, Incident, NodeHello, Refused
 from seamarkd.common.effects import Send
-from seamarkd.coordinator.cluster import NODE_SILENT
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.node_history import LEFT_SHOWN, MANY_SILENT, SHUT_DOWN, SILENT
-from seamarkd.coordinator.node_states import (
+from seamarkd.coordinator.handlers.node_history import LEFT_SHOWN, MANY_SILENT, SHUT_DOWN, SILENT
+from seamarkd.coordinator.model.cluster import NODE_SILENT
+from seamarkd.coordinator.model.node_states import (
     DAY,
     DAYS_COUNTED,
     NodeRecord,

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from seamarkd.coordinator.database import Database
-from seamarkd.coordinator.database_reader import open_read_only
-from seamarkd.coordinator.node_states import NodeRecord
-from seamarkd.coordinator.schema import SCHEMA_VERSION
+from seamarkd.coordinator.model.node_states import NodeRecord
+from seamarkd.coordinator.storage.reader import open_read_only
+from seamarkd.coordinator.storage.schema import SCHEMA_VERSION
+from seamarkd.coordinator.storage.sqlite import Database
 from seamarkd.errors import DatabaseFileError
 
 WHEEL = Path(__file__).parents[1] / "released" / "0.1.0" / "seamark-0.1.0-py3-none-any.whl"

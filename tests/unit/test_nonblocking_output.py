@@ -7,7 +7,7 @@ import subprocess
 import sys
 from contextlib import suppress
 
-from seamarkd.cli.nonblocking_output import MAX_QUEUED, NonBlockingFile
+from seamarkd.cli.run.nonblocking_output import MAX_QUEUED, NonBlockingFile
 
 
 def test_what_is_written_arrives_in_its_order() -> None:
@@ -42,7 +42,7 @@ def test_a_write_does_not_wait_for_a_reader_that_sleeps() -> None:
 
 PROGRAM = """
 import os, sys
-from seamarkd.cli.nonblocking_output import make_stderr_nonblocking
+from seamarkd.cli.run.nonblocking_output import make_stderr_nonblocking
 make_stderr_nonblocking()
 assert all(os.readlink(f"/proc/self/fd/{fd}") == "/dev/null" for fd in (0, 1, 2))
 print("lost", file=sys.stderr)

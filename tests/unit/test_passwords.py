@@ -9,9 +9,9 @@ import pytest
 
 from seamark.inprocess.error_report import describe
 from seamark.passwords import without_passwords
-from seamarkd.common.logs import JsonFormatter, TextFormatter
 from seamarkd.config.loading import load
 from seamarkd.config.settings import SettingsError
+from seamarkd.runtime.logs import JsonFormatter, TextFormatter
 
 URL = "https://ann:hunter2@proxy:3128/x"
 

@@ -11,10 +11,10 @@ import pytest
 from msgspec.structs import replace
 
 from seamark.protocol.messages import Cause, Failure, Incident, Member, Stamps
-from seamarkd.cli.errors import CommandError
-from seamarkd.cli.one_clock import on_one_clock
-from seamarkd.cli.perfetto import trace, write_trace
-from seamarkd.cli.timeline import segments, total
+from seamarkd.cli.show.perfetto import trace, write_trace
+from seamarkd.common.one_clock import on_one_clock
+from seamarkd.common.timeline import segments, total
+from seamarkd.remote.errors import CommandError
 
 AHEAD = 50_000.0
 """Seconds by which the clock of host b is ahead of that of host a, where the lighthouse is."""

@@ -13,9 +13,9 @@ from stored_records import record
 
 from coordinator_stores import lead
 from postgres_server import PostgresServer
-from seamarkd.coordinator import postgres_connection
-from seamarkd.coordinator.effects import Persist
-from seamarkd.coordinator.postgres_database import PostgresDatabase
+from seamarkd.coordinator.model.effects import Persist
+from seamarkd.coordinator.storage.postgres import connection as postgres_connection
+from seamarkd.coordinator.storage.postgres.database import PostgresDatabase
 from seamarkd.errors import DatabaseFileError
 
 

@@ -15,18 +15,18 @@ from stored_records import DATASET, decision, incident, record, row, rows
 from suite import free_ports
 
 from seamark.protocol.messages import ShardAnswer
-from seamarkd.common.daemon_epoch import next_epoch
-from seamarkd.common.leadership import ACQUIRE, LAST
-from seamarkd.coordinator.database import Database
-from seamarkd.coordinator.effects import Persist
-from seamarkd.coordinator.ledger import ShardState
-from seamarkd.coordinator.node_states import NodeRecord
-from seamarkd.coordinator.postgres_database import PostgresDatabase
-from seamarkd.coordinator.postgres_import import import_database
-from seamarkd.coordinator.resume import count_done, resumed_datasets
-from seamarkd.coordinator.shard_records import SavedAnswer, ShardChanges
-from seamarkd.coordinator.store import Store
+from seamarkd.coordinator.model.effects import Persist
+from seamarkd.coordinator.model.node_states import NodeRecord
+from seamarkd.coordinator.shards.ledger import ShardState
+from seamarkd.coordinator.shards.records import SavedAnswer, ShardChanges
+from seamarkd.coordinator.shards.resume import count_done, resumed_datasets
+from seamarkd.coordinator.storage.postgres.database import PostgresDatabase
+from seamarkd.coordinator.storage.postgres.from_sqlite import import_database
+from seamarkd.coordinator.storage.sqlite import Database
+from seamarkd.coordinator.storage.store import Store
 from seamarkd.errors import DatabaseFileError
+from seamarkd.runtime.daemon_epoch import next_epoch
+from seamarkd.runtime.leadership import ACQUIRE, LAST
 
 RELEASED = Path(__file__).parents[1] / "released" / "0.1.0" / "coordinator.db"
 

@@ -8,13 +8,13 @@ import pytest
 from stored_records import incident, record
 
 from coordinator_stores import lead
-from seamarkd.coordinator.effects import Persist
+from seamarkd.coordinator.model.effects import Persist
 from seamarkd.errors import DatabaseFileError
 
 
 def test_records_are_read_beside_the_coordinator(postgres_url: str) -> None:
-    from seamarkd.cli.postgres_records import open_postgres
-    from seamarkd.coordinator.postgres_database import PostgresDatabase
+    from seamarkd.coordinator.storage.postgres.database import PostgresDatabase
+    from seamarkd.coordinator.storage.postgres.reader import open_postgres
 
     with pytest.raises(DatabaseFileError, match="no coordinator has used it"), open_postgres(postgres_url) as books:
         books.job("job")

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from seamark.protocol.messages import JobStatus
-from seamarkd.cli.rank_output import RankOutput
-from seamarkd.cli.shown_ranks import ShownRanks, Streams
+from seamarkd.cli.run.rank_output import RankOutput
+from seamarkd.cli.run.shown_ranks import ShownRanks, Streams
 
 SHOWN = ShownRanks(Streams(None), None, workers=2, role="r", hostname="a")
 

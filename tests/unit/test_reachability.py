@@ -28,8 +28,8 @@ from seamark.protocol.messages import (
 )
 from seamarkd.common.detectors import CUT_OFF
 from seamarkd.common.effects import Send
-from seamarkd.coordinator.effects import Effect, NotifyFollowers
-from seamarkd.coordinator.reachability import FIREWALL, PATIENCE, PAUSE, RECHECK
+from seamarkd.coordinator.handlers.reachability import FIREWALL, PATIENCE, PAUSE, RECHECK
+from seamarkd.coordinator.model.effects import Effect, NotifyFollowers
 
 PEER_GONE = Cause("exception", text="RuntimeError: Connection closed by peer", communication=True)
 

@@ -10,8 +10,10 @@ from msgspec.structs import replace
 
 from seamark.protocol.messages import CompleteShard, Dataset, LeaseShard, LeftOut, OpenShards, Resume, ShardAnswer
 from seamark.runtime_config import RuntimeConfig
-from seamarkd.coordinator.ledger import Account, ShardRow, ShardState
-from seamarkd.coordinator.resume import (
+from seamarkd.coordinator.handlers.shard_requests import IdGenerator
+from seamarkd.coordinator.shards.ledger import Account, ShardRow, ShardState
+from seamarkd.coordinator.shards.records import SavedDataset, SavedShards
+from seamarkd.coordinator.shards.resume import (
     PreviousRun,
     difference,
     may_change,
@@ -20,10 +22,8 @@ from seamarkd.coordinator.resume import (
     reopened,
     resumed_datasets,
 )
-from seamarkd.coordinator.retry import Budgets, FailedBatch
-from seamarkd.coordinator.shard_records import SavedDataset, SavedShards
-from seamarkd.coordinator.shard_requests import IdGenerator
-from seamarkd.coordinator.shards import JobShards
+from seamarkd.coordinator.shards.retry import Budgets, FailedBatch
+from seamarkd.coordinator.shards.service import JobShards
 
 SPEC = Dataset("set", 12, 2)
 ACCOUNT = msgspec.json.encode(

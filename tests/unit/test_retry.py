@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from seamark.failures.kinds import KINDS, Kind
 from seamark.runtime_config import RuntimeConfig
-from seamarkd.coordinator.classification import Suspicion, Verdict
-from seamarkd.coordinator.retry import (
+from seamarkd.coordinator.shards.classification import Suspicion, Verdict
+from seamarkd.coordinator.shards.retry import (
     MAX_FAILED_BATCHES,
     Budgets,
     Decision,

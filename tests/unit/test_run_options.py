@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from seamark.protocol.messages import FailurePattern
 from seamark.runtime_config import RuntimeConfig
 from seamarkd.cli.main import cli
-from seamarkd.cli.run import _runtime
+from seamarkd.cli.run.command import _runtime
 from seamarkd.config.settings import SettingsError
 from seamarkd.errors import StateError
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from seamark.protocol.messages import SaveReport
-from seamarkd.coordinator.notes import add_note
-from seamarkd.coordinator.saves import (
+from seamarkd.coordinator.model.notes import add_note
+from seamarkd.coordinator.model.saves import (
     DIRECTORIES_KEPT,
     OUTAGES_NOTED,
     Disks,

@@ -28,13 +28,13 @@ from seamark.protocol.messages import (
 )
 from seamark.protocol.sockets import bind, make_socket, new_pair
 from seamark.replicas.group_store import lighthouse_address
-from seamarkd.cli.status_report import Report, _heads
-from seamarkd.cli.status_request import ask_one
-from seamarkd.common.channel import Channel
-from seamarkd.common.leading_head import LeadingHead
 from seamarkd.config.addresses import check_database, own_part
 from seamarkd.config.loading import load
 from seamarkd.config.settings import SettingsError
+from seamarkd.remote.status_request import ask_one
+from seamarkd.runtime.channel import Channel
+from seamarkd.runtime.leading_head import LeadingHead
+from seamarkd.views.status import Report, _heads
 from seamarkd.web import daemon_link
 from seamarkd.web.daemon_link import DaemonLink
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from seamark.protocol.messages import DatasetStatus
-from seamarkd.cli.shard_progress import ShardProgress, time_left
+from seamarkd.cli.run.shard_progress import ShardProgress, time_left
 
 
 def dataset(done: int, total: int = 1_000, name: str = "a", **more: int) -> DatasetStatus:

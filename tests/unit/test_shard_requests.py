@@ -28,13 +28,13 @@ from seamark.protocol.messages import (
     WorkerStarted,
 )
 from seamarkd.common.effects import Send
-from seamarkd.coordinator.classification import Evidence
-from seamarkd.coordinator.cluster import Node
-from seamarkd.coordinator.effects import Effect
-from seamarkd.coordinator.job import Job, Process
-from seamarkd.coordinator.restart_budget import RestartBudget
-from seamarkd.coordinator.shard_records import ShardChanges
-from seamarkd.coordinator.shard_requests import ShardRequests, invalid_options
+from seamarkd.coordinator.handlers.shard_requests import ShardRequests, invalid_options
+from seamarkd.coordinator.model.cluster import Node
+from seamarkd.coordinator.model.effects import Effect
+from seamarkd.coordinator.model.job import Job, Process
+from seamarkd.coordinator.model.restart_limits import RestartBudget
+from seamarkd.coordinator.shards.classification import Evidence
+from seamarkd.coordinator.shards.records import ShardChanges
 
 SET = Dataset("set", 12, 4)
 

@@ -18,9 +18,9 @@ from seamark.protocol.messages import (
     SubmitJob,
 )
 from seamarkd.common.effects import Send
-from seamarkd.common.guest_users import Guests
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.job import record, restored
+from seamarkd.coordinator.model.job import record, restored
+from seamarkd.runtime.guest_users import Guests
 
 ALICE, BOB = "user-1001", "user-1002"
 

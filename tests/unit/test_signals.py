@@ -29,11 +29,11 @@ from seamarkd.agent.rules.effects import SignalWorker, ToCoordinator
 from seamarkd.agent.rules.signals import REMEMBERED, Signals, handles
 from seamarkd.agent.rules.state import ProcessId
 from seamarkd.common.effects import Send
-from seamarkd.coordinator.cluster import NODE_SILENT, STOP_GRACE
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.effects import Effect
-from seamarkd.coordinator.job import Job
-from seamarkd.coordinator.restart_budget import RestartBudget
+from seamarkd.coordinator.model.cluster import NODE_SILENT, STOP_GRACE
+from seamarkd.coordinator.model.effects import Effect
+from seamarkd.coordinator.model.job import Job
+from seamarkd.coordinator.model.restart_limits import RestartBudget
 
 SPEC = job_spec(min_nodes=2, max_nodes=2, nproc_per_node=2)
 SLOTS = [Slot(f"job/{rank}", rank, rank % 2, f"n{rank // 2}", rank // 2) for rank in range(4)]

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from job_specs import job_spec
 from seamark.protocol.messages import StoreAddress
-from seamarkd.coordinator.job import ENDED, JobRecord
+from seamarkd.coordinator.model.job import ENDED, JobRecord
 from seamarkd.standalone_jobs import KILLED, over, run_directory_of
 
 SPEC = job_spec(max_restarts=0)

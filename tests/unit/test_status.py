@@ -38,15 +38,15 @@ from seamark.protocol.messages import (
     ReplicaQuorumEvent,
     Snapshot,
 )
-from seamarkd.cli.errors import UnreachableError
-from seamarkd.cli.event_reader import Reader
-from seamarkd.cli.events import Printer, sentence
-from seamarkd.cli.status import as_data, exposed, unfolded, without_clocks
-from seamarkd.cli.status_report import assess, without_suite
-from seamarkd.cli.status_tables import draw
+from seamarkd.cli.show.events import Printer, sentence
+from seamarkd.cli.show.status import as_data, exposed, unfolded, without_clocks
+from seamarkd.cli.show.status_tables import draw
 from seamarkd.config.addresses import connectable, on_loopback
 from seamarkd.config.loading import load
-from seamarkd.coordinator.job import NO_PROGRESS
+from seamarkd.coordinator.model.job import NO_PROGRESS
+from seamarkd.remote.errors import UnreachableError
+from seamarkd.remote.event_reader import Reader
+from seamarkd.views.status import assess, without_suite
 
 
 def job(name: str = "j", state: str = "RUNNING", alive: int = 2, world: int = 2, sentence: str = "fine") -> JobStatus:

@@ -11,12 +11,12 @@ from stored_records import DATASET, decision, incident, record, row, rows
 from coordinator_stores import OpenStore
 from seamark.protocol.messages import Dataset, ShardAnswer
 from seamarkd.coordinator.commit_queue import merge_changes
-from seamarkd.coordinator.effects import DeleteJob, Persist
-from seamarkd.coordinator.incidents import KEPT
-from seamarkd.coordinator.ledger import ShardRow, ShardState
-from seamarkd.coordinator.node_states import NodeRecord
-from seamarkd.coordinator.resume import reopened
-from seamarkd.coordinator.shard_records import SavedAnswer, ShardChanges
+from seamarkd.coordinator.model.effects import DeleteJob, Persist
+from seamarkd.coordinator.model.incidents import KEPT
+from seamarkd.coordinator.model.node_states import NodeRecord
+from seamarkd.coordinator.shards.ledger import ShardRow, ShardState
+from seamarkd.coordinator.shards.records import SavedAnswer, ShardChanges
+from seamarkd.coordinator.shards.resume import reopened
 from seamarkd.errors import DatabaseFileError
 
 

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from seamarkd.common import rejections
-from seamarkd.common.rejections import Tally, ages, counts
+from seamarkd.runtime import rejections
+from seamarkd.runtime.rejections import Tally, ages, counts
 
 
 def test_each_count_knows_when_it_rose_last(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,11 +8,11 @@ import pytest
 
 from job_specs import job_spec
 from seamark.protocol.messages import Dataset, StoreAddress
-from seamarkd.cli.unfinished_run import unfinished_run
-from seamarkd.coordinator.database import Database
-from seamarkd.coordinator.effects import Persist
-from seamarkd.coordinator.job import JobRecord
-from seamarkd.coordinator.shard_records import ShardChanges
+from seamarkd.cli.run.unfinished_run import unfinished_run
+from seamarkd.coordinator.model.effects import Persist
+from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.shards.records import ShardChanges
+from seamarkd.coordinator.storage.sqlite import Database
 
 ARGV = ["/infer.py", "--out", "/out"]
 

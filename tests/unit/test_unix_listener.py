@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 import zmq
 
-from seamarkd.common.listener import Listener
 from seamarkd.errors import StateError
+from seamarkd.runtime.listener import Listener
 
 
 @pytest.fixture

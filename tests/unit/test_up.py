@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from seamark.protocol.messages import CoordinatorStatus, NodeStatus
-from seamarkd.cli import up
-from seamarkd.cli.errors import CommandError
+from seamarkd.cli.suite import up
 from seamarkd.config.loading import load
+from seamarkd.remote.errors import CommandError
 
 
 def status(*nodes: str) -> CoordinatorStatus:

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from seamark.verifying.comparison import Tolerance, distance, first_difference, locate, plan_kills, tolerance_of
 from seamark.verifying.records import Kind, Step, Stop, Trace, Value
-from seamarkd.cli.verify_report import Verdict, judge, kill_lines
+from seamarkd.cli.verify.report import Verdict, judge, kill_lines
 
 STEPS = 20
 KILLS = plan_kills(STEPS, 2)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from seamarkd.cli.verify_scratch import Scratch
+from seamarkd.cli.verify.scratch import Scratch
 
 FILES = {"train_1.py", "train_2.py", "ckpt_90.pt", "ckpt_100.pt", "data/a.bin", "out/run/last.pt", "out/config.yaml"}
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from seamarkd.common import daemon
 from seamarkd.config.web_address import page_at, web_endpoint
 from seamarkd.errors import StateError
 from seamarkd.exit_codes import CONFIGURATION
+from seamarkd.runtime import daemon
 from seamarkd.web.access import cookie_name, cookie_of, cookie_valid, host_allowed, is_direct, same
 from seamarkd.web.main import main
 from seamarkd.web.token import read_token

@@ -31,7 +31,7 @@ from seamark.protocol.messages import (
     NodeStatus,
     Stamps,
 )
-from seamarkd.cli.status_report import assess
+from seamarkd.views.status import assess
 from seamarkd.web import application, log_text
 from seamarkd.web.job_view import job_view
 from seamarkd.web.overview import overview

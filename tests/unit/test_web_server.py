@@ -25,8 +25,8 @@ from seamark.protocol.messages import (
     Message,
     Stamps,
 )
-from seamarkd.cli.errors import UnreachableError
 from seamarkd.config.loading import load
+from seamarkd.remote.errors import UnreachableError
 from seamarkd.web import live, server
 from seamarkd.web.application import application
 from seamarkd.web.job_view import job_view

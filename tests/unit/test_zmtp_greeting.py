@@ -8,7 +8,7 @@ import pytest
 import zmq
 
 from seamark.protocol.sockets import new_pair
-from seamarkd.cli.zmtp_greeting import security_mechanism
+from seamarkd.remote.zmtp_greeting import security_mechanism
 
 
 @pytest.mark.parametrize(("keys", "said"), [(False, "NULL"), (True, "CURVE")])

@@ -61,13 +61,13 @@ from seamarkd.agent.rules.effects import (
 )
 from seamarkd.agent.rules.lone_agent import STOP_GRACE, Launch, LoneAgent
 from seamarkd.agent.rules.state import ProcessId
-from seamarkd.common import logs
-from seamarkd.common.key_authentication import Gate
 from seamarkd.common.worker_exits import ABORT_EXIT_CODE
 from seamarkd.config.directories import run_directory
 from seamarkd.errors import StateError
 from seamarkd.exit_codes import CONFIGURATION
 from seamarkd.lighthouse.shell import LighthouseShell
+from seamarkd.runtime import logs
+from seamarkd.runtime.key_authentication import Gate
 
 log = logging.getLogger(__name__)
 

@@ -22,8 +22,6 @@ from seamarkd.agent.host.log_limits import LogLimits
 from seamarkd.agent.host.state_directory import StateDirectory, state_directory_of
 from seamarkd.agent.measures import measure
 from seamarkd.agent.shell import AgentShell
-from seamarkd.common import daemon
-from seamarkd.common.unexpected import report_unexpected
 from seamarkd.config.default_suite import lasting_name
 from seamarkd.config.directories import private
 from seamarkd.config.settings import SettingsError
@@ -31,6 +29,8 @@ from seamarkd.config.slots import agent_gpus
 from seamarkd.errors import StateError
 from seamarkd.exit_codes import TERMINATED
 from seamarkd.metrics.reading import Finish
+from seamarkd.runtime import daemon
+from seamarkd.runtime.unexpected import report_unexpected
 
 if TYPE_CHECKING:
     from seamarkd.agent.host.preemption_notice import NoticeWatch

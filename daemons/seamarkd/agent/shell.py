@@ -195,7 +195,7 @@ class AgentShell:
         self._jobs.let_go()
 
     def failed(self, job: str, why: str) -> None:
-        """Tells the coordinator of an unexpected exception (``common/unexpected.py``)."""
+        """Tells the coordinator of an unexpected exception (``runtime/unexpected.py``)."""
         self._perform(self.core.stores.interrupted(job, why))
 
     async def _until_reported(self) -> None:

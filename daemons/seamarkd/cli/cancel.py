@@ -7,8 +7,8 @@ from pathlib import Path
 import click
 
 from seamark.protocol.messages import JobStatus, StopJob
-from seamarkd.cli.daemon_client import ask_coordinator
 from seamarkd.cli.options import config_option
+from seamarkd.remote.client import ask_coordinator
 
 
 @click.command()

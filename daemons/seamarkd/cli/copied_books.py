@@ -7,8 +7,8 @@ from pathlib import Path
 import click
 
 from seamark.shortening import listed
-from seamarkd.coordinator.database_file import is_seamarks
-from seamarkd.coordinator.job_copies import copy_path
+from seamarkd.coordinator.storage.database_file import is_seamarks
+from seamarkd.coordinator.storage.job_copies import copy_path
 
 
 def copy_in(directory: Path, job: str) -> Path:

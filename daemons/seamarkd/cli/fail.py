@@ -8,11 +8,11 @@ from pathlib import Path
 import click
 
 from seamark.protocol.messages import RANKS, REPLICAS, Acknowledged, InjectFailure
-from seamarkd.cli.daemon_client import REPEAT_INTERVAL, DaemonClient
-from seamarkd.cli.errors import RefusedError, UnreachableError
 from seamarkd.cli.options import config_option
 from seamarkd.config.addresses import connectable
 from seamarkd.config.loading import load
+from seamarkd.remote.client import REPEAT_INTERVAL, DaemonClient
+from seamarkd.remote.errors import RefusedError, UnreachableError
 
 ASK_TIMEOUT = REPEAT_INTERVAL
 """Short enough that the request is not repeated: that would be a second failure."""

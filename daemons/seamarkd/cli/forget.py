@@ -11,12 +11,12 @@ import click
 
 from seamark.protocol.messages import Acknowledged, CoordinatorStatus, ForgetNode, LighthouseStatus, StatusRequest
 from seamark.protocol.releases import FIRST, takes_new_fields
-from seamarkd.cli.daemon_client import ANSWER_TIMEOUT, DaemonClient
-from seamarkd.cli.errors import CommandError, RefusedError, UnreachableError
 from seamarkd.cli.options import config_option
 from seamarkd.config.addresses import connectable
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
+from seamarkd.remote.client import ANSWER_TIMEOUT, DaemonClient
+from seamarkd.remote.errors import CommandError, RefusedError, UnreachableError
 
 
 @click.command()

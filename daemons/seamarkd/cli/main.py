@@ -10,11 +10,11 @@ import click
 
 from seamark.container_init import fork_below_init
 from seamark.protocol.codec import ProtocolError
-from seamarkd.cli.errors import CommandError
-from seamarkd.cli.terminal_text import printable
 from seamarkd.config.settings import SettingsError
 from seamarkd.errors import StateError
 from seamarkd.exit_codes import CONFIGURATION, INTERRUPTED, UNREACHABLE, USAGE
+from seamarkd.remote.errors import CommandError
+from seamarkd.views.text import printable
 
 EXIT_CODES = """
 \b
@@ -27,25 +27,25 @@ Exit codes:
 
 COMMANDS = {
     "cancel": "cancel",
-    "doctor": "doctor",
-    "down": "down",
-    "drain": "drain",
-    "events": "events",
+    "doctor": "checks.doctor",
+    "down": "suite.down",
+    "drain": "control",
+    "events": "show.events",
     "fail": "fail",
     "forget": "forget",
     "keys": "keys",
-    "leave": "leave",
-    "logs": "logs",
-    "manifest": "manifest",
-    "report": "report",
-    "restart": "restart",
-    "restore": "restore",
-    "run": "run",
-    "status": "status",
-    "undrain": "drain",
-    "up": "up",
-    "verify": "verify",
-    "why": "why",
+    "leave": "suite.leave",
+    "logs": "show.logs",
+    "manifest": "show.manifest",
+    "report": "show.report",
+    "restart": "suite.restart",
+    "restore": "suite.restore",
+    "run": "run.command",
+    "status": "show.status",
+    "undrain": "control",
+    "up": "suite.up",
+    "verify": "verify.command",
+    "why": "show.why",
 }
 """By sub-command, the module of ``seamarkd.cli`` that defines it."""
 

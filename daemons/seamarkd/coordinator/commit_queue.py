@@ -21,8 +21,15 @@ from seamark.protocol.messages import (
     Welcome,
 )
 from seamarkd.common.effects import Send
-from seamarkd.coordinator.effects import DeleteJob, Effect, LoadPreviousRun, NotifyFollowers, Persist, ToLighthouse
-from seamarkd.coordinator.shard_records import ShardChanges
+from seamarkd.coordinator.model.effects import (
+    DeleteJob,
+    Effect,
+    LoadPreviousRun,
+    NotifyFollowers,
+    Persist,
+    ToLighthouse,
+)
+from seamarkd.coordinator.shards.records import ShardChanges
 
 MAX_ANSWERS = 10_000
 """Answers that are kept for peers that repeat their requests. The oldest are dropped first."""

@@ -60,26 +60,26 @@ from seamark.protocol.messages import (
     WorkerStarted,
 )
 from seamarkd.common.effects import Send
-from seamarkd.coordinator.account_book import AccountBook
-from seamarkd.coordinator.cluster import NODE_SILENT, STOP_GRACE, SUSPENDED, UNHEARD, Cluster
-from seamarkd.coordinator.effects import Effect
-from seamarkd.coordinator.failures import Failures
-from seamarkd.coordinator.gpus import note_sharing
-from seamarkd.coordinator.inventory import Inventory
-from seamarkd.coordinator.job import ENDED, Job, JobRecord, restored, slots_by_node, uses_node
-from seamarkd.coordinator.job_copy_results import CopyResults
-from seamarkd.coordinator.lifecycle import Lifecycle
-from seamarkd.coordinator.lighthouse_events import LighthouseEvents
-from seamarkd.coordinator.log_requests import LogRequests
-from seamarkd.coordinator.node_history import NodeHistory
-from seamarkd.coordinator.nodes import Nodes
-from seamarkd.coordinator.reachability import Reachability
-from seamarkd.coordinator.shard_records import SavedShards
-from seamarkd.coordinator.shard_requests import ShardRequests
-from seamarkd.coordinator.signals import Signals
-from seamarkd.coordinator.tcp_store import TcpStores
-from seamarkd.coordinator.user_requests import UserRequests
-from seamarkd.coordinator.worker_reports import WorkerReports
+from seamarkd.coordinator.handlers.failures import Failures
+from seamarkd.coordinator.handlers.inventory import Inventory
+from seamarkd.coordinator.handlers.job_copy_results import CopyResults
+from seamarkd.coordinator.handlers.lifecycle import Lifecycle
+from seamarkd.coordinator.handlers.lighthouse_events import LighthouseEvents
+from seamarkd.coordinator.handlers.log_requests import LogRequests
+from seamarkd.coordinator.handlers.node_history import NodeHistory
+from seamarkd.coordinator.handlers.nodes import Nodes
+from seamarkd.coordinator.handlers.reachability import Reachability
+from seamarkd.coordinator.handlers.shard_requests import ShardRequests
+from seamarkd.coordinator.handlers.signals import Signals
+from seamarkd.coordinator.handlers.tcp_store import TcpStores
+from seamarkd.coordinator.handlers.user_requests import UserRequests
+from seamarkd.coordinator.handlers.worker_reports import WorkerReports
+from seamarkd.coordinator.model.accounts import AccountBook
+from seamarkd.coordinator.model.cluster import NODE_SILENT, STOP_GRACE, SUSPENDED, UNHEARD, Cluster
+from seamarkd.coordinator.model.effects import Effect
+from seamarkd.coordinator.model.gpus import note_sharing
+from seamarkd.coordinator.model.job import ENDED, Job, JobRecord, restored, slots_by_node, uses_node
+from seamarkd.coordinator.shards.records import SavedShards
 
 LEASE_TIMEOUT = 60.0
 """Seconds without a beat after which a node's leases end, even if the lighthouse has not reported its loss."""

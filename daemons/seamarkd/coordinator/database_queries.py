@@ -21,10 +21,10 @@ from seamark.protocol.messages import (
     ShardsRequest,
 )
 from seamark.shortening import listed
-from seamarkd.coordinator.account_pages import page
-from seamarkd.coordinator.job import ENDED
-from seamarkd.coordinator.shard_requests import select_decisions
-from seamarkd.coordinator.store import Store
+from seamarkd.coordinator.handlers.shard_requests import select_decisions
+from seamarkd.coordinator.model.job import ENDED
+from seamarkd.coordinator.storage.account_pages import page
+from seamarkd.coordinator.storage.store import Store
 from seamarkd.errors import DatabaseFileError
 
 log = logging.getLogger(__name__)

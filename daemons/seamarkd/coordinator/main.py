@@ -12,21 +12,21 @@ from typing import Any
 import click
 import zmq
 
-from seamarkd.common import daemon
-from seamarkd.common.guest_users import Guests
-from seamarkd.common.key_authentication import Gate
-from seamarkd.common.leadership import Leadership
-from seamarkd.common.own_names import own_head
-from seamarkd.common.unexpected import report_unexpected
 from seamarkd.common.worker_exits import PREEMPTION_GRACE
 from seamarkd.config.addresses import check_database, heads_of
-from seamarkd.coordinator.database import Database, trouble
-from seamarkd.coordinator.former_head import refuse_if_restored
 from seamarkd.coordinator.shell import CoordinatorShell
-from seamarkd.coordinator.store import Store
+from seamarkd.coordinator.storage.former_head import refuse_if_restored
+from seamarkd.coordinator.storage.sqlite import Database, trouble
+from seamarkd.coordinator.storage.store import Store
 from seamarkd.errors import StateError
 from seamarkd.exit_codes import FAILED, TERMINATED
 from seamarkd.metrics.reading import Finish
+from seamarkd.runtime import daemon
+from seamarkd.runtime.guest_users import Guests
+from seamarkd.runtime.key_authentication import Gate
+from seamarkd.runtime.leadership import Leadership
+from seamarkd.runtime.own_names import own_head
+from seamarkd.runtime.unexpected import report_unexpected
 
 log = logging.getLogger(__name__)
 
@@ -100,7 +100,7 @@ def command(
         epoch_file = chosen.state_directory / "coordinator.epoch"
         leadership = Leadership(url, "coordinator", own, heads_of(chosen), epoch_file)
         # A standby has all modules in memory.
-        from seamarkd.coordinator.postgres_database import PostgresDatabase
+        from seamarkd.coordinator.storage.postgres.database import PostgresDatabase
 
     async def start(context: zmq.Context[Any]) -> daemon.Served:
         gate = Gate.of(context, chosen)

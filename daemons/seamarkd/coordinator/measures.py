@@ -6,7 +6,7 @@ from collections import Counter
 from itertools import islice
 
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.job import ENDED, Job, State, dataset_status
+from seamarkd.coordinator.model.job import ENDED, Job, State, dataset_status
 from seamarkd.metrics.catalogue import JOBS_SHOWN, NODES_SHOWN
 from seamarkd.metrics.reading import Reading
 

@@ -49,20 +49,15 @@ from seamark.protocol.releases import takes_new_fields
 from seamark.protocol.sockets import connect, encrypted, make_socket
 from seamark.timers import next_beat
 from seamarkd.common.boot_id import boot_id
-from seamarkd.common.channel import Channel
 from seamarkd.common.effects import Send
-from seamarkd.common.guest_users import Guests
 from seamarkd.common.host_clock import this_clock
-from seamarkd.common.key_authentication import Gate
-from seamarkd.common.listener import Listener
-from seamarkd.common.rejections import Tally, ages, counts
-from seamarkd.common.unexpected import concerning, sentence, watch
-from seamarkd.coordinator.account_book import OPEN
-from seamarkd.coordinator.account_table import MOST_RECORDS, TIDY_INTERVAL
 from seamarkd.coordinator.commit_queue import Change, merge_changes, shorten
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.database_queries import DatabaseQueries, Query
-from seamarkd.coordinator.effects import (
+from seamarkd.coordinator.handlers.job_copy_results import CopyResult
+from seamarkd.coordinator.measures import measure
+from seamarkd.coordinator.model.accounts import OPEN
+from seamarkd.coordinator.model.effects import (
     DeleteJob,
     Effect,
     LoadPreviousRun,
@@ -71,16 +66,21 @@ from seamarkd.coordinator.effects import (
     ToLighthouse,
     with_clock,
 )
-from seamarkd.coordinator.environment_cleanup import without_old_environment
-from seamarkd.coordinator.job import ENDED, Job, on_clock, status
-from seamarkd.coordinator.job_copier import JobCopier
-from seamarkd.coordinator.job_copy_results import CopyResult
-from seamarkd.coordinator.measures import measure
+from seamarkd.coordinator.model.job import ENDED, Job, on_clock, status
 from seamarkd.coordinator.previous_run import load_previous_run
-from seamarkd.coordinator.shard_records import ShardChanges
-from seamarkd.coordinator.store import Store
+from seamarkd.coordinator.shards.records import ShardChanges
+from seamarkd.coordinator.storage.account_table import MOST_RECORDS, TIDY_INTERVAL
+from seamarkd.coordinator.storage.environment_cleanup import without_old_environment
+from seamarkd.coordinator.storage.job_copier import JobCopier
+from seamarkd.coordinator.storage.store import Store
 from seamarkd.errors import DatabaseFileError, LostConnectionError, LostLeadershipError
 from seamarkd.metrics.reading import Finish, most_frequent
+from seamarkd.runtime.channel import Channel
+from seamarkd.runtime.guest_users import Guests
+from seamarkd.runtime.key_authentication import Gate
+from seamarkd.runtime.listener import Listener
+from seamarkd.runtime.rejections import Tally, ages, counts
+from seamarkd.runtime.unexpected import concerning, sentence, watch
 from seamarkd.software import SOFTWARE
 
 log = logging.getLogger(__name__)
@@ -226,7 +226,7 @@ class CoordinatorShell:
         self._database.close()
 
     def failed(self, job: str, why: str) -> None:
-        """Ends the starts that an unexpected exception of this process concerns (``common/unexpected.py``)."""
+        """Ends the starts that an unexpected exception of this process concerns (``runtime/unexpected.py``)."""
         jobs = self.core.jobs
         first_starts = [name for name, one in jobs.items() if one.generation <= 0 and one.state != "PENDING"]
         for name in jobs.keys() & ([job] if job else first_starts):

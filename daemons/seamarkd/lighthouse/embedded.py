@@ -17,9 +17,9 @@ import zmq
 from msgspec import Struct
 
 from seamark.protocol.keys import own
-from seamarkd.common.key_authentication import Gate
 from seamarkd.lighthouse.replicas import ReplicaOptions
 from seamarkd.lighthouse.shell import LighthouseShell
+from seamarkd.runtime.key_authentication import Gate
 
 
 class Served(Struct, frozen=True):

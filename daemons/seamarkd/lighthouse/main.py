@@ -10,17 +10,17 @@ import click
 import zmq
 
 from seamark.scheduling import go_first
-from seamarkd.common import daemon
-from seamarkd.common.daemon_epoch import next_epoch
-from seamarkd.common.guest_users import Guests
-from seamarkd.common.key_authentication import Gate
-from seamarkd.common.leadership import Leadership
-from seamarkd.common.own_names import own_head
-from seamarkd.common.unexpected import report_unexpected
 from seamarkd.config.addresses import check_database, heads_of
 from seamarkd.exit_codes import SUCCEEDED
 from seamarkd.lighthouse.shell import LighthouseShell
 from seamarkd.metrics.reading import Finish
+from seamarkd.runtime import daemon
+from seamarkd.runtime.daemon_epoch import next_epoch
+from seamarkd.runtime.guest_users import Guests
+from seamarkd.runtime.key_authentication import Gate
+from seamarkd.runtime.leadership import Leadership
+from seamarkd.runtime.own_names import own_head
+from seamarkd.runtime.unexpected import report_unexpected
 
 
 class _Served:

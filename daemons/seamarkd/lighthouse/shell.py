@@ -18,18 +18,18 @@ from seamark.protocol.messages import Message, PrepareFailed, Roster, StatusRequ
 from seamark.protocol.releases import takes_new_fields
 from seamark.protocol.sockets import encrypted, make_socket
 from seamark.timers import next_beat
-from seamarkd.common.channel import Channel
 from seamarkd.common.effects import Effect, Probe, ProbeMember, Publish, Send, Wake
-from seamarkd.common.guest_users import Guests
-from seamarkd.common.key_authentication import Gate
-from seamarkd.common.listener import Listener
-from seamarkd.common.probe import probe
-from seamarkd.common.rejections import Tally, ages, counts
 from seamarkd.lighthouse.core import Lighthouse
 from seamarkd.lighthouse.measures import measure
 from seamarkd.lighthouse.nodes import AGENT_GRACE, BEAT_INTERVAL, NodeWatch
 from seamarkd.lighthouse.replicas import ReplicaOptions
 from seamarkd.metrics.reading import Finish, most_frequent
+from seamarkd.runtime.channel import Channel
+from seamarkd.runtime.guest_users import Guests
+from seamarkd.runtime.key_authentication import Gate
+from seamarkd.runtime.listener import Listener
+from seamarkd.runtime.probe import probe
+from seamarkd.runtime.rejections import Tally, ages, counts
 from seamarkd.software import SOFTWARE
 
 log = logging.getLogger(__name__)
@@ -123,7 +123,7 @@ class LighthouseShell:
         self._events.close()
 
     def failed(self, job: str, why: str) -> None:
-        """Tells the coordinator of an unexpected exception (``common/unexpected.py``)."""
+        """Tells the coordinator of an unexpected exception (``runtime/unexpected.py``)."""
         if self._coordinator:
             first_starts = [name for name, group in self.core.groups.items() if group.membership.generation == 0]
             for name in [job] if job else first_starts:

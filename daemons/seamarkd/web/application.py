@@ -19,8 +19,8 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from seamark.protocol.messages import CoordinatorStatus, JobDetails
-from seamarkd.cli.errors import RefusedError, UnreachableError
-from seamarkd.cli.status_report import assess
+from seamarkd.remote.errors import RefusedError, UnreachableError
+from seamarkd.views.status import assess
 from seamarkd.web import log_text
 from seamarkd.web.access import cookie_name, cookie_of, cookie_valid, host_allowed, is_direct, same
 from seamarkd.web.job_view import job_view

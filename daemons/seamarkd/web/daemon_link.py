@@ -12,9 +12,9 @@ import zmq
 from seamark.protocol.keys import Key
 from seamark.protocol.messages import Message, Refused
 from seamark.protocol.sockets import connect, make_socket
-from seamarkd.cli.errors import RefusedError, UnreachableError
-from seamarkd.common.channel import Channel
 from seamarkd.config.addresses import connectable
+from seamarkd.remote.errors import RefusedError, UnreachableError
+from seamarkd.runtime.channel import Channel
 
 T = TypeVar("T", bound=Message)
 REPEAT_INTERVAL = 1.0

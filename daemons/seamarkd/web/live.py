@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from starlette.responses import PlainTextResponse, Response, StreamingResponse
 
-from seamarkd.cli.errors import RefusedError, UnreachableError
+from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.web.suite_view import SuiteView
 
 MOST = 64

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from seamark.protocol.messages import LogPiece
-from seamarkd.cli.terminal_text import COLOUR, printable
+from seamarkd.views.text import COLOUR, printable
 
 PIECE = 32_768
 """Bytes on a page."""

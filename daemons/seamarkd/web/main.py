@@ -11,13 +11,13 @@ from typing import Any
 import click
 import zmq
 
-from seamarkd.common import daemon
 from seamarkd.config.hostnames import is_loopback
 from seamarkd.config.settings import Settings, SettingsError
 from seamarkd.config.web_address import page_at, web_endpoint
 from seamarkd.errors import StateError
 from seamarkd.exit_codes import SUCCEEDED
 from seamarkd.metrics.reading import Finish
+from seamarkd.runtime import daemon
 from seamarkd.web.token import read_token
 
 log = logging.getLogger(__name__)

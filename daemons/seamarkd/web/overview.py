@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 from seamark.protocol.messages import CoordinatorStatus, JobDetails, JobStatus, LighthouseStatus
 from seamark.shortening import shortened
-from seamarkd.cli.status_report import Report, Row, assess, ended_jobs, present_sentence
-from seamarkd.cli.terminal_text import user_name
-from seamarkd.cli.why_output import describe
+from seamarkd.cli.show.why_output import describe
 from seamarkd.config.shared_suite import guest_id
-from seamarkd.coordinator.job import ENDED, first_line
+from seamarkd.coordinator.model.job import ENDED, first_line
+from seamarkd.views.status import Report, Row, assess, ended_jobs, present_sentence
+from seamarkd.views.text import user_name
 from seamarkd.web.recent_faults import Fault
 from seamarkd.web.tones import FAILED, TONES, Tone, tone_of
 

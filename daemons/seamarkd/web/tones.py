@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Literal, TypeAlias
 
 from seamark.protocol.messages import JobStatus
-from seamarkd.cli.status_report import job_problem
-from seamarkd.coordinator.job import ENDED
+from seamarkd.coordinator.model.job import ENDED
+from seamarkd.views.status import job_problem
 
 Tone: TypeAlias = Literal["bad", "warn", "good", "quiet"]
 TONES: tuple[Tone, ...] = ("bad", "warn", "good", "quiet")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 
-from seamarkd.common.probe import probe
+from seamarkd.runtime.probe import probe
 
 ROUNDS = 2
 """Rounds without any connection after which a node counts as unreachable. Each has several attempts."""

@@ -21,7 +21,7 @@ from seamarkd.agent.host.state_directory import JobRecord, JobRecords
 from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.effects import Effect
 from seamarkd.agent.rules.state import Node, ProcessId
-from seamarkd.common.unexpected import watch
+from seamarkd.runtime.unexpected import watch
 
 log = logging.getLogger(__name__)
 

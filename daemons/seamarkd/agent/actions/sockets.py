@@ -39,10 +39,10 @@ from seamark.protocol.sockets import check_address, connect, make_socket
 from seamark.timers import next_beat
 from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.effects import Effect
-from seamarkd.common.channel import Channel
-from seamarkd.common.listener import Listener
-from seamarkd.common.logs import Sparing
-from seamarkd.common.rejections import ages
+from seamarkd.runtime.channel import Channel
+from seamarkd.runtime.listener import Listener
+from seamarkd.runtime.logs import Sparing
+from seamarkd.runtime.rejections import ages
 from seamarkd.software import SOFTWARE
 
 log = logging.getLogger(__name__)

@@ -1,4 +1,4 @@
-"""The environment variables by which a worker sees its GPUs. The coordinator chooses them (``coordinator/gpus.py``)."""
+"""The environment variables by which a worker sees the GPUs that ``coordinator/model/gpus.py`` has chosen."""
 
 from __future__ import annotations
 

@@ -23,10 +23,10 @@ from msgspec import Struct, field
 
 from seamarkd.agent.rules.state import Job, ProcessId
 from seamarkd.common.boot_id import boot_id
-from seamarkd.common.daemon_epoch import last_epoch, next_epoch
 from seamarkd.common.json_records import from_json, to_json
 from seamarkd.config.directories import private
 from seamarkd.errors import StateError
+from seamarkd.runtime.daemon_epoch import last_epoch, next_epoch
 
 log = logging.getLogger(__name__)
 

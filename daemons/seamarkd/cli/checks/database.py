@@ -5,9 +5,9 @@ from __future__ import annotations
 import importlib.util
 
 from seamarkd.cli.checks.check import Check
-from seamarkd.common.leadership import HEADS
-from seamarkd.common.postgres import connect, why_not
 from seamarkd.config.settings import Settings
+from seamarkd.runtime.leadership import HEADS
+from seamarkd.runtime.postgres import connect, why_not
 
 EXISTS = "SELECT to_regclass('leaders') IS NOT NULL AND to_regclass('heads') IS NOT NULL"
 

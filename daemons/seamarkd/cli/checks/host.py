@@ -23,7 +23,7 @@ from seamark.inprocess.nccl import why_too_old
 from seamark.system_calls import why_unsupported
 from seamarkd.agent.health import Finding, probe
 from seamarkd.cli.checks.check import Check, Level
-from seamarkd.cli.suite_access import ADVICE, Access, Reach
+from seamarkd.cli.checks.suite_access import ADVICE, Access, Reach
 from seamarkd.config.settings import HEALTH_CHECKS, Settings, SettingsError
 from seamarkd.config.slots import Gpus, automatic_slots
 from seamarkd.errors import StateError

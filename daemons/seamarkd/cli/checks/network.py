@@ -13,17 +13,17 @@ from pathlib import Path
 from seamark.interfaces import each_address
 from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus
 from seamarkd.cli.checks.check import Check
-from seamarkd.cli.config_mismatch import key_mismatch
-from seamarkd.cli.events import on_this_host
-from seamarkd.cli.status_request import ask_one
-from seamarkd.cli.terminal_text import duration
-from seamarkd.cli.zmtp_greeting import security_mechanism
+from seamarkd.cli.checks.config_mismatch import key_mismatch
+from seamarkd.cli.show.events import on_this_host
 from seamarkd.cluster.hostfile import HostfileError, parse
 from seamarkd.config.addresses import connectable, on_loopback
 from seamarkd.config.hostnames import is_loopback, parse_ip, with_brackets, without_brackets
 from seamarkd.config.settings import Settings, SettingsError
 from seamarkd.config.shared_suite import no_permission
 from seamarkd.config.validation import WILDCARDS
+from seamarkd.remote.status_request import ask_one
+from seamarkd.remote.zmtp_greeting import security_mechanism
+from seamarkd.views.text import duration
 
 ASK_TIMEOUT = 0.5
 CLOCK_TOLERANCE = 0.5

@@ -1,0 +1,54 @@
+"""Running daemons that don't match the configuration, as after a change of the file."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import psutil
+
+from seamarkd.remote.zmtp_greeting import Mechanism
+
+
+def unix_addresses(pid: int) -> set[str]:
+    """The ``ipc://`` addresses at which a process listens; none if it has ended."""
+    try:
+        connections = psutil.Process(pid).net_connections("unix")
+    except psutil.Error:
+        return set()
+    return {f"ipc://{connection.laddr}" for connection in connections if str(connection.laddr).startswith("/")}
+
+
+def listens_on(pid: int, port: int) -> bool:
+    """Whether a process listens on this TCP port."""
+    try:
+        connections = psutil.Process(pid).net_connections("tcp") if pid else []
+    except psutil.Error:
+        return False
+    return any(one.status == psutil.CONN_LISTEN and one.laddr.port == port for one in connections)
+
+
+def address_mismatch(daemon: str, pid: int, configured: Sequence[str]) -> str:
+    """What to do if a daemon listens on none of its configured unix sockets; empty if it listens on one."""
+    actual = unix_addresses(pid)
+    wanted = [address for address in configured if address.startswith("ipc://")]
+    if not actual or not wanted or actual.intersection(wanted):
+        return ""
+    return (
+        f"your {daemon} runs at {min(actual)}, but this configuration says {wanted[0]}: seamark down stops that suite "
+        "and its jobs; then seamark up starts this one"
+    )
+
+
+def key_mismatch(role: str, address: str, has_keys: bool, mechanism: Mechanism) -> str:
+    """What to do if only one of a running daemon and the configuration uses keys; empty if they agree."""
+    if has_keys and mechanism == "NULL":
+        return (
+            f"the running {role} at {address} has no keys, but security.keys is set: run seamark down, then seamark up "
+            "(after seamark down --keep-jobs the jobs continue)"
+        )
+    if not has_keys and mechanism == "CURVE":
+        return (
+            f"the running {role} at {address} has keys, but this configuration has none: set security.keys to the "
+            "directory that the daemon was started with (--config, SEAMARK_SECURITY_KEYS)"
+        )
+    return ""

@@ -1,0 +1,461 @@
+"""``seamark run``: makes a job of the command line. ``follower.py`` submits and follows it."""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import shutil
+import signal
+import socket
+import sys
+from collections.abc import Callable
+from contextlib import nullcontext
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar, get_args
+
+import click
+import msgspec
+from click.core import ParameterSource
+
+from seamark.protocol.messages import CpuBinding, FailurePattern, GpuBinding, JobSpec, Policy, Resume
+from seamark.runtime_config import RuntimeConfig
+from seamarkd.agent.keeper.preload import PRELOAD
+from seamarkd.cli.options import config_option
+from seamarkd.cli.run.common_job import common_name
+from seamarkd.cli.run.follower import Follower
+from seamarkd.cli.run.nonblocking_output import make_stderr_nonblocking
+from seamarkd.cli.run.shown_ranks import ShownRanks
+from seamarkd.cli.run.torchrun_options import (
+    full_name,
+    given_options,
+    notes,
+    pet,
+    print_completion_option,
+    torchrun_options,
+)
+from seamarkd.cli.run.unfinished_run import unfinished_run
+from seamarkd.cli.run.worker_environment import worker_environment
+from seamarkd.cli.run.workers import Counted, WorkerCount, count_workers
+from seamarkd.config.addresses import connectable
+from seamarkd.config.default_suite import never_had_suite
+from seamarkd.config.directories import MAX_JOB_NAME, job_directory, standalone_directory
+from seamarkd.config.loading import load
+from seamarkd.config.settings import Settings, SettingsError
+from seamarkd.config.text_files import read_text
+from seamarkd.config.toml_files import read_toml
+from seamarkd.coordinator.shards.classification import job_patterns
+from seamarkd.remote.client import DaemonClient, first_request
+
+if TYPE_CHECKING:
+    from seamarkd.cli.run.rank_output import RankOutput
+
+T = TypeVar("T")
+PROGRAM = "seamark.program"
+"""The module by which a worker becomes a program of any kind."""
+
+
+class NodeRange(click.ParamType[tuple[int, int]]):
+    """``MIN:MAX`` or one number, as torchrun writes it."""
+
+    name = "MIN:MAX"
+
+    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> tuple[int, int]:
+        """Both numbers; raises click.BadParameter for anything else."""
+        if isinstance(value, tuple):
+            return value
+        low, _, high = str(value).partition(":")
+        try:
+            pair = int(low), int(high or low)
+        except ValueError:
+            self.fail(f"{value!r} is not a number of nodes: write 2, or 2:4 for two to four", param, ctx)
+        if not 1 <= pair[0] <= pair[1]:
+            self.fail(f"{value!r}: write MIN:MAX with 1 <= MIN <= MAX", param, ctx)
+        return pair
+
+
+@click.command(context_settings={"allow_interspersed_args": False, "token_normalize_func": full_name})
+@click.option(
+    "--standalone",
+    is_flag=True,
+    envvar=pet("--standalone"),
+    help="Run one job on this host, with the daemons inside this command (no seamark up).",
+)
+@click.option(
+    "--nnodes",
+    type=NodeRange(),
+    default="1",
+    show_default=True,
+    envvar=pet("--nnodes"),
+    help="Number of nodes, or MIN:MAX.",
+)
+@click.option(
+    "--nproc-per-node",
+    type=WorkerCount(),
+    metavar="N|gpu|cpu|auto|xpu",
+    default=1,
+    show_default=True,
+    envvar=pet("--nproc-per-node"),
+    help="Workers per node. gpu, cpu, auto: one for each GPU or processor that the nodes have (docs/porting.md).",
+)
+@click.option(
+    "--restart-policy",
+    "policy",
+    type=click.Choice(get_args(Policy)),
+    default="replace",
+    show_default=True,
+    help="replace: a new process replaces the failed worker; the others restart their function in process (needs "
+    "seamark.Wrapper). any-failed: every failure restarts all workers, as in torchrun; so does a new node if the job "
+    "has fewer than MAX. min-healthy: the job continues without the failed workers; all workers are restarted only if "
+    "fewer than MIN worker groups are healthy.",
+)
+@click.option(
+    "--worker-group",
+    type=click.Choice(["node", "rank"]),
+    default="node",
+    show_default=True,
+    help="What min-healthy counts: nodes on which all workers are healthy, or single ranks (at least MIN times "
+    "--nproc-per-node).",
+)
+@click.option(
+    "--max-restarts",
+    type=click.IntRange(0, 1_000_000),
+    default=10,
+    show_default=True,
+    envvar=pet("--max-restarts"),
+    help="The job fails if it needs more process restarts within an hour without a new checkpoint.",
+)
+@click.option("--name", help="The job's name. Default: the script's name and four random digits.")
+@click.option(
+    "--resume/--no-resume",
+    default=None,
+    help="Continue with the shards that the last run of this name left, or begin again with all shards. Default: "
+    "continue if --independent is given and the last run did not succeed (docs/shards.md).",
+)
+@click.option(
+    "--books",
+    type=click.Path(path_type=Path),
+    metavar="DIR",
+    help="Copy the records of the job's shards to DIR. On shared storage, the next run of this name can then continue "
+    "on any host. Without --name, the job has the script's name.",
+)
+@click.option("--checkpoint-dir", type=click.Path(path_type=Path), help="The script gets it as SEAMARK_CHECKPOINT_DIR.")
+@click.option(
+    "--log-dir",
+    type=click.Path(path_type=Path),
+    envvar=pet("--log-dir"),
+    help="The directory for the log files of the ranks.",
+)
+@click.option(
+    "--env",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="An environment variable for the workers; can be repeated. For a secret use export: other users can read the "
+    "command line.",
+)
+@click.option(
+    "--master-port",
+    type=click.IntRange(1_024, 65_533),
+    envvar=pet("--master-port"),
+    help="MASTER_PORT; the job's TCPStore uses this port + 2.",
+)
+@click.option(
+    "--join-timeout",
+    type=click.FloatRange(min=0.1),
+    default=30.0,
+    show_default=True,
+    help="Seconds that the other ranks wait for a replacement.",
+)
+@click.option(
+    "--preload",
+    default=",".join(PRELOAD),
+    metavar="MODULE,...",
+    show_default=True,
+    help="Modules that each node imports once, before it forks the workers, so that they start in milliseconds. Add "
+    "the slow imports of your script. none: no modules.",
+)
+@click.option(
+    "--cpu-binding",
+    "--numa-binding",
+    "cpu_binding",
+    type=click.Choice(get_args(CpuBinding)),
+    default="none",
+    show_default=True,
+    help="The processors for each rank, as in torchrun --numa-binding. node: all of its GPU's NUMA node. socket: all "
+    "of that node's socket. exclusive: its own share of the node's cores. core-complex: the cores of one last-level "
+    "cache. Ranks without a GPU are distributed over the NUMA nodes.",
+)
+@click.option(
+    "--gpu-binding",
+    type=click.Choice(get_args(GpuBinding)),
+    default="none",
+    show_default=True,
+    help="single: each rank sees only its own GPU, as cuda:0 (CUDA_VISIBLE_DEVICES). none: each rank sees all GPUs "
+    "of its node, those of its job first, and chooses one by LOCAL_RANK.",
+)
+@click.option(
+    "--independent",
+    is_flag=True,
+    help="For ranks that don't communicate but share shards of data (docs/shards.md): only the failed rank is "
+    "restarted.",
+)
+@click.option(
+    "--runtime-config",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="A TOML or JSON file with fields of seamark.RuntimeConfig, for instance how often shards are retried.",
+)
+@click.option(
+    "--python",
+    default=sys.executable,
+    envvar="PYTHON_EXEC",
+    callback=lambda _, __, name: os.path.abspath(found) if (found := shutil.which(name)) else name,
+    help="The workers' Python. Default: PYTHON_EXEC, or the one that runs seamark.",
+)
+@click.option("-m", "--module", is_flag=True, envvar=pet("--module"), help="SCRIPT is a module, as in python -m.")
+@click.option("--attach", metavar="JOB", help="Follow this running job of the suite instead of starting one.")
+@config_option
+@torchrun_options
+@print_completion_option
+@click.argument("script", required=False)
+@click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
+def run(
+    standalone: bool,
+    nnodes: tuple[int, int],
+    nproc_per_node: int | Counted,
+    policy: Policy,
+    worker_group: str,
+    max_restarts: int,
+    name: str | None,
+    resume: bool | None,
+    books: Path | None,
+    checkpoint_dir: Path | None,
+    log_dir: Path | None,
+    env: tuple[str, ...],
+    master_port: int | None,
+    join_timeout: float,
+    preload: str,
+    cpu_binding: CpuBinding,
+    gpu_binding: GpuBinding,
+    independent: bool,
+    runtime_config: Path | None,
+    python: str,
+    module: bool,
+    attach: str | None,
+    config: Path | None,
+    script: str | None,
+    arguments: tuple[str, ...],
+) -> int:
+    """Runs SCRIPT on several ranks, and restarts what fails.
+
+    \b
+    On this host alone, without seamark up:
+      seamark run --standalone --nproc-per-node 4 train.py --steps 1000
+
+    \b
+    On the suite that seamark up started:
+      seamark run --nnodes 2 --nproc-per-node 8 train.py
+      seamark run --checkpoint-dir /data/run7 -m mypackage.train
+      seamark run --attach train-3f2a       follow a running job again
+
+    \b
+    With other restart policies:
+      seamark run --restart-policy any-failed --nproc-per-node 4 plain_ddp.py
+      seamark run --restart-policy min-healthy --nnodes 7:8 --nproc-per-node 8 train.py
+      seamark run --independent --nnodes 2 --nproc-per-node 4 infer_shards.py --out /data/out
+
+    A command line of torchrun works as it is, with "seamark run" in the place of "torchrun" (docs/porting.md).
+
+    Write the options of seamark run before SCRIPT, and the options of the script after it. The command shows the job's
+    progress and exits with its result (seamark --help lists the exit codes). seamark logs shows the output of the
+    ranks. A job of the suite keeps running if the terminal is closed.
+
+    \b
+    Signals to this command:
+      SIGTERM           stops the job: each rank gets SIGTERM and 30 s to save (seamark.on_preemption)
+      Ctrl-C            stops the job: each rank gets 10 s; on a terminal, press it twice within 5 s
+      SIGUSR1, SIGUSR2  go to each rank whose script has a handler for them, as in srun
+    """
+    if attach is not None:
+        if script is not None or standalone:
+            raise click.UsageError("--attach JOB follows a running job of the suite: remove SCRIPT and --standalone")
+        suite = load(config, os.environ, {})
+        make_stderr_nonblocking()
+        with DaemonClient(connectable(suite.coordinator.address), suite.key("operator")) as coordinator:
+            return Follower(coordinator, attach).attach()
+    if independent and policy != "replace":
+        raise click.UsageError("--independent works only with --restart-policy replace")
+    if script is None:
+        raise click.UsageError("which SCRIPT? seamark run --help has examples")
+    if standalone and _source("standalone") is ParameterSource.COMMANDLINE:
+        # A launcher's variables are for a job on several hosts.
+        nnodes = (1, 1) if _source("nnodes") is ParameterSource.ENVIRONMENT else nnodes
+        master_port = None if _source("master_port") is ParameterSource.ENVIRONMENT else master_port
+    if standalone and nnodes[0] > 1:
+        raise click.UsageError(f"--standalone has one node, but --nnodes asks for at least {nnodes[0]}")
+    given = given_options()
+    if given.no_python and module:
+        raise click.UsageError("--no-python and --module contradict each other: remove one of them")
+    if not module and not Path(script).is_file() and not (given.no_python and shutil.which(script)):
+        raise click.UsageError(f"{script}: no such script (current directory: {Path.cwd()}); use -m for a module")
+    stem = script.rpartition(".")[2] if module else Path(script).stem
+    # A symbolic link stays one: Python tells a script its path as it was given.
+    argv = [script if module else str(Path(script).absolute()), *arguments]
+    if given.no_python:
+        argv, module = [PROGRAM, script, *arguments], True
+        preload = "none" if _source("preload") is ParameterSource.DEFAULT else preload
+    settings = None if standalone else load(config, os.environ, {})
+    if settings is not None and nnodes == (1, 1) and _never_had_suite(settings):
+        # A command line of torchrun works at once.
+        click.echo("no suite was ever started here (seamark up): this job runs alone, as with --standalone", err=True)
+        standalone, settings = True, None
+    # Without a name, the same command continues its last run.
+    continues = resume if resume is not None else independent
+    common = "" if standalone else common_name(given, nnodes[1], stem, master_port)
+    unnamed = standalone and not (name or books)
+    last_run = unfinished_run(standalone_directory(), stem, argv, str(Path.cwd())) if unnamed else ""
+    job = (
+        name or common or (stem if books else last_run if last_run and continues else f"{stem}-{secrets.token_hex(2)}")
+    )
+    if "/" in job or job.startswith("."):
+        raise click.UsageError(f"--name {job}: a name can't contain a slash or begin with a dot")
+    if len(os.fsencode(job)) > MAX_JOB_NAME:
+        raise click.UsageError(f"--name {job[:40]}...: a name can have at most {MAX_JOB_NAME} bytes")
+    with first_request(nnodes[1]):
+        workers = count_workers(nproc_per_node, nnodes[0], config, python, standalone=standalone)
+    runtime, patterns = _runtime(runtime_config) if runtime_config else ("", [])
+    home = job_directory(job) if settings is None else settings.state_directory / "jobs" / job
+    spec = JobSpec(
+        name=job,
+        argv=argv,
+        module=module,
+        python=python,
+        cwd=str(Path.cwd()),
+        env=worker_environment(os.environ, env, role=given.role, virtual_local_rank=given.virtual_local_rank),
+        min_nodes=nnodes[0],
+        max_nodes=nnodes[1],
+        nproc_per_node=workers,
+        policy=policy,
+        max_restarts=max_restarts,
+        checkpoint_dir=str(checkpoint_dir.resolve()) if checkpoint_dir else "",
+        log_dir=str(log_dir.resolve() if log_dir else home / "logs"),
+        master_port=master_port or 0,
+        join_timeout=join_timeout,
+        preload=_modules(preload),
+        worker_group=worker_group,  # type: ignore[arg-type]
+        cpu_binding=cpu_binding,
+        gpu_binding="single" if given.virtual_local_rank else gpu_binding,
+        runtime=runtime,
+        failure_patterns=patterns,
+        independent=independent,
+    )
+    resume_mode: Resume = "" if resume is None else "always" if resume else "never"
+    copies = str(books.resolve()) if books else ""
+    name_option = "" if name or common or books or standalone else f"--name {job}"
+    resume_option = "" if resume_mode == "always" or (independent and not resume_mode) else "--resume"
+    continue_options = " ".join(option for option in (name_option, resume_option) if option)
+    make_stderr_nonblocking()
+    for note in notes(given.ignored, common_job=bool(common)):
+        click.echo(note, err=True)
+    if last_run and resume is None and not continues:
+        click.echo(f"{last_run}, the last run of this command, left shards: --resume continues with them", err=True)
+    shown = given.shown_ranks(workers)
+
+    def follow(coordinator: DaemonClient, host: str = "") -> int:
+        output = _output(spec, shown)
+        follower = Follower(
+            coordinator,
+            job,
+            grace=given.shutdown_timeout,
+            live=output is None,
+            begun=output.begin if output else None,
+        )
+        with output or nullcontext():
+            return follower.run(spec, resume_mode, copies, continue_options, host)
+
+    if settings is not None:
+        host = f"{socket.gethostname()}/{given.node_rank or 0}" if common else ""
+        address, key = connectable(settings.coordinator.address), settings.key("operator")
+        with DaemonClient(address, key) as coordinator:
+            return follow(coordinator, host)
+    # Imported only here: it imports all daemons, which takes time.
+    from seamarkd.standalone import Standalone
+
+    # The job runs in this process, so closing the terminal must not end it. Nor may the terminal stop it for writing
+    # from the background (stty tostop): the daemons would stop, too.
+    for signum in (signal.SIGHUP, signal.SIGTTOU):
+        signal.signal(signum, signal.SIG_IGN)
+    with Standalone(home, workers) as embedded, DaemonClient(embedded.coordinator) as coordinator:
+        return follow(coordinator)
+
+
+def _never_had_suite(settings: Settings) -> bool:
+    return never_had_suite(settings.coordinator.address, settings.run_directory, settings.state_directory)
+
+
+def _source(option: str) -> ParameterSource | None:
+    return click.get_current_context().get_parameter_source(option)
+
+
+def _output(spec: JobSpec, shown: ShownRanks | None) -> RankOutput | None:
+    if shown is None:
+        return None
+    from seamarkd.cli.run.rank_output import RankOutput
+
+    return RankOutput(Path(spec.log_dir), shown)
+
+
+def _modules(names: str) -> list[str]:
+    modules = [] if names == "none" else names.split(",")
+    for name in modules:
+        if not all(part.isidentifier() for part in name.split(".")):
+            raise click.UsageError(f"--preload {names}: {name!r} is not a module name; write MODULE,MODULE or none")
+    return modules
+
+
+def _runtime(file: Path) -> tuple[str, list[FailurePattern]]:
+    """The RuntimeConfig in a file, as JSON, and its failure patterns.
+
+    Raises:
+        SettingsError: with all mistakes.
+    """
+    problems: list[str] = []
+    try:
+        values = json.loads(read_text(file)) if file.suffix.lower() == ".json" else read_toml(file)
+        # RuntimeConfig reports values that are not a mapping.
+        patterns = _patterns(values.pop("failure_patterns", []) if isinstance(values, dict) else [], problems)
+        config = _collected(problems, lambda: json.dumps(RuntimeConfig.from_dict(values).to_dict()))
+    except OSError as error:
+        problems = [str(error.strerror)]
+    except ValueError as error:
+        problems = str(error).splitlines()
+    if problems:
+        raise SettingsError([f"--runtime-config {file}: {problem}" for problem in problems])
+    return config or "", patterns
+
+
+def _patterns(given: object, problems: list[str]) -> list[FailurePattern]:
+    if not isinstance(given, list) or not all(isinstance(one, dict) for one in given):
+        problems.append("failure_patterns: must be a list of tables with regex and kind")
+        return []
+    found: dict[int, FailurePattern] = {}
+    for number, one in enumerate(given):
+        if unknown := sorted(map(str, one.keys() - set(FailurePattern.__struct_fields__))):
+            problems.append(f"failure_patterns[{number}]: unknown key {', '.join(unknown)}: it has regex and kind")
+            continue
+        try:
+            found[number] = msgspec.convert(one, FailurePattern)
+        except msgspec.ValidationError as error:
+            problems.append(f"failure_patterns[{number}]: {error}")
+    # A valid placeholder replaces each invalid pattern, so that messages have the right numbers.
+    known = [found.get(number, FailurePattern("x", "oom")) for number in range(len(given))]
+    _collected(problems, lambda: job_patterns((one.regex, one.kind) for one in known))
+    return list(found.values())
+
+
+def _collected(problems: list[str], make: Callable[[], T]) -> T | None:
+    """The result of ``make``; None if it raised a ValueError, whose lines are added to the problems."""
+    try:
+        return make()
+    except ValueError as error:
+        problems += str(error).splitlines()
+        return None

@@ -1,0 +1,274 @@
+"""Submits a job, prints its progress, passes signals on to it, and returns its exit code."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import signal
+import time
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from functools import partial
+from types import FrameType
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+from rich.console import Console
+from rich.text import Text
+
+from seamark.protocol.messages import (
+    CoordinatorStatus,
+    FollowJob,
+    JobSignalled,
+    JobSpec,
+    JobStatus,
+    Refused,
+    Resume,
+    StatusRequest,
+    SubmitJob,
+)
+from seamark.protocol.releases import takes_new_fields
+from seamark.shortening import listed
+from seamark.timers import next_beat
+from seamarkd.cli.run.job_signals import JobSignals
+from seamarkd.cli.run.nonblocking_output import in_background
+from seamarkd.cli.run.shard_progress import ShardProgress
+from seamarkd.coordinator.model.job import ENDED
+from seamarkd.exit_codes import ABORTED, CONFIGURATION, FAILED, INTERRUPTED, SUCCEEDED, TERMINATED
+from seamarkd.remote.client import DaemonClient, first_request
+from seamarkd.remote.errors import RefusedError, UnreachableError
+from seamarkd.views.text import styled, user_name
+
+if TYPE_CHECKING:
+    from rich.live import Live
+
+FOLLOW_INTERVAL = 3.0
+PRINT_INTERVAL = 10.0
+"""Seconds between two lines without a terminal if the job's state does not change."""
+ANSWER_TIMEOUT = 10.0
+SUBMIT_TIMEOUT = 60.0
+"""Seconds for the coordinator to read the shards of the last run: it needs half of that for 10 million."""
+PIDS_SHOWN = 64
+MAX_ARGUMENTS_0_1_0 = 10_000
+"""A coordinator of release 0.1.0 drops a job with more arguments, without an answer."""
+SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+RESULT_CODES = {"SUCCEEDED": SUCCEEDED, "FAILED": FAILED, "ABORTED": ABORTED, "CANCELLED": INTERRUPTED}
+
+
+class Follower:
+    """Follows one job to its end: with a live line on a terminal, else with a line for each change.
+
+    Args:
+        coordinator: the connection to it.
+        job: the job's name.
+        grace: seconds that the ranks have to end after a signal; None for the defaults.
+        live: allows the live line. Other output on the same terminal would break it.
+        begun: called with the first status of the job.
+    """
+
+    def __init__(
+        self,
+        coordinator: DaemonClient,
+        job: str,
+        *,
+        grace: float | None = None,
+        live: bool = True,
+        begun: Callable[[JobStatus], None] | None = None,
+    ) -> None:
+        self._coordinator = coordinator
+        self._job = job
+        self._submission = secrets.token_hex(8)
+        self._console = Console(stderr=True)
+        self._live = live
+        self._begun = begun
+        self._signals = JobSignals(job, terminal=self._console.is_terminal, grace=grace)
+        self._shards = ShardProgress()
+        self._continue_hint = ""
+        """The command that continues with the job's remaining shards; empty if another command submitted the job."""
+        self._pids_printed = False
+        self._notice = ""
+        self._notes: set[str] = set()
+        self._signal_fd = -1
+        """Readable when a signal has arrived."""
+        self._printed = ""
+        self._printed_at = 0.0
+
+    def run(self, spec: JobSpec, resume: Resume, books: str, continue_options: str, host: str = "") -> int:
+        """Submits the job and follows it; returns the command's exit code.
+
+        ``books`` is the directory for copies of the job's records. With ``continue_options``, the same command
+        continues with the shards that this run leaves. With ``host``, the job may have been submitted by the same
+        command on another host.
+        """
+        self._continue_hint = f"the same command{continue_options and ' with '}{continue_options}"
+        try:
+            return self._to_the_end(lambda: self._submit(spec, resume, books, host), f", logs in {spec.log_dir}")
+        except UnreachableError as error:
+            if len(spec.argv) <= MAX_ARGUMENTS_0_1_0:
+                raise
+            limit = f"a coordinator of Seamark 0.1.0 takes at most {MAX_ARGUMENTS_0_1_0:,} arguments"
+            raise UnreachableError(f"{error}; {limit}, this job has {len(spec.argv):,}") from None
+
+    def _submit(self, spec: JobSpec, resume: Resume, books: str, host: str) -> JobStatus:
+        with first_request(spec.max_nodes):
+            self._coordinator.ask(StatusRequest, CoordinatorStatus, ANSWER_TIMEOUT)
+        newer = takes_new_fields(self._coordinator.release)
+        if not newer and (resume == "always" or books):
+            raise RefusedError("the coordinator has release 0.1.0, which can't continue an earlier run: upgrade it")
+        submit = partial(
+            SubmitJob,
+            spec=spec,
+            submission=self._submission,
+            resume=resume if newer else "",
+            books=books,
+            host=host if newer else "",
+            submitter=user_name(os.geteuid()) if newer else "",
+        )
+        return self._coordinator.ask(submit, JobStatus, SUBMIT_TIMEOUT if newer else ANSWER_TIMEOUT)
+
+    def attach(self) -> int:
+        """Follows a job that another command submitted; returns the command's exit code."""
+        follow = partial(FollowJob, job=self._job)
+        return self._to_the_end(lambda: self._coordinator.ask(follow, JobStatus, ANSWER_TIMEOUT), "")
+
+    def _to_the_end(self, begin: Callable[[], JobStatus], note: str) -> int:
+        previous = {signum: signal.signal(signum, self._on_signal) for signum in SIGNALS}
+        # A signal ends the wait for messages. Polling for signals would take processor time from the training.
+        self._signal_fd, signals = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+        woken_before = signal.set_wakeup_fd(signals, warn_on_full_buffer=False)
+        try:
+            status = begin()
+            if self._begun is not None:
+                self._begun(status)
+            self._print(f"job {self._job}{note}")
+            status = self._follow(status)
+        except RefusedError as error:
+            for text in f"seamark: {error}".split("\n"):
+                self._print(text)
+            return CONFIGURATION
+        finally:
+            signal.set_wakeup_fd(woken_before)
+            for signum, handler in previous.items():
+                # From now on Ctrl-C ends this command, and the other signals have no effect.
+                signal.signal(signum, handler if signum == signal.SIGINT else signal.SIG_IGN)
+            os.close(signals)
+            os.close(self._signal_fd)
+        return self._conclude(status)
+
+    def _follow(self, status: JobStatus) -> JobStatus:
+        terminal = self._live and self._console.is_terminal and not in_background()
+        live = _live_line(self._console) if terminal else None
+        with live or nullcontext():
+            heard_at = time.monotonic()
+            ask_at = next_beat(heard_at, FOLLOW_INTERVAL)
+            while status.state not in ENDED:
+                silent = time.monotonic() - heard_at > ANSWER_TIMEOUT
+                self._show(without_coordinator(status) if silent else status, live)
+                message = self._coordinator.receive(ask_at - time.monotonic(), self._signal_fd)
+                with suppress(BlockingIOError):
+                    os.read(self._signal_fd, signal.NSIG)
+                if message is not None:
+                    heard_at = time.monotonic()
+                elif self._signals.stopping and time.monotonic() - heard_at > ANSWER_TIMEOUT:
+                    raise UnreachableError(
+                        f"the coordinator was asked to stop {self._job} and has not answered for {ANSWER_TIMEOUT:g} s"
+                    )
+                if isinstance(message, JobStatus) and message.job == self._job:
+                    status = message
+                if isinstance(message, JobSignalled):
+                    self._print(self._signals.answered(message))
+                if isinstance(message, Refused):
+                    raise RefusedError(message.reason)
+                if time.monotonic() >= ask_at:
+                    ask_at = next_beat(time.monotonic(), FOLLOW_INTERVAL)
+                    self._coordinator.send(lambda n: FollowJob(n, self._job))
+                older = not takes_new_fields(self._coordinator.release)
+                requests, notes = self._signals.due(time.monotonic(), heard_at, older=older)
+                for request in requests:
+                    self._coordinator.send(request)
+                for note in notes:
+                    self._print(note)
+        return status
+
+    def _show(self, status: JobStatus, live: Live | None) -> None:
+        if status.state == "RUNNING" and not self._pids_printed and len(status.pids) == status.world_size:
+            self._pids_printed = True
+            ranks = sorted((int(member.rpartition("/")[2]), pid) for member, pid in status.pids.items())
+            self._print(listed((f"rank {rank} pid {pid}" for rank, pid in ranks), PIDS_SHOWN))
+        self._show_notes(status)
+        now = time.monotonic()
+        shards = self._shards.text(status.running_for, status.datasets)
+        if live is not None:
+            live.update(progress_line(status, shards), refresh=True)
+        elif status.sentence != self._printed or now - self._printed_at >= PRINT_INTERVAL:
+            self._printed, self._printed_at = status.sentence, now
+            self._print(progress_line(status, shards))
+
+    def _show_notes(self, status: JobStatus) -> None:
+        if status.notice != self._notice:
+            self._notice = status.notice
+            if status.notice and status.notice not in status.notes:
+                self._print(f"note: {status.notice}")
+        for note in status.notes:
+            if note not in self._notes:
+                self._notes.add(note)
+                self._print(f"note: {note}")
+
+    def _print(self, text: str | Text) -> None:
+        if text:
+            self._console.print(styled(text) if isinstance(text, str) else text, soft_wrap=True)
+
+    def _on_signal(self, signum: int, frame: FrameType | None) -> None:
+        self._print(self._signals.received(time.monotonic(), signum))
+
+    def _conclude(self, status: JobStatus) -> int:
+        self._show_notes(status)
+        good = status.state == "SUCCEEDED"
+        colour = "green" if good else "red"
+        # A restart with new processes may have replaced one rank, or all.
+        restarts = f"{status.restarts} restarts in process, {status.process_restarts} with new processes"
+        counts = f"{status.running_for:.1f} s, {restarts}"
+        self._print(styled(f"job {status.job} ", (status.state.lower(), colour), f": {status.result} ({counts})"))
+        if status.log_tail and status.state in ("FAILED", "ABORTED"):
+            self._print("last lines of that rank's log:")
+            for text in status.log_tail:
+                self._print(f"  {text.expandtabs()}")
+        done, total = sum(one.done for one in status.datasets), sum(one.total for one in status.datasets)
+        if self._continue_hint and 0 < done < total:
+            self._print(f"{done} of {total} shards are done: {self._continue_hint} continues with the others")
+        if status.incidents:
+            self._print(f"what failed, and how long each restart took: seamark why {status.job}")
+        # A job with shards has said above what is left of it.
+        if status.unsaved or (self._signals.terminated and not good and not status.datasets):
+            self._print(status.unsaved if status.unsaved not in self._notes else "")
+            self._print(status.saved)
+        # SIGTERM may have come after all ranks had completed.
+        return TERMINATED if self._signals.terminated and not good else RESULT_CODES[status.state]
+
+
+def _live_line(console: Console) -> Live:
+    from rich.live import Live
+
+    return Live(console=console, auto_refresh=False, transient=True)
+
+
+def without_coordinator(status: JobStatus) -> JobStatus:
+    """The last known status, and that there is no newer one."""
+    ranks = "; the ranks go on without it" if status.alive else ""
+    return replace(status, sentence=f"the coordinator does not answer{ranks}")
+
+
+def progress_line(status: JobStatus, shards: str) -> Text:
+    """A job's state on one line; ``shards`` is the progress of its shards, empty if it has none."""
+    # Ranks that share shards without a wrapped function have no iterations and steps.
+    steps = status.step > 0 or not shards
+    parts = [
+        f"{status.alive}/{status.world_size} ranks",
+        shards,
+        f"iteration {max(status.iteration, 0)}" if steps else "",
+        f"{status.restarts} restarts" if steps else "",
+        f"step {status.step}" if steps else "",
+        f"{status.running_for:.0f} s",
+        status.sentence,
+    ]
+    return styled((f"{status.job}  ", "bold"), " · ".join(part for part in parts if part))

@@ -1,0 +1,215 @@
+"""The options of torchrun that ``seamark run`` takes besides its own.
+
+Some have an effect, and ``TorchrunOptions`` has their values. The others are accepted, and one line says why Seamark
+does not need them. As in torchrun, the variable PET_<OPTION> is the default of an option.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Collection
+from typing import Any, TypeVar
+
+import click
+from click.shell_completion import get_completion_class
+from msgspec import Struct
+
+from seamarkd.cli.run.shown_ranks import PREFIX, LocalRanks, ShownRanks, Streams
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+NO_RENDEZVOUS = "Seamark's daemons know where the ranks run"
+OWN_LOG = "each rank writes to a log file of its own (--log-dir)"
+SEARCH = "seamark logs JOB | grep finds these lines"
+NOT_NEEDED = {
+    "rdzv_backend": NO_RENDEZVOUS,
+    "rdzv_conf": NO_RENDEZVOUS,
+    "rdzv_id": NO_RENDEZVOUS,
+    "rdzv_endpoint": NO_RENDEZVOUS,
+    "master_addr": NO_RENDEZVOUS,
+    "node_rank": NO_RENDEZVOUS,
+    "local_addr": NO_RENDEZVOUS,
+    "redirects": OWN_LOG,
+    "logs_specs": OWN_LOG,
+    "duplicate_stdout_filters": SEARCH,
+    "duplicate_stderr_filters": SEARCH,
+    "monitor_interval": "an agent sees the end of a rank at once",
+    "start_method": "ranks are forked from a process that has imported torch (--preload)",
+    "event_log_handler": "seamark events prints the events of all jobs",
+    "signals_to_handle": "SIGTERM, SIGINT, SIGUSR1 and SIGUSR2 always reach the ranks",
+    "use_env": "LOCAL_RANK is always in the environment",
+}
+"""By option: why it is not needed."""
+NAMES_THE_JOB = frozenset({"rdzv_id", "rdzv_endpoint", "master_addr", "node_rank"})
+"""Options that say which commands on several hosts belong together (``common_job.py``)."""
+
+SHORTEST_BEGINNING = 5
+"""Letters of an option's name that are taken for the whole name."""
+
+_GIVEN = "seamarkd.torchrun"
+
+
+class TorchrunOptions(Struct, frozen=True):
+    """The options with an effect; ``ignored`` has the names of the others that were given."""
+
+    role: str = "default"
+    no_python: bool = False
+    virtual_local_rank: bool = False
+    tee: Streams | None = None
+    local_ranks_filter: frozenset[int] | None = None
+    log_line_prefix_template: str | None = None
+    shutdown_timeout: float | None = None
+    rdzv_id: str | None = None
+    rdzv_endpoint: str | None = None
+    master_addr: str | None = None
+    node_rank: int | None = None
+    ignored: tuple[str, ...] = ()
+
+    def shown_ranks(self, workers: int) -> ShownRanks | None:
+        """The ranks whose output the command prints, of so many on each node; None if it prints none."""
+        if self.tee is None and self.local_ranks_filter is None:
+            return None
+        return ShownRanks(
+            streams=self.tee or Streams(None),
+            only=self.local_ranks_filter,
+            workers=workers,
+            role=self.role,
+            hostname=socket.gethostname(),
+            template=self.log_line_prefix_template or PREFIX,
+        )
+
+
+def full_name(name: str) -> str:
+    """The name of an option, without the leading dashes, for what a user has written.
+
+    As for torchrun, this may have underscores, or be the beginning of a name: many instructions have ``--nnode``. click
+    also asks for the values of a choice. They are shorter, or no beginning of an option of torchrun.
+    """
+    name = name.replace("_", "-")
+    found = [one for one in _LONG_NAMES if one.startswith(name)]
+    return found[0] if len(found) == 1 and len(name) >= SHORTEST_BEGINNING else name
+
+
+def pet(option: str) -> str:
+    """The variable from which torchrun takes the default of an option."""
+    return f"PET_{option.removeprefix('--').replace('-', '_').upper()}"
+
+
+def torchrun_options(command: F) -> F:
+    """Adds the options to a command, which gets their values from ``given_options``."""
+    for names, settings in reversed(_OPTIONS):
+        variables = [pet(names[-1]), *settings.pop("variables", ())]
+        command = click.option(*names, expose_value=False, callback=_remember, envvar=variables, **settings)(command)
+    return command
+
+
+def given_options() -> TorchrunOptions:
+    """The options of the present command line."""
+    given: dict[str, Any] = click.get_current_context().meta.get(_GIVEN, {})
+    known = {name: value for name, value in given.items() if name in TorchrunOptions.__struct_fields__}
+    return TorchrunOptions(**known, ignored=tuple(name for name in given if name in NOT_NEEDED))
+
+
+def notes(ignored: Collection[str], *, common_job: bool) -> list[str]:
+    """A line for each reason why options are not needed.
+
+    Args:
+        ignored: the options that were given.
+        common_job: the commands of several hosts have a job in common, which some of the options name.
+    """
+    reasons: dict[str, list[str]] = {}
+    for name in ignored:
+        if not (common_job and name in NAMES_THE_JOB):
+            reasons.setdefault(NOT_NEEDED[name], []).append(f"--{name.replace('_', '-')}")
+    return [
+        f"seamark: {', '.join(names)} {'is' if len(names) == 1 else 'are'} not needed: {why}"
+        for why, names in reasons.items()
+    ]
+
+
+def _remember(ctx: click.Context, param: click.Parameter, value: Any) -> None:
+    if value is not None and value is not False:
+        assert param.name is not None
+        ctx.meta.setdefault(_GIVEN, {})[param.name] = value
+
+
+def _print_completion(ctx: click.Context, param: click.Parameter, value: str | None) -> None:
+    if value is None or ctx.resilient_parsing:
+        return
+    completion = get_completion_class(value)
+    assert completion is not None
+    click.echo(completion(ctx.find_root().command, {}, "seamark", "_SEAMARK_COMPLETE").source())
+    ctx.exit()
+
+
+def print_completion_option(command: F) -> F:
+    """Adds ``--print-completion SHELL``."""
+    return click.option(
+        "--print-completion",
+        type=click.Choice(["bash", "zsh", "fish"]),
+        is_eager=True,
+        expose_value=False,
+        callback=_print_completion,
+        help="Print a script that completes the seamark command in this shell, and exit.",
+    )(command)
+
+
+_OPTIONS: list[tuple[tuple[str, ...], dict[str, Any]]] = [
+    (("--role",), {"metavar": "NAME", "help": "ROLE_NAME of the ranks. Default: default."}),
+    (("--no-python",), {"is_flag": True, "help": "SCRIPT is a program of any kind, and not run by Python."}),
+    (
+        ("--virtual-local-rank",),
+        {"is_flag": True, "help": "--gpu-binding single, and each rank has LOCAL_RANK 0, the number of its only GPU."},
+    ),
+    (
+        ("-t", "--tee"),
+        {
+            "type": Streams.TYPE,
+            "help": "Also print what the ranks on this host write. 3: all ranks. 0:3,2:3: local ranks 0 and 2.",
+        },
+    ),
+    (("--local-ranks-filter",), {"type": LocalRanks(), "help": "Print what these local ranks write, such as 0,1."}),
+    (
+        ("--log-line-prefix-template",),
+        {
+            "variables": ["TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE"],
+            "metavar": "TEXT",
+            "help": "What stands before each printed line, with ${role_name}, ${local_rank}, ${rank}, ${hostname}.",
+        },
+    ),
+    (
+        ("--shutdown-timeout",),
+        {
+            "type": click.FloatRange(min=0.0),
+            "variables": ["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"],
+            "metavar": "SECONDS",
+            "help": "How long the ranks may take to end after SIGTERM or Ctrl-C. Default: 30 and 10.",
+        },
+    ),
+    (
+        ("--rdzv-id",),
+        {
+            "metavar": "ID",
+            "help": "With several nodes: commands with the same ID, on any host, have one job in common.",
+        },
+    ),
+    (("--rdzv-endpoint",), {"hidden": True}),
+    (("--master-addr",), {"hidden": True}),
+    (("--node-rank",), {"type": click.IntRange(min=0), "hidden": True}),
+    (("--run-path",), {"is_flag": True, "hidden": True}),
+    (("--use-env",), {"is_flag": True, "hidden": True}),
+    (("-r", "--redirects"), {"type": Streams.TYPE, "hidden": True}),
+    (("--monitor-interval",), {"type": float, "hidden": True}),
+    *(
+        ((f"--{name}",), {"hidden": True})
+        for name in (
+            *("rdzv-backend", "rdzv-conf", "local-addr", "logs-specs", "duplicate-stdout-filters"),
+            *("duplicate-stderr-filters", "start-method", "event-log-handler", "signals-to-handle"),
+        )
+    ),
+]
+_LONG_NAMES = [
+    *("nnodes", "nproc-per-node", "standalone", "max-restarts", "module", "log-dir", "master-port", "numa-binding"),
+    *(names[-1].removeprefix("--") for names, _ in _OPTIONS),
+]
+"""All options of torchrun."""

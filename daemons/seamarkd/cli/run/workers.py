@@ -1,0 +1,105 @@
+"""``--nproc-per-node``: a number, or what is counted, as in torchrun."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Literal, cast, get_args
+
+import click
+
+from seamark.protocol.messages import CoordinatorStatus, StatusRequest
+from seamarkd.config.slots import Gpus, find_gpus, visible_devices
+from seamarkd.remote.client import ask_coordinator
+
+Counted = Literal["gpu", "cpu", "auto", "xpu"]
+MOST = 1_000
+VISIBLE = "CUDA_VISIBLE_DEVICES"
+COUNT_XPUS = "import torch; print(torch.xpu.device_count())"
+
+
+class WorkerCount(click.ParamType["int | Counted"]):
+    """The number of workers on each node, or what to count on the node."""
+
+    name = "N|gpu|cpu|auto|xpu"
+
+    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> int | Counted:
+        """Raises click.BadParameter for anything else."""
+        if value in get_args(Counted):
+            return cast(Counted, value)
+        try:
+            return int(click.IntRange(1, MOST).convert(cast(int, value), param, ctx))
+        except click.BadParameter as error:
+            self.fail(f"{error.message.rstrip('.')}: write a number, gpu, cpu, auto or xpu", param, ctx)
+
+
+def count_workers(asked: int | Counted, min_nodes: int, config: Path | None, python: str, *, standalone: bool) -> int:
+    """The workers on each node.
+
+    Args:
+        asked: the value of the option.
+        min_nodes: MIN of ``--nnodes``.
+        config: the configuration of the suite, which knows the nodes.
+        python: the workers' interpreter, which has torch.
+        standalone: the job runs on this host alone.
+
+    Raises:
+        click.UsageError: there is nothing to count.
+        UnreachableError: the suite does not answer.
+    """
+    if isinstance(asked, int):
+        return asked
+    if asked == "xpu":
+        return intel_gpus(python)
+    if standalone:
+        return on_this_host(asked, find_gpus(os.environ), len(os.sched_getaffinity(0)))
+    nodes = ask_coordinator(config, StatusRequest, CoordinatorStatus).nodes
+    slots = [node.slots for node in nodes if not node.draining and not node.unhealthy]
+    return on_nodes(asked, slots, min_nodes, os.environ)
+
+
+def on_this_host(kind: Counted, gpus: Gpus, processors: int) -> int:
+    """The workers of a job on this host alone.
+
+    Raises:
+        click.UsageError: there is nothing to count.
+    """
+    if kind == "gpu" and not gpus.visible:
+        hidden = f" that {gpus.variable} shows" if gpus.variable else ""
+        raise click.UsageError(f"--nproc-per-node gpu: this host has no GPU{hidden}: write a number, or cpu")
+    return min(MOST, processors if kind == "cpu" else gpus.visible or processors)
+
+
+def on_nodes(kind: Counted, slots: Iterable[int], min_nodes: int, environ: Mapping[str, str]) -> int:
+    """The workers on each node of a job in a suite: the number of slots that at least MIN nodes have.
+
+    A node has a slot for each GPU, or without GPUs for each processor. The job's CUDA_VISIBLE_DEVICES may allow fewer.
+
+    Raises:
+        click.UsageError: there is nothing to count.
+    """
+    most_first = sorted(slots, reverse=True)[:min_nodes]
+    if not most_first or not most_first[-1]:
+        raise click.UsageError(f"--nproc-per-node {kind}: the suite has no node for new jobs: write a number")
+    count = min(MOST, most_first[-1])
+    if kind == "cpu" or VISIBLE not in environ:
+        return count
+    visible = visible_devices(count, environ[VISIBLE])
+    if kind == "gpu" and not visible:
+        raise click.UsageError(f"--nproc-per-node gpu: {VISIBLE} shows no GPU: write a number, or cpu")
+    return visible or count
+
+
+def intel_gpus(python: str) -> int:
+    """The Intel GPUs of this host. Only torch can count them.
+
+    Raises:
+        click.UsageError: it finds none.
+    """
+    done = subprocess.run([python, "-c", COUNT_XPUS], capture_output=True, text=True, env=os.environ, check=False)
+    count = int(done.stdout) if done.returncode == 0 and done.stdout.strip().isdecimal() else 0
+    if not count:
+        raise click.UsageError("--nproc-per-node xpu: torch finds no Intel GPU on this host: write a number")
+    return min(MOST, count)

@@ -1,0 +1,151 @@
+"""Draws the incidents of a job for Perfetto (ui.perfetto.dev), in Chrome's JSON format for traces.
+
+Each rank has a track with the phases of its restarts. An arrow leads from each fault to the ranks that were told of it.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import count, pairwise
+from pathlib import Path
+from typing import Any
+
+from seamark.protocol.messages import Failure, Incident, Stamps
+from seamarkd.common.one_clock import on_one_clock
+from seamarkd.common.timeline import beginning, segments, total
+from seamarkd.coordinator.model.job import first_line
+from seamarkd.remote.errors import CommandError
+
+PHASES = {
+    "told": "",
+    "aborted": "abort the process groups",
+    "left": "leave the function",
+    "joined": "ask to join",
+    "answered": "wait for the quorum",
+    "group_ready": "make the process group",
+    "state_agreed": "agree on the state",
+    "state_ready": "transfer the state",
+    "first_step": "do the first step",
+}
+"""By the moment at which a phase ends, in their order."""
+PROCESS = 1
+INCIDENTS = 0
+"""The track of the incidents, above those of the ranks."""
+SHORTEST = 1e-6
+"""Seconds. An event without a duration can't be the end of an arrow."""
+
+Event = dict[str, Any]
+
+
+def write_trace(path: Path, job: str, incidents: Sequence[Incident]) -> None:
+    """Writes the trace.
+
+    Raises:
+        CommandError: the file can't be written.
+    """
+    try:
+        path.write_text(json.dumps(trace(job, incidents)))
+    except OSError as error:
+        raise CommandError(f"--perfetto: can't write {path}: {error.strerror}") from None
+
+
+def trace(job: str, incidents: Iterable[Incident]) -> dict[str, Any]:
+    """The trace as JSON data. It begins with the first event."""
+    shown = [on_one_clock(incident) for incident in incidents]
+    tracks = _tracks(shown)
+    arrows = count(1)
+    events = [event for incident in shown for event in _incident(incident, tracks, arrows)]
+    start = min((event["ts"] for event in events), default=0.0)
+    for event in events:
+        event["ts"] = round((event["ts"] - start) * 1e6, 3)
+        if "dur" in event:
+            event["dur"] = round(event["dur"] * 1e6, 3)
+    _end_before_next(events)
+    names = {"": "incidents"} | {member: _title(member) for member in tracks}
+    labels = [_label("process_name", INCIDENTS, name=f"job {job}")]
+    for member, name in names.items():
+        track = tracks.get(member, INCIDENTS)
+        labels += [_label("thread_name", track, name=name), _label("thread_sort_index", track, sort_index=track)]
+    return {"traceEvents": [*labels, *sorted(events, key=lambda event: event["ts"])], "displayTimeUnit": "ms"}
+
+
+def _end_before_next(events: Iterable[Event]) -> None:
+    """Perfetto takes slices of one track that overlap for calls within each other."""
+    last: dict[int, Event] = {}
+    for event in sorted((one for one in events if one["ph"] == "X"), key=lambda one: one["ts"]):
+        before = last.get(event["tid"])
+        if before is not None:
+            before["dur"] = min(before["dur"], round(event["ts"] - before["ts"], 3))
+        last[event["tid"]] = event
+
+
+def _tracks(incidents: Iterable[Incident]) -> dict[str, int]:
+    """By member: the number of its track. A member keeps its track when its rank or its process changes."""
+    found = {member.member for incident in incidents for member in incident.members}
+    found |= {failure.member for incident in incidents for failure in incident.failures}
+    return {member: track for track, member in enumerate(sorted(found, key=_order), INCIDENTS + 1)}
+
+
+def _order(member: str) -> tuple[bool, int, str]:
+    number = member.rpartition("/")[2]
+    return (False, int(number), member) if number.isdecimal() else (True, 0, member)
+
+
+def _title(member: str) -> str:
+    number = member.rpartition("/")[2]
+    return f"rank {number}" if number.isdecimal() else member
+
+
+def _label(kind: str, track: int, **values: object) -> Event:
+    return {"ph": "M", "name": kind, "pid": PROCESS, "tid": track, "args": values}
+
+
+def _slice(name: str, track: int, begin: float, end: float, **values: object) -> Event:
+    duration = max(SHORTEST, end - begin)
+    return {"ph": "X", "name": name, "pid": PROCESS, "tid": track, "ts": begin, "dur": duration, "args": values}
+
+
+def _arrow(kind: str, number: int, track: int, at: float) -> Event:
+    end = {"bp": "e"} if kind == "f" else {}
+    return {"ph": kind, "name": "told", "cat": "fault", "id": number, "pid": PROCESS, "tid": track, "ts": at, **end}
+
+
+def _incident(incident: Incident, tracks: dict[str, int], arrows: Iterator[int]) -> Iterator[Event]:
+    culprit = incident.failures[0]
+    begin = beginning(incident)
+    title = f"#{incident.number} {_title(culprit.member)} {culprit.kind}"
+    yield _slice(title, INCIDENTS, begin, begin + total(segments(incident)), iteration=incident.iteration)
+    for failure in incident.failures:
+        cause = failure.cause
+        yield _slice(
+            f"{failure.kind}: {first_line(cause.text)}",
+            tracks[failure.member],
+            _beginning(failure),
+            failure.published_at,
+            cause=cause.kind,
+            detector=failure.detector,
+            node=failure.node,
+        )
+    for member, stamps in incident.stamps.items():
+        if member not in tracks:
+            continue
+        track = tracks[member]
+        yield from _phases(stamps, track, incident.started.get(member, -1.0))
+        if stamps.told >= 0:
+            number = next(arrows)
+            yield _arrow("s", number, tracks[culprit.member], begin)
+            yield _arrow("f", number, track, stamps.told)
+
+
+def _phases(stamps: Stamps, track: int, forked_at: float) -> Iterator[Event]:
+    seen = [(name, at) for name in PHASES if (at := getattr(stamps, name)) >= 0]
+    if seen and 0 <= forked_at < seen[0][1]:
+        yield _slice("start a new process", track, forked_at, seen[0][1])
+    for (_, begin), (name, end) in pairwise(seen):
+        if end > begin:
+            yield _slice(PHASES[name], track, begin, end)
+
+
+def _beginning(failure: Failure) -> float:
+    return failure.occurred_at if failure.occurred_at >= 0 else failure.detected_at

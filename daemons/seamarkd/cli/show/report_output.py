@@ -1,0 +1,151 @@
+"""Writes what ``seamark report`` has found: as tables of at most 80 columns, as JSON, or as CSV."""
+
+from __future__ import annotations
+
+import csv
+import io
+from collections.abc import Sequence
+from datetime import datetime
+from typing import Any
+
+import msgspec
+from rich.console import Group as Lines
+from rich.table import Table
+from rich.text import Text
+
+from seamark.protocol.messages import FaultCost
+from seamarkd.common.json_records import with_all_fields
+from seamarkd.views.accounts import CLASSES, UNKNOWN, Accounts, By, Group, as_csv_text, grouped, newest, total
+from seamarkd.views.text import date_and_time, printable
+
+FAULTS_SHOWN = 20
+GROUPS_SHOWN = 50
+IN_HOURS_FROM = 36_000.0
+"""Rank-seconds of all jobs from which the report counts rank-hours."""
+
+
+class _Amount:
+    """Writes all times of a report in the same unit, so that they can be added up."""
+
+    def __init__(self, all_seconds: float) -> None:
+        hours = all_seconds >= IN_HOURS_FROM
+        self.unit, self._seconds = ("rank-hours", 3_600.0) if hours else ("rank-seconds", 1.0)
+
+    def __call__(self, seconds: float) -> str:
+        return f"{seconds / self._seconds:,.1f}"
+
+
+def as_tables(accounts: Accounts, by: By | None) -> Lines:
+    """The time by class, and the faults: each of the latest, or grouped."""
+    everything = total(accounts)
+    amount = _Amount(max(everything.time, everything.rank_seconds))
+    remark = [Text(accounts.source)] if accounts.source else []
+    time = _table("time of all ranks", ">" + amount.unit, ">%")
+    for name in CLASSES:
+        time.add_row(name, amount(everything.seconds[name]), _percent(everything.seconds[name], everything.time))
+    time.add_section()
+    time.add_row("total", amount(everything.time), _percent(everything.time, everything.time))
+    lines: list[Any] = [*remark, Text(f"since {date_and_time(accounts.since)}\n"), time]
+    if everything.queued >= 1:
+        lines.append(Text(f"Before their first start, jobs waited {everything.queued:,.0f} s for nodes."))
+    if by is not None:
+        return Lines(*lines, Text(), _groups(grouped(accounts, by), everything, by, amount))
+    if not everything.faults:
+        return Lines(*lines, Text("\nno faults"))
+    cost = f"{amount(everything.rank_seconds)} {amount.unit} and {_steps(everything)} steps"
+    lines += [Text(f"\n{everything.faults} faults cost {cost}"), _faults(newest(accounts.faults, FAULTS_SHOWN), amount)]
+    if len(accounts.faults) > FAULTS_SHOWN:
+        lines.append(Text(f"  and {len(accounts.faults) - FAULTS_SHOWN} older ones: --csv and --json have all"))
+    return Lines(*lines)
+
+
+def _faults(faults: list[FaultCost], amount: _Amount) -> Table:
+    table = _table("when", "cause", "host", "job/rank", ">cost", ">steps")
+    for one in faults:
+        rank = f"{one.job}/{one.rank}" if one.rank >= 0 else one.job
+        cause = f"{one.cause} ({one.count} times)" if one.count > 1 else one.cause
+        steps = str(one.steps) if one.steps >= 0 else "?"
+        cells = (date_and_time(one.at), cause, one.host or UNKNOWN, rank, amount(one.rank_seconds), steps)
+        table.add_row(*map(printable, cells))
+    return table
+
+
+def _groups(groups: list[Group], everything: Group, by: By, amount: _Amount) -> Table:
+    timed = by in ("job", "user")
+    other = "most frequent host" if by == "cause" else "most frequent cause"
+    table = _table(by, *([">time", ">productive"] if timed else []), ">faults", ">cost", ">steps", other)
+    for one in [*groups[:GROUPS_SHOWN], everything]:
+        if one is everything:
+            table.add_section()
+        most = (one.hosts if by == "cause" else one.causes).most_common(1)
+        times = [amount(one.time), f"{_percent(one.seconds['productive'], one.time)} %"] if timed else []
+        often = f"{most[0][0]} ({most[0][1]})" if most else ""
+        cells = (one.name, *times, str(one.faults), amount(one.rank_seconds), _steps(one), often)
+        table.add_row(*map(printable, cells))
+    if len(groups) > GROUPS_SHOWN:
+        table.caption = f"and {len(groups) - GROUPS_SHOWN} more: --csv and --json have all"
+    return table
+
+
+def _table(*columns: str) -> Table:
+    """A table; ``>`` before a name aligns the column to the right."""
+    table = Table(box=None, padding=(0, 2, 0, 0))
+    for name in columns:
+        number = name.startswith(">")
+        table.add_column(name.removeprefix(">"), justify="right" if number else "left", no_wrap=number, overflow="fold")
+    return table
+
+
+def _percent(part: float, whole: float) -> str:
+    return f"{100 * part / whole:.1f}" if whole else "-"
+
+
+def _steps(group: Group) -> str:
+    return f"{group.steps:,}+?" if group.unknown_steps else f"{group.steps:,}"
+
+
+def as_json(accounts: Accounts, by: By | None) -> str:
+    """Everything that is known, with the groups."""
+    records = {
+        "since": accounts.since,
+        "total": _data(total(accounts)),
+        "groups": [_data(one) for one in grouped(accounts, by)] if by is not None else [],
+        "times": with_all_fields(accounts.times),
+        "faults": with_all_fields(accounts.faults),
+    }
+    return msgspec.json.format(msgspec.json.encode(records)).decode()
+
+
+def _data(group: Group) -> dict[str, Any]:
+    return {
+        "name": group.name,
+        "seconds": group.seconds,
+        "queued": group.queued,
+        "faults": group.faults,
+        "rank_seconds": group.rank_seconds,
+        "steps": group.steps,
+        "causes": dict(group.causes),
+        "hosts": dict(group.hosts),
+    }
+
+
+def as_csv(accounts: Accounts, by: By | None) -> str:
+    """A row for each fault, or for each group. All times are rank-seconds."""
+    rows: list[Sequence[object]]
+    if by is None:
+        rows = [("time", "cause", "host", "job", "rank", "user", "rank_seconds", "steps", "count", "text")]
+        for one in sorted(accounts.faults, key=lambda one: one.at):
+            when = datetime.fromtimestamp(one.at).astimezone().isoformat(" ", "seconds")
+            rank, steps = (value if value >= 0 else "" for value in (one.rank, one.steps))
+            cost = round(one.rank_seconds, 3)
+            rows.append((when, one.cause, one.host, one.job, rank, one.user, cost, steps, one.count, one.text))
+    else:
+        timed = CLASSES if by in ("job", "user") else ()
+        rows = [(by, "faults", "rank_seconds", "steps", *timed)]
+        for group in grouped(accounts, by):
+            times = [round(group.seconds[name], 3) for name in timed]
+            rows.append((group.name, group.faults, round(group.rank_seconds, 3), group.steps, *times))
+    file = io.StringIO()
+    writer = csv.writer(file, lineterminator="\n")
+    writer.writerows([as_csv_text(cell) if isinstance(cell, str) else cell for cell in row] for row in rows)
+    return file.getvalue()

@@ -1,0 +1,188 @@
+"""``seamark status``: the daemons, nodes, jobs and ranks of a suite."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import click
+
+from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus
+from seamarkd.agent.host.leftovers import without_agents
+from seamarkd.cli.options import config_option
+from seamarkd.cli.suite.supervisor import NotRunningError, supervisor_of
+from seamarkd.common.json_records import with_all_fields
+from seamarkd.config.addresses import connectable, on_loopback
+from seamarkd.config.directories import standalone_directory
+from seamarkd.config.loading import load
+from seamarkd.config.settings import Settings
+from seamarkd.config.shared_suite import no_permission
+from seamarkd.coordinator.model.job import ENDED
+from seamarkd.remote.client import how_to_start
+from seamarkd.remote.status_request import ask, ask_both
+from seamarkd.standalone_jobs import ADDRESS_FILE, lighthouse_address_of, running_coordinator
+from seamarkd.views.status import NO_SUITE, Report, assess, without_suite
+
+if TYPE_CHECKING:
+    from rich.console import Console, Group
+
+REDRAW_INTERVAL = 1.0
+UNFOLDED = 100_000
+"""A width in characters that no row reaches."""
+CLOCK_FIELDS = frozenset(
+    {"uptime", "beat_age", "running_for", "lateness", "dropped_ago", "refused_ago", "wall_clock", "clock"}
+)
+"""These differ in any two answers, so a difference in them alone is no change."""
+
+
+@click.command()
+@click.option("--json", "as_json", is_flag=True, help="Print the daemons' answers as JSON.")
+@click.option("--watch", is_flag=True, help="Show changes at once, until Ctrl-C. In a pipe: a JSON line per change.")
+@click.option("--verbose", is_flag=True, help="Show all rows, and the daemons' epochs.")
+@config_option
+def status(as_json: bool, watch: bool, verbose: bool, config: Path | None) -> int:
+    """Shows the daemons, nodes, jobs and ranks of a suite.
+
+    If no suite runs on this host, it shows the standalone jobs. A job's step counts the calls of seamark.ping(); steps
+    that are repeated after a restart count again. A node's faults are those of its ranks and its own losses, today and
+    on the six days before. A lost node is shown until it is back, or until seamark forget removes it.
+
+    \b
+    Examples:
+      seamark status
+      seamark status --watch
+      seamark status --json | jq .problems
+
+    \b
+    Exit codes:
+      0   everything works
+      1   there is a problem: a daemon is silent, a node is silent or lost, a job waits, a rank or replica is missing
+      2   neither the coordinator nor the lighthouse answers, or nothing runs here
+    """
+    settings = load(config, os.environ, {})
+    if watch:
+        _watch(settings, verbose=verbose, as_json=as_json)
+    coordinator, lighthouse = ask(settings)
+    report = make_report(settings, coordinator, lighthouse)
+    if as_json:
+        click.echo(json.dumps(as_data(coordinator, lighthouse, report), indent=2))
+    else:
+        # Importing it takes a seventh of the time of this command, and --json does without.
+        from rich.console import Console
+
+        from seamarkd.cli.show.status_tables import draw
+
+        console = Console()
+        if console.is_terminal or "COLUMNS" in os.environ:
+            console.print(draw(report, verbose=verbose))
+        else:
+            click.echo(unfolded(console, draw(report, verbose=verbose)))
+    return report.code
+
+
+def unfolded(console: Console, report: Group) -> str:
+    """The report with one line for each row, for a pipe and for ssh without a terminal, whose width is not known."""
+    lines = console.render_lines(report, console.options.update(width=UNFOLDED), pad=False)
+    return "\n".join("".join(segment.text for segment in line).rstrip() for line in lines)
+
+
+def make_report(settings: Settings, coordinator: CoordinatorStatus | str, lighthouse: LighthouseStatus | str) -> Report:
+    """The report for the configured suite, or for the standalone jobs if no suite runs on this host."""
+    if isinstance(coordinator, str) and isinstance(lighthouse, str) and _not_started(settings):
+        addresses = {
+            path.parent.name: running_coordinator(path.parent)
+            for path in standalone_directory().glob(f"*/{ADDRESS_FILE}")
+        }
+        jobs = {job: ask_both(at, lighthouse_address_of(at), None) for job, at in sorted(addresses.items()) if at}
+        orphaned = {job for one in without_agents(settings.run_directory) for job in one.jobs}
+        address = settings.lighthouse.address
+        why = no_permission(address)
+        return without_suite(
+            jobs, sorted(orphaned), f"{address}: {why}" if why else f"{NO_SUITE}: {how_to_start(address)}"
+        )
+    return assess(coordinator, lighthouse, exposed(settings))
+
+
+def _not_started(settings: Settings) -> bool:
+    """Whether the suite belongs on this host, and no supervisord runs for it."""
+    if not all(map(on_loopback, map(connectable, (settings.coordinator.address, settings.lighthouse.address)))):
+        return False
+    try:
+        with supervisor_of(settings) as supervisor:
+            supervisor.pid()
+    except NotRunningError:
+        return True
+    return False
+
+
+def exposed(settings: Settings) -> list[str]:
+    """The addresses that other machines can reach without keys."""
+    if not settings.security.insecure or settings.keys_directory is not None:
+        return []
+    addresses = (settings.lighthouse.address, settings.lighthouse.events, settings.coordinator.address)
+    return [address for address in addresses if not on_loopback(address)]
+
+
+def as_data(coordinator: CoordinatorStatus | str, lighthouse: LighthouseStatus | str, report: Report) -> dict[str, Any]:
+    """The output of --json; a daemon without an answer is null."""
+    return {
+        "code": report.code,
+        "problems": report.problems,
+        "notes": report.notes,
+        "remarks": report.remarks,
+        "coordinator": None if isinstance(coordinator, str) else with_all_fields(coordinator),
+        "lighthouse": None if isinstance(lighthouse, str) else with_all_fields(lighthouse),
+        "standalone": {
+            job: as_data(one.coordinator, one.lighthouse, one.report) for job, one in report.standalone.items()
+        },
+    }
+
+
+def without_clocks(value: Any) -> Any:
+    """The same data without the fields that change with time alone."""
+    if isinstance(value, dict):
+        return {key: without_clocks(item) for key, item in value.items() if key not in CLOCK_FIELDS}
+    if isinstance(value, list):
+        return [without_clocks(item) for item in value]
+    return value
+
+
+def _watch(settings: Settings, *, verbose: bool, as_json: bool) -> NoReturn:
+    from rich.console import Console
+
+    console = Console()
+    if console.is_terminal and not console.is_dumb_terminal and not as_json:
+        _watch_terminal(settings, console, verbose=verbose)
+    printed: Any = None
+    while True:
+        next_at = time.monotonic() + REDRAW_INTERVAL
+        answers = ask(settings)
+        data = as_data(*answers, make_report(settings, *answers))
+        # The sentences say how long ago something was, so only their number is compared.
+        counts = {name: len(data[name]) for name in ("problems", "notes", "remarks")}
+        if (compared := without_clocks({**data, **counts})) != printed:
+            printed = compared
+            click.echo(json.dumps(data))
+        time.sleep(max(0.0, next_at - time.monotonic()))
+
+
+def _watch_terminal(settings: Settings, console: Console, *, verbose: bool) -> NoReturn:
+    from rich.live import Live
+
+    from seamarkd.cli.show.live_view import draw_live
+    from seamarkd.cli.show.status_tables import draw
+    from seamarkd.cli.show.watch import PushedNews
+
+    with PushedNews(settings) as news, Live(console=console, auto_refresh=False, vertical_overflow="crop") as live:
+        while True:
+            coordinator, lighthouse = ask(settings)
+            if isinstance(coordinator, CoordinatorStatus) and isinstance(lighthouse, LighthouseStatus):
+                news.follow(job.job for job in coordinator.jobs if job.state not in ENDED)
+            report = make_report(settings, coordinator, lighthouse)
+            clock = time.strftime("%Y-%m-%d %H:%M:%S")
+            view = draw_live(report, news.faults, clock=clock, height=console.height)
+            live.update(draw(report, verbose=True) if verbose else view, refresh=True)
+            news.wait(REDRAW_INTERVAL)

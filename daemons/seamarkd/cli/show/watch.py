@@ -1,0 +1,98 @@
+"""What the daemons push while ``seamark status --watch`` runs: events of the lighthouse, and changes of jobs."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from functools import partial
+from typing import Self
+
+from seamark.protocol.messages import Event, EventBeat, FailureEvent, FollowJob, JobStatus
+from seamarkd.cli.show.events import Feed, sentence
+from seamarkd.cli.show.live_view import Fault
+from seamarkd.config.addresses import connectable
+from seamarkd.config.settings import Settings
+from seamarkd.coordinator.model.fault_costs import is_planned
+from seamarkd.remote.client import DaemonClient
+from seamarkd.remote.errors import UnreachableError
+from seamarkd.remote.event_reader import Reader
+
+FAULTS = 50
+FOLLOWED = 50
+"""Jobs whose changes are pushed. Those of others are seen with the next regular look."""
+FOLLOW_AGAIN = 5.0
+"""Seconds; the coordinator pushes for ten."""
+SHORTEST = 0.1
+"""Seconds between two looks, however much is pushed."""
+
+
+class PushedNews:
+    """Waits for changes, and keeps the latest faults."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._feed = Feed(settings, None, follow=True)
+        self._coordinator = DaemonClient(connectable(settings.coordinator.address), settings.key_for_questions())
+        self._reader = Reader(self._feed.snapshot)
+        self._offset: float | None = None
+        self._known: set[str] = set()
+        self._states: dict[str, tuple[object, ...]] = {}
+        self._follow_at = 0.0
+        self.faults: list[Fault] = []
+        """The latest first."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self._feed.__exit__()
+        self._coordinator.__exit__()
+
+    def follow(self, jobs: Iterable[str]) -> None:
+        """These jobs run. Both daemons answer."""
+        jobs = list(jobs)[-FOLLOWED:]
+        new = [job for job in jobs if job not in self._known]
+        try:
+            if self._offset is None:
+                self._offset = self._feed.clock_offset()
+            for job in new:
+                self._take(self._reader.history(job))
+                self._known.add(job)
+        except UnreachableError:
+            return
+        if new or time.monotonic() >= self._follow_at:
+            self._follow_at = time.monotonic() + FOLLOW_AGAIN
+            for job in jobs:
+                self._coordinator.send(partial(FollowJob, job=job))
+
+    def wait(self, seconds: float) -> None:
+        """Returns after so many seconds, or as soon as something has changed."""
+        began = time.monotonic()
+        while (left := began + seconds - time.monotonic()) > 0:
+            changed = self._has_changed(self._coordinator.receive(left, self._feed.socket))
+            while (message := self._feed.receive(0.0)) is not None:
+                changed = self._heard(message) or changed
+            if changed:
+                time.sleep(max(0.0, began + SHORTEST - time.monotonic()))
+                return
+
+    def _has_changed(self, message: object) -> bool:
+        """Whether a job has another state. The coordinator also pushes each step."""
+        if not isinstance(message, JobStatus):
+            return False
+        state = (message.state, message.iteration, message.alive, message.sentence)
+        before, self._states[message.job] = self._states.get(message.job), state
+        return before not in (None, state)
+
+    def _heard(self, message: object) -> bool:
+        if isinstance(message, EventBeat):
+            return self._take(self._reader.beat(message, None))
+        return isinstance(message, Event) and self._take(self._reader.event(message))
+
+    def _take(self, items: list[Event | str]) -> bool:
+        for item in items:
+            if isinstance(item, FailureEvent) and not is_planned(item.failure):
+                at = item.failure.published_at + self._offset if self._offset is not None else -1.0
+                self.faults.append(Fault(at, f"{item.job}: {sentence(item)}"))
+        self.faults.sort(key=lambda one: -one.at)
+        del self.faults[FAULTS:]
+        return bool(items)

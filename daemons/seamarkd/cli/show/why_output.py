@@ -1,0 +1,177 @@
+"""Prints incidents and decisions about shards for ``seamark why``."""
+
+from __future__ import annotations
+
+import signal
+
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+from seamark.protocol.messages import Failure, Incident, ShardDecision
+from seamarkd.cli.show.why_target import Target
+from seamarkd.common.detectors import LOST_NODE
+from seamarkd.common.timeline import Segment, beginning, cost, segments, total
+from seamarkd.common.worker_exits import CRASHES, NO_MEMORY
+from seamarkd.coordinator.model.job import first_line
+from seamarkd.views.text import date_and_time, printable, styled
+
+BAR_WIDTH = 24
+INCIDENTS_SHOWN = 20
+DECISION_LIMIT = 20
+
+
+def show_decisions(console: Console, target: Target, decisions: list[ShardDecision], now: float) -> None:
+    """Prints how failed shards were retried: all decisions about one shard or rank, else the latest ones."""
+    if not decisions:
+        if target.dataset:
+            subject = f"shard {target.shard}" if target.shard >= 0 else "no shard"
+            console.print(styled(f"{subject} of {target.dataset} {'never ' if target.shard >= 0 else ''}failed"))
+        return
+    shown = decisions if target.shard >= 0 or target.rank is not None else decisions[-DECISION_LIMIT:]
+    console.print()
+    failures = "1 failure" if len(decisions) == 1 else f"{len(decisions)} failures, oldest first"
+    console.print(f"[bold]shards[/]: {failures}", highlight=False)
+    if len(shown) < len(decisions):
+        console.print(styled(f"  the last {len(shown)} of {len(decisions)}; seamark why {target.job} --json has all"))
+    table = Table(box=None, padding=(0, 1, 0, 2))
+    for name in ("when", "shard", "failed on", "decision and reason"):
+        table.add_column(name, no_wrap=name in ("when", "shard"), overflow="fold")
+    for one in shown:
+        batch = f" batch {one.batch}" if one.batch >= 0 else ""
+        where = f"{one.dataset}/{one.shard}{batch}"
+        rank = f"rank {one.member.rpartition('/')[2]} on {one.node}"
+        when = date_and_time(one.unix, seconds=True) if one.unix >= 0 else f"{max(0.0, now - one.at):.1f} s ago"
+        cells = (when, where, rank, one.reason)
+        table.add_row(*(Text(printable(cell)) for cell in cells))
+    console.print(table)
+
+
+def show_incidents(console: Console, job: str, summary: str, incidents: list[Incident], *, every_rank: bool) -> None:
+    """Prints the incidents of a job; ``every_rank`` adds the times of each rank."""
+    times = "once" if len(incidents) == 1 else f"{len(incidents)} times"
+    console.print(styled((job, "bold"), f" {summary}; interrupted {times if incidents else 'never'}"))
+    shown = incidents[-INCIDENTS_SHOWN:]
+    if len(shown) < len(incidents):
+        others = f"--incident N shows an older one, seamark why {job} --json has all"
+        console.print(styled(f"the last {len(shown)} of {len(incidents)}; {others}"))
+    for incident in shown:
+        _show_incident(console, incident, every_rank=every_rank)
+
+
+def describe(failure: Failure) -> str:
+    """A failure in one line. A rank that joined has not failed, so its text stands alone."""
+    text = first_line(failure.cause.text)
+    return text if failure.cause.kind == "joined" else f"{subject_of(failure)} {failure.kind}: {text}"
+
+
+def subject_of(failure: Failure) -> str:
+    if failure.rank >= 0:
+        return f"rank {failure.rank} on {failure.node}"
+    return "the TCPStore service" if failure.cause.kind == "store" else failure.member
+
+
+def first_check(failure: Failure) -> str:
+    """What to look at after a fault whose cause lies outside of Seamark and of the script; empty for others."""
+    cause, node = failure.cause, failure.node
+    if cause.kind == "signal" and cause.status in CRASHES:
+        return "It crashed in native code. With PYTHONFAULTHANDLER=1 its log also has the line of the script."
+    if cause.kind == "signal" and cause.status > 0 and NO_MEMORY not in cause.text:
+        if cause.status != signal.SIGKILL:
+            return "Another program or a user has sent this signal, not Seamark."
+        return (
+            f"Seamark did not send this signal. If the kernel did, dmesg on {node} says so. Otherwise it was another "
+            "program or a user."
+        )
+    if cause.kind == "node" and failure.detector in LOST_NODE:
+        return f"seamark status tells whether {node} is back. If not: is it on, and does its agent run?"
+    return ""
+
+
+def _show_incident(console: Console, incident: Incident, *, every_rank: bool) -> None:
+    first, *others = incident.failures
+    console.print()
+    console.print(styled((f"#{incident.number}", "bold"), f" {describe(first)}"))
+    _explain_hang(console, first)
+    if check := first_check(first):
+        console.print(styled(f"   {check}"))
+    for other in others:
+        console.print(styled(f"   also {describe(other)}"))
+        _explain_hang(console, other)
+    for other in incident.consequences:
+        console.print(styled(f"   consequence: {subject_of(other)}: {first_line(other.cause.text)}"))
+    if incident.next_iteration < 0:
+        for line in _without_quorum(incident):
+            console.print(styled(f"   {line}"))
+        return
+    rows = segments(incident)
+    seconds = total(rows)
+    detected = f"   seen by {first.detector}; iteration {incident.iteration} → {incident.next_iteration}, "
+    console.print(styled(f"{detected}{len(incident.members)} ranks, ", (f"{seconds * 1e3:.1f} ms", "bold"), " in all"))
+    if incident.stamps:
+        console.print(styled(f"   cost: {cost(incident)}"))
+    console.print(_phases(rows, seconds))
+    if every_rank:
+        console.print(_ranks(incident))
+
+
+def _explain_hang(console: Console, failure: Failure) -> None:
+    """Prints which ranks a job that hangs waits for, and where each rank is."""
+    if failure.cause.kind in ("hang", "stuck"):
+        for line in failure.cause.text.splitlines()[1:]:
+            console.print(styled(f"   {line}"))
+
+
+def _without_quorum(incident: Incident) -> list[str]:
+    """What followed an incident after which the ranks formed no new quorum."""
+    lines = [
+        f"only {subject_of(failure)} was restarted: forked "
+        f"{max(0.0, incident.started[failure.member] - _beginning(failure)) * 1e3:.1f} ms later, seen by "
+        f"{failure.detector}"
+        for failure in incident.failures
+        if failure.member in incident.started
+    ]
+    return lines or ["no restart in process followed: all workers or only this rank were restarted, or the job ended"]
+
+
+def _beginning(failure: Failure) -> float:
+    return failure.occurred_at if failure.occurred_at >= 0 else failure.detected_at
+
+
+def _phases(rows: list[Segment], seconds: float) -> Table:
+    table = Table(box=None, padding=(0, 1, 0, 2))
+    table.add_column("phase", no_wrap=True)
+    table.add_column("ms", justify="right", no_wrap=True)
+    table.add_column("at", justify="right", no_wrap=True)
+    table.add_column("", no_wrap=True)
+    table.add_column("last", no_wrap=True)
+    for row in rows:
+        if row.end is None:
+            table.add_row(row.name, "", "", Text("not observed", style="dim"), "")
+            continue
+        left = min(int(BAR_WIDTH * row.begin / seconds), BAR_WIDTH - 1) if seconds else 0
+        right = round(BAR_WIDTH * row.end / seconds) if seconds else 0
+        bar = " " * left + "█" * max(1, right - left)
+        table.add_row(
+            row.name,
+            f"{(row.end - row.begin) * 1e3:.1f}",
+            f"{row.end * 1e3:.1f}",
+            Text(bar.ljust(BAR_WIDTH), style="cyan"),
+            "" if row.rank is None else f"rank {row.rank}",
+        )
+    return table
+
+
+def _ranks(incident: Incident) -> Table:
+    start = beginning(incident)
+    table = Table(box=None, padding=(0, 1, 0, 2), title="each rank, ms since the failure", title_justify="left")
+    for name in ("rank", "forked", "notified", "aborted", "left", "joined", "quorum", "group", "step"):
+        table.add_column(name, justify="right")
+    for rank, member in enumerate(incident.members):
+        stamps = incident.stamps.get(member.member)
+        times = [incident.started.get(member.member, -1.0)]
+        if stamps is not None:
+            times += [stamps.told, stamps.aborted, stamps.left, stamps.joined]
+            times += [stamps.answered, stamps.group_ready, stamps.first_step]
+        table.add_row(str(rank), *("-" if time < 0 else f"{(time - start) * 1e3:.1f}" for time in times))
+    return table

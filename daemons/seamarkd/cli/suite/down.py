@@ -1,0 +1,129 @@
+"""``seamark down``: stops the jobs and the daemons of this host."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from functools import partial
+from pathlib import Path
+
+import click
+import psutil
+
+from seamark.protocol.messages import CoordinatorStatus, JobStatus, StatusRequest, StopJob
+from seamarkd.agent.host.leftovers import without_agents
+from seamarkd.cli.checks.config_mismatch import unix_addresses
+from seamarkd.cli.options import config_option
+from seamarkd.cli.suite.installation import forget
+from seamarkd.cli.suite.programs import DOWN_TIMEOUT, POLL, locked_run_directory, settings_of_running
+from seamarkd.cli.suite.supervisor import NotRunningError, Program, supervisor_of
+from seamarkd.common.worker_exits import PREEMPTION_GRACE
+from seamarkd.config.addresses import connectable
+from seamarkd.config.loading import load
+from seamarkd.config.settings import Settings, SettingsError
+from seamarkd.coordinator.model.job import ENDED
+from seamarkd.exit_codes import CONFIGURATION, UNREACHABLE
+from seamarkd.remote.client import ANSWER_TIMEOUT, DaemonClient
+from seamarkd.remote.errors import CommandError, RefusedError, UnreachableError
+
+KEEPER_TIME = 2.0
+"""Seconds that a keeper needs to end after its workers."""
+
+
+@click.command()
+@click.option("--keep-jobs", is_flag=True, help="Do not end the jobs: they save, and continue after seamark up.")
+@click.option("--forget", "forgets", is_flag=True, help="Also remove what seamark up --save and --boot have written.")
+@config_option
+def down(keep_jobs: bool, forgets: bool, config: Path | None) -> int:
+    """Stops the daemons of this host. On the head, it first ends all jobs.
+
+    If the coordinator does not answer, or has other keys, nothing is stopped. With --keep-jobs the daemons are stopped
+    anyway.
+
+    \b
+    Examples:
+      seamark down                 ends the jobs, then the daemons
+      seamark down --keep-jobs     before a reboot: the jobs continue after the next seamark up
+
+    \b
+    Exit codes:
+      0    the daemons are stopped, or none ran
+      1    a daemon does not end
+      2    the coordinator runs and does not answer
+      78   a setting, file or directory can't be used, or the coordinator has other keys
+    """
+    settings = settings_of_running(config)
+    with locked_run_directory(settings) as run, supervisor_of(settings) as supervisor:
+        try:
+            coordinators = [program for program in supervisor.programs() if program.group == "coordinator"]
+            if not keep_jobs and coordinators:
+                _end_jobs(settings, coordinators[0])
+            elif not keep_jobs and settings.guest:
+                with contextlib.suppress(UnreachableError):  # the jobs end with the agent
+                    _stop_all(settings)
+            pid = supervisor.shut_down_and_wait(DOWN_TIMEOUT)
+            result = f"stopped: supervisord, pid {pid}, and its programs"
+        except NotRunningError:
+            result = ""
+        # Ranks without an agent: their daemons were killed, or have lost all their files.
+        jobs: set[str] = set()
+        for orphans in without_agents(run):
+            jobs |= orphans.stop(PREEMPTION_GRACE + KEEPER_TIME)
+        if jobs:
+            result = result or "no daemon is running"
+            result += f"; stopped jobs without a daemon, which the next seamark up continues: {', '.join(sorted(jobs))}"
+        click.echo(result or "nothing is running")
+    if forgets:
+        forget(stop=True)
+    return 0
+
+
+def _end_jobs(settings: Settings, coordinator: Program) -> None:
+    """Ends all running jobs, and waits for them.
+
+    Raises:
+        CommandError: the coordinator runs but can't be asked. Without it, its jobs would run on.
+    """
+    try:
+        _stop_all(_settings_of(coordinator) or settings)
+    except (UnreachableError, RefusedError, SettingsError) as error:
+        if coordinator.state != "RUNNING":
+            click.echo(f"{error}: its jobs are not stopped")
+            return
+        raise CommandError(
+            f"{error}\nThe daemons were not stopped, because jobs may be running that can't be ended. "
+            "To stop the daemons without ending the jobs: seamark down --keep-jobs",
+            UNREACHABLE if isinstance(error, UnreachableError) else CONFIGURATION,
+        ) from None
+
+
+def _settings_of(coordinator: Program) -> Settings | None:
+    """The settings of the running coordinator. The file may have changed, or ``cluster-up.sh`` set them."""
+    try:
+        environ = psutil.Process(coordinator.pid).environ()
+        settings = load(None, environ, {})
+        sockets = unix_addresses(coordinator.pid)
+        if not sockets or settings.coordinator.address in sockets:
+            return settings
+        return load(None, environ, {"coordinator.address": min(sockets)})
+    except (psutil.Error, SettingsError):
+        return None
+
+
+def _stop_all(settings: Settings) -> None:
+    with DaemonClient(connectable(settings.coordinator.address), settings.key("operator")) as coordinator:
+
+        def running() -> list[str]:
+            """The jobs that this user may end: in a shared suite, a guest's own."""
+            known = coordinator.ask(StatusRequest, CoordinatorStatus, ANSWER_TIMEOUT)
+            mine = (job for job in known.jobs if settings.guest in ("", known.users.get(job.job)))
+            return [job.job for job in mine if job.state not in ENDED]
+
+        jobs = running()
+        for job in jobs:
+            click.echo(f"stopping job {job}")
+            coordinator.ask(partial(StopJob, job=job, reason="seamark down"), JobStatus, ANSWER_TIMEOUT)
+        deadline = time.monotonic() + DOWN_TIMEOUT
+        while jobs and time.monotonic() < deadline:
+            time.sleep(POLL)
+            jobs = running()

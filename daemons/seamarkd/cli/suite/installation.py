@@ -1,0 +1,84 @@
+"""What ``seamark up --save --boot`` leaves on a host, and ``seamark down --forget`` removes: settings and a unit."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+
+import click
+
+from seamarkd.cli.suite.saved_settings import save
+from seamarkd.cli.suite.systemd import BootService
+from seamarkd.cli.suite.written_files import FOREIGN, is_unchanged, remove
+from seamarkd.config.host_file import host_file
+from seamarkd.exit_codes import CONFIGURATION
+from seamarkd.remote.errors import CommandError
+
+
+@contextmanager
+def installed(values: Mapping[str, object] | None, boot: bool | None) -> Iterator[BootService | None]:
+    """Saves the settings and installs the unit; yields the service that starts the daemons at boot, if there is one.
+
+    If the block fails, this host has its former settings again.
+
+    Args:
+        values: the settings to save, by key; None saves nothing.
+        boot: whether the daemons start at boot; None changes nothing.
+    """
+    settings = host_file(os.environ)
+    if settings is None and (values is not None or boot is not None):
+        raise CommandError("--save and --boot need a home directory: set HOME", CONFIGURATION)
+    if settings is None or (values is None and boot is None):
+        yield None
+        return
+    service = BootService(Path(os.environ["HOME"]))
+    before = settings.read_bytes() if is_unchanged(settings) else None
+    was_installed = service.installed
+    try:
+        if values is not None:
+            click.echo(save(settings, values))
+        notes = []
+        if boot is not None:
+            notes = (
+                service.install(Path(sys.executable).parent / "seamark", settings)
+                if boot
+                else _remove(service, settings, stop=False)
+            )
+        for note in notes:
+            click.echo(note)
+        yield service if boot else None
+    except BaseException:
+        if before is not None:
+            settings.write_bytes(before)
+        elif remove(settings):
+            click.echo(f"removed: {settings}")
+        if not was_installed:
+            for note in service.remove(stop=False):
+                click.echo(note)
+        raise
+
+
+def forget(*, stop: bool) -> None:
+    """Removes this host's settings file and unit, if Seamark wrote them.
+
+    Args:
+        stop: also end the service, with all daemons and workers of this host.
+    """
+    settings = host_file(os.environ)
+    if settings is None:
+        return
+    if remove(settings):
+        click.echo(f"removed: {settings}")
+    elif settings.exists():
+        click.echo(f"{settings} {FOREIGN}")
+    for note in _remove(BootService(Path(os.environ["HOME"])), settings, stop=stop):
+        click.echo(note)
+
+
+def _remove(service: BootService, settings: Path, *, stop: bool) -> list[str]:
+    """Removes the unit, unless other hosts have the same home directory and need it."""
+    others = set(settings.parent.glob("*.toml")) - {settings}
+    return [] if others and not service.is_system else service.remove(stop=stop)

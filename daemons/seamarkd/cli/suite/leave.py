@@ -1,0 +1,100 @@
+"""``seamark leave``: ends the daemons of this host without its workers, so that it can follow another head."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import click
+import psutil
+
+from seamarkd.agent.host.state_directory import keep_for
+from seamarkd.cli.options import config_option
+from seamarkd.cli.suite.programs import POLL, accepts_connections, locked_run_directory, settings_of_running
+from seamarkd.cli.suite.supervisor import NotRunningError, Supervisor, supervisor_of
+from seamarkd.config.default_suite import lasting_name
+from seamarkd.config.loading import load
+from seamarkd.config.settings import Settings, SettingsError
+from seamarkd.remote.errors import CommandError
+
+HEAD_TIMEOUT = 8.0
+"""Seconds to wait until the former head has ended. It must not miss this node: it would restart the node's jobs."""
+END_TIMEOUT = 20.0
+
+
+@click.command()
+@click.option(
+    "--for", "head", metavar="ADDRESS", help="The next coordinator. If the daemons run for it, nothing changes."
+)
+@config_option
+def leave(head: str | None, config: Path | None) -> int:
+    """Ends the daemons of this host. Its workers live on, and the next seamark up takes them over.
+
+    So a host can follow another head. Run it on all hosts at the same time, as scripts/cluster-up.sh does: otherwise
+    the former head restarts the jobs of hosts that it misses.
+
+    \b
+    Example:
+      seamark leave --for tcp://gpu-02:29712
+    """
+    settings = settings_of_running(config)
+    with locked_run_directory(settings), supervisor_of(settings) as supervisor:
+        try:
+            running = running_settings(supervisor)
+            programs = supervisor.programs()
+        except NotRunningError:
+            return 0
+        former = running.coordinator.address
+        if former == head:
+            return 0
+        if head and former.startswith("ipc://"):
+            raise CommandError("a suite of this host alone runs here: end it and its jobs with seamark down")
+        if all(program.group != "coordinator" for program in programs):
+            _wait_for_end(former)
+        _end_daemons(supervisor)
+        if head:
+            names = [lasting_name(address, running.run_directory) for address in (former, head)]
+            for instance in range(sum(program.group == "agent" for program in programs)):
+                keep_for(running.state_directory, running.node_of(instance), *names)
+        click.echo(f"left the head at {former}; the workers live on")
+    return 0
+
+
+def running_settings(supervisor: Supervisor) -> Settings:
+    """The settings with which the running daemons were started.
+
+    Raises:
+        NotRunningError: there are none.
+    """
+    try:
+        environ = psutil.Process(supervisor.pid()).environ()
+        return load(None, {**environ, "SUPERVISOR_ENABLED": "1"}, {"security.insecure": True})
+    except (psutil.NoSuchProcess, SettingsError) as error:
+        raise NotRunningError(str(error)) from None
+
+
+def _wait_for_end(coordinator: str) -> None:
+    deadline = time.monotonic() + HEAD_TIMEOUT
+    while accepts_connections(coordinator) and time.monotonic() < deadline:
+        time.sleep(POLL)
+
+
+def _end_daemons(supervisor: Supervisor) -> None:
+    """Raises CommandError if a daemon does not end."""
+    supervisord = psutil.Process(supervisor.pid())
+    daemons = supervisord.children()
+    # Without supervisord the daemons end as for a restart. If it ended them, the workers would end, too.
+    supervisord.kill()
+    deadline = time.monotonic() + END_TIMEOUT
+    while (left := [one for one in (supervisord, *daemons) if _runs(one)]) and time.monotonic() < deadline:
+        time.sleep(POLL)
+    if left:
+        raise CommandError(f"daemons do not end: {', '.join(f'{one.name()}, pid {one.pid}' for one in left)}")
+
+
+def _runs(process: psutil.Process) -> bool:
+    """Whether a process has not ended. In a container, the first process may never reap it."""
+    try:
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False

@@ -1,0 +1,111 @@
+"""What ``seamark up``, ``down`` and ``restart`` share: the daemons of this host as programs of supervisord."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import socket
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import seamarkd
+from seamark.interfaces import each_address
+from seamarkd.cli.suite.supervisor import Program
+from seamarkd.config.loading import load
+from seamarkd.config.settings import Settings
+from seamarkd.exit_codes import CONFIGURATION, FAILED
+from seamarkd.remote.errors import CommandError
+
+POLL = 0.05
+DOWN_TIMEOUT = 130.0
+"""supervisord stops agents, coordinator and lighthouse one after the other, up to 40 s each (stopwaitsecs)."""
+LOCK_TIMEOUT = 30.0
+"""Seconds that a command waits for another one that starts or stops daemons."""
+LOG_LINES = 10
+
+
+def settings_of_running(config: Path | None) -> Settings:
+    """The settings for a suite that runs. It may have been started with ``up --insecure``, so that is accepted."""
+    return load(config, os.environ, {"security.insecure": True})
+
+
+def conf_directory() -> Path:
+    """The directory of supervisord.conf: in the checkout, else in the installation."""
+    for directory in (Path(str(seamarkd.__file__)).parents[2] / "conf", Path(sys.prefix) / "share/seamark/conf"):
+        if (directory / "supervisord.conf").is_file():
+            return directory
+    raise CommandError("supervisord.conf was not found: install Seamark again", CONFIGURATION)
+
+
+@contextlib.contextmanager
+def locked_run_directory(settings: Settings) -> Iterator[Path]:
+    """The run directory, with a lock against another ``up``, ``down`` or ``restart`` at the same time.
+
+    It waits for the other command: at boot, systemd runs ``seamark up``, as often as that fails.
+
+    Raises:
+        CommandError: a directory can't be used, or another command keeps the lock.
+    """
+    try:
+        run, _, _ = settings.run_directory, settings.state_directory, settings.log_directory
+        lock = os.open(run / "suite.lock", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
+    except OSError as error:
+        raise CommandError(f"a directory can't be used: {error}", CONFIGURATION) from None
+    try:
+        deadline = time.monotonic() + LOCK_TIMEOUT
+        while not _lock(lock):
+            if time.monotonic() > deadline:
+                raise CommandError(f"another seamark up, down or restart is running in {run}: wait until it ends")
+            time.sleep(POLL)
+        yield run
+    finally:
+        os.close(lock)
+
+
+def _lock(file: int) -> bool:
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def accepts_connections(address: str) -> bool:
+    """Whether a process listens at an address, or at one of several; a wildcard is tried on loopback."""
+    if len(heads := each_address(address)) > 1:
+        return any(map(accepts_connections, heads))
+    scheme, _, place = address.partition("://")
+    try:
+        if scheme == "ipc":
+            with socket.socket(socket.AF_UNIX) as connection:
+                connection.settimeout(0.5)
+                connection.connect(place)
+        else:
+            host, _, port = place.rpartition(":")
+            host = "127.0.0.1" if host == "*" else host.removeprefix("[").removesuffix("]")
+            socket.create_connection((host, int(port)), timeout=0.5).close()
+    except (OSError, UnicodeError):  # UnicodeError: this can't be the name of a host
+        return False
+    return True
+
+
+def failure_of(program: Program, timeout: float) -> CommandError:
+    """Why a program does not run, with the end of its log; ``timeout`` is how many seconds it had."""
+    code = CONFIGURATION if program.state == "EXITED" and program.exitstatus == CONFIGURATION else FAILED
+    if program.state == "EXITED":
+        what = f"exited with code {program.exitstatus}"
+    elif program.state == "RUNNING":
+        what = f"(pid {program.pid}) crashes repeatedly, or does not answer within {timeout:g} s"
+    else:
+        return CommandError(
+            f"{program.name} is {program.state}: {program.spawnerr or 'it does not keep running'}", code
+        )
+    try:
+        lines = Path(program.log).read_text(errors="replace").splitlines()[-LOG_LINES:]
+    except OSError:
+        lines = []
+    text = "\n".join([f"{program.name} {what}; the end of {program.log}:", *(f"  {line}" for line in lines)])
+    return CommandError(text, code)

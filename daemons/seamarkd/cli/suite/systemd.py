@@ -1,0 +1,123 @@
+"""``seamark up --boot``: systemd starts the daemons at boot. root has a system unit, other users have a user unit."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import shutil
+import subprocess
+from pathlib import Path
+
+from seamarkd.cli.suite.boot_unit import quoted, unit_text
+from seamarkd.cli.suite.programs import conf_directory
+from seamarkd.cli.suite.written_files import FOREIGN, is_unchanged, remove, write
+from seamarkd.remote.errors import CommandError
+
+UNIT = "seamark.service"
+RUNS = Path("/run/systemd/system")
+"""Exists if systemd runs: sd_booted(3)."""
+LINGER = Path("/var/lib/systemd/linger")
+"""Has a file for each user whose services run without a login."""
+
+
+class BootService:
+    """The service of this user, which may not exist.
+
+    Args:
+        home: the user's home directory.
+    """
+
+    def __init__(self, home: Path) -> None:
+        self.is_system = os.geteuid() == 0
+        directory = Path("/etc/systemd/system") if self.is_system else home / ".config/systemd/user"
+        self.unit = directory / UNIT
+        self._scope = [] if self.is_system else ["--user"]
+        self._mark = f"\nEnvironment={quoted(f'HOME={home}')}\n"
+
+    @property
+    def installed(self) -> bool:
+        """Whether Seamark wrote the unit, for this home directory: root may use several."""
+        return is_unchanged(self.unit) and self._mark in self.unit.read_text()
+
+    def install(self, command: Path, settings: Path) -> list[str]:
+        """Makes systemd start the daemons at boot; returns what the user should know."""
+        if not _systemd_runs():
+            return ["this host has no systemd, so it will not rejoin the suite after a reboot"]
+        was_installed = self.installed
+        template = (conf_directory() / "systemd" / UNIT).read_text()
+        text = unit_text(template, command, settings, os.environ, system=self.is_system)
+        try:
+            if (self.unit.exists() and not self.installed) or not write(self.unit, text):
+                return [f"{self.unit} {FOREIGN}: make it run {command} up at boot"]
+            self._systemctl("daemon-reload")
+            self._systemctl("enable", UNIT)
+        except (OSError, CommandError) as error:
+            if not was_installed:
+                remove(self.unit)  # otherwise it may be another host's with the same home directory
+            return [f"this host will not rejoin the suite after a reboot: {error}"]
+        if self._runs_without_login():
+            return [f"starts at boot: {self.unit}"]
+        return [
+            f"installed: {self.unit}",
+            "this host will not rejoin the suite after a reboot before you run this on it: "
+            f"loginctl enable-linger {_user_name()}",
+        ]
+
+    def start(self) -> bool:
+        """Starts the daemons as part of the service, or makes them follow changed settings.
+
+        Returns:
+            False if the service can't have them: it does not exist, or would end with this login.
+
+        Raises:
+            CommandError: they do not start; with the end of the service's log.
+        """
+        if not (_systemd_runs() and self.installed and self._runs_without_login()):
+            return False
+        try:
+            self._systemctl("reload-or-restart", UNIT)
+        except CommandError as error:
+            log = self._run("journalctl", "--unit" if self.is_system else "--user-unit", UNIT, "-n10", "-ocat")
+            if self._run("systemctl", *self._scope, "is-active", UNIT).returncode:
+                # Otherwise systemd would try again every ten seconds.
+                self._run("systemctl", *self._scope, "stop", UNIT)
+            raise CommandError(f"{error}\n{log.stdout}".rstrip()) from None
+        return True
+
+    def remove(self, *, stop: bool) -> list[str]:
+        """Removes the unit; returns what the user should know.
+
+        Args:
+            stop: also end the service, with all daemons and workers of this host.
+        """
+        if not self.installed:
+            return [f"{self.unit} {FOREIGN}"] if self.unit.exists() else []
+        self._run("systemctl", *self._scope, "disable", *(["--now"] if stop else []), UNIT)
+        remove(self.unit)
+        self._run("systemctl", *self._scope, "daemon-reload")
+        return [f"removed: {self.unit}"]
+
+    def _runs_without_login(self) -> bool:
+        return self.is_system or (LINGER / _user_name()).exists()
+
+    def _systemctl(self, *arguments: str) -> None:
+        done = self._run("systemctl", *self._scope, *arguments)
+        if done.returncode:
+            raise CommandError(f"systemctl {' '.join([*self._scope, *arguments])} failed: {done.stderr.strip()}")
+
+    def _run(self, *command: str) -> subprocess.CompletedProcess[str]:
+        # Without it, systemctl does not find the manager of a user.
+        session = {} if self.is_system else {"XDG_RUNTIME_DIR": f"/run/user/{os.geteuid()}"}
+        environment = os.environ | session
+        try:
+            return subprocess.run(command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+        except FileNotFoundError as error:
+            return subprocess.CompletedProcess(command, 127, "", str(error))
+
+
+def _systemd_runs() -> bool:
+    return RUNS.is_dir() and shutil.which("systemctl") is not None
+
+
+def _user_name() -> str:
+    return pwd.getpwuid(os.geteuid()).pw_name

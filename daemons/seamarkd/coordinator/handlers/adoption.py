@@ -1,0 +1,195 @@
+"""What becomes of a job after the coordinator was restored from a copy: pure rules.
+
+The copy may be older than the end of one job and the start of another, so the nodes decide what runs. A job is taken
+over only if all that they say fits together. Otherwise it is left alone, because a wrong roster would end its ranks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Set
+from typing import Literal, NamedTuple
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from seamark.protocol.messages import Incident, Roster
+from seamark.shortening import listed
+from seamarkd.coordinator.model.job import JobRecord, without_environment
+from seamarkd.coordinator.shards.records import SavedShards
+
+SETTLE_TIME = 10.0
+"""Seconds that all nodes have to find a restored coordinator. Before that, it takes over no job."""
+PATIENCE = 30.0
+"""Seconds after which a job that runs is taken over without the nodes that are still missing."""
+ABSENCE_PATIENCE = 300.0
+"""Seconds after which a job that no node has told of counts as ended, although nodes are missing."""
+ENDED_UNSEEN = "no node has it any more"
+"""Start of the result of a job whose end the copy does not have."""
+
+
+class OpenJob(Struct):
+    """A job that is not decided yet, or left alone.
+
+    ``record``, ``incidents`` and ``shards`` are those of the copy, if it has the job.
+    """
+
+    since: float
+    record: JobRecord | None = None
+    incidents: list[Incident] = field(default_factory=list)
+    shards: SavedShards | None = None
+    rosters: dict[str, Roster] = field(default_factory=dict)
+    """By node: what its agent has told."""
+    mute: dict[str, set[str]] = field(default_factory=dict)
+    """By node: members whose agent can't tell the roster."""
+    user: str = ""
+    left_alone: str = ""
+    """Why the coordinator does not control this job."""
+
+
+class Decision(NamedTuple):
+    """What becomes of the job, and why, as a part of a sentence."""
+
+    kind: Literal["wait", "adopt", "ended", "leave"]
+    why: str = ""
+
+
+def newest_roster(job: OpenJob) -> Roster | None:
+    """The latest roster that a node has; None if no node has one."""
+    return max(job.rosters.values(), key=lambda one: (one.generation, one.placement), default=None)
+
+
+def decide(job: OpenJob, heard: Set[str], waited: float) -> Decision:
+    """What becomes of the job.
+
+    Args:
+        job: what the copy and the nodes say about it.
+        heard: the nodes that have told all their jobs.
+        waited: seconds since the coordinator began to ask, or since the first node told of the job if that was later.
+    """
+    if waited < SETTLE_TIME:
+        return Decision("wait", "asks the nodes whether it runs")
+    newest = newest_roster(job)
+    missing = sorted(_nodes_of(newest, job.record) - heard)
+    runs = bool(present_members(job))
+    if (missing or not heard) and waited < (PATIENCE if runs else ABSENCE_PATIENCE):
+        hint = "" if runs else ". If that can't happen, cancel the job and submit it again"
+        return Decision("wait", f"waits to hear from {listed(missing) or 'the nodes'}{hint}")
+    if not runs:
+        return Decision("ended", f", and {listed(missing)} did not answer" if missing else "")
+    if newest is None or job.mute:
+        return Decision("leave", f"the agent of {listed(sorted(job.mute))} is too old to tell which ranks it has")
+    if any((one.submission, one.generation) != (newest.submission, newest.generation) for one in job.rosters.values()):
+        return Decision("leave", f"{listed(sorted(job.rosters))} have different states of it")
+    places = {slot.member: slot.node for slot in newest.slots}
+    if any(places.get(member) != node for node, one in job.rosters.items() for member in one.present):
+        return Decision("leave", f"some of its ranks run on other nodes than {listed(sorted(job.rosters))} agree on")
+    if any(one.spec != newest.spec for one in job.rosters.values()):
+        return Decision("leave", f"{listed(sorted(job.rosters))} have different programs for it")
+    if newest.policy == "min-healthy" and _gone(job, newest):
+        return Decision("leave", "it is not known which of its ranks have finished and which have failed")
+    return Decision("adopt")
+
+
+def _nodes_of(newest: Roster | None, record: JobRecord | None) -> set[str]:
+    if newest is not None:
+        return {slot.node for slot in newest.slots} | {newest.store_node} - {""}
+    return {slot.node for slot in record.slots} | {record.store_node} - {""} if record is not None else set()
+
+
+def _gone(job: OpenJob, newest: Roster) -> list[str]:
+    """Members without a worker on a node that knows the job. They have ended, and were not replaced."""
+    present = present_members(job)
+    return [slot.member for slot in newest.slots if slot.node in job.rosters and slot.member not in present]
+
+
+def present_members(job: OpenJob) -> set[str]:
+    """The members that have a worker, as far as the nodes have told."""
+    return {member for roster in job.rosters.values() for member in roster.present}.union(*job.mute.values())
+
+
+def assigned_gpus(job: OpenJob) -> dict[str, list[str]]:
+    """The job's GPUs by node. Each node is believed about its own, because an older agent tells none at all."""
+    known = newest_roster(job) or job.record
+    told = {node: roster.gpus[node] for node, roster in job.rosters.items() if node in roster.gpus}
+    return (known.gpus if known is not None else {}) | told
+
+
+def adopted(job: OpenJob, now: float) -> JobRecord:
+    """The record with which the coordinator goes on. A rank that has ended without a replacement has finished.
+
+    The program of a job that the copy has is that of the copy. Another job runs only on the nodes that told of it: a
+    node's key does not allow to start programs on other nodes.
+    """
+    newest = newest_roster(job)
+    if newest is None:
+        assert job.record is not None
+        return replace(job.record, unconfirmed=False)
+    known = job.record if job.record is not None and job.record.submission == newest.submission else None
+    if known is None:
+        known = JobRecord(
+            spec=newest.spec,
+            state="RUNNING",
+            generation=newest.generation,
+            iteration=newest.base_iteration,
+            restarts=0,
+            process_restarts=0,
+            result="",
+            slots=[],
+            store=newest.store,
+            master_addr="",
+            master_port=0,
+            log_tail=[],
+            submission=newest.submission,
+            submitted_at=now,
+            # Restarts that the old coordinator had charged.
+            spent=[now] * max(0, newest.spec.max_restarts - newest.allowance),
+            user=job.user,
+            only_on=sorted(job.rosters),
+        )
+    same_processes = known.generation == newest.generation
+    return replace(
+        known,
+        state="RUNNING",
+        outcome="FAILED",
+        result="",
+        provisional_result="",
+        generation=newest.generation,
+        placement=newest.placement,
+        iteration=max(known.iteration, newest.base_iteration),
+        slots=newest.slots,
+        gpus=assigned_gpus(job),
+        store=newest.store,
+        store_node=newest.store_node,
+        master_addr=newest.master_addr,
+        master_port=newest.master_port,
+        most_ranks=max(known.most_ranks if same_processes else 0, len(newest.slots)),
+        finished=_gone(job, newest),
+        discarded=known.discarded if same_processes else [],
+        failed=known.failed if same_processes else [],
+        state_text=newest.state or known.state_text,
+        former_nodes=sorted(set(known.former_nodes) - {slot.node for slot in newest.slots}),
+        unconfirmed=False,
+    )
+
+
+def ended_unseen(record: JobRecord, why: str, now: float, leftovers: Set[str]) -> JobRecord:
+    """The final record of a job that no node has. ``leftovers`` are nodes that may have a keeper or a store of it."""
+    what = (
+        "it waited when the copy was made from which the coordinator was restored, and may have run since"
+        if record.state == "PENDING"
+        else "it ended after the copy was made from which the coordinator was restored, or was lost with its nodes"
+    )
+    result = f"{ENDED_UNSEEN}{why}: {what}. If it has not done its work, submit it again"
+    return replace(
+        record,
+        spec=without_environment(record.spec),
+        state="FAILED",
+        outcome="FAILED",
+        result=result,
+        ended_at=now,
+        slots=[],
+        former_nodes=sorted(leftovers),
+        # Its directory may have newer records than the copy.
+        books="",
+        unconfirmed=False,
+    )

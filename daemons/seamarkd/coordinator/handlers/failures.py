@@ -1,0 +1,194 @@
+"""Handles workers that have ended and nodes that are lost: asks the policy, and carries out its verdict.
+
+``policy.py`` has the table. Restarts are charged to the job's budget here.
+"""
+
+from __future__ import annotations
+
+import math
+
+from seamark.protocol.messages import WorkerExited
+from seamarkd.common.worker_exits import ABORT_EXIT_CODE, UNKNOWN_STATUS, failure
+from seamarkd.coordinator.handlers.lifecycle import Lifecycle
+from seamarkd.coordinator.handlers.shard_requests import ShardRequests
+from seamarkd.coordinator.model.cluster import Cluster
+from seamarkd.coordinator.model.effects import Effect, persist
+from seamarkd.coordinator.model.job import Job, has_progressed, job_health, success, unwrapped
+from seamarkd.coordinator.model.policy import PolicyEvent, decide
+
+
+class Failures:
+    """Decides what follows from the end of a worker or the loss of a node."""
+
+    def __init__(self, cluster: Cluster, shards: ShardRequests, lifecycle: Lifecycle) -> None:
+        self._cluster = cluster
+        self._shards = shards
+        self._lifecycle = lifecycle
+
+    def worker_ended(self, now: float, job: Job, report: WorkerExited) -> list[Effect]:
+        """A worker of the present generation has ended on its own."""
+        rank = report.member.rpartition("/")[2]
+        # On a draining node, exit code 0 may only mean that the worker was asked to end.
+        nothing_left = job.spec.independent and job.shards is not None and job.shards.finished
+        ended_well = report.completed and report.status in (0, UNKNOWN_STATUS)
+        if ended_well or (nothing_left and report.status == 0):
+            job.finished.add(report.member)
+            return self._apply_policy(now, job, "worker-finished", "")
+        job.log_tail = report.log_tail
+        if report.discarded:
+            job.discarded.add(report.member)
+            why = f"the job's rank assignment discarded rank {rank}"
+            return self._apply_policy(now, job, "worker-discarded", why)
+        how = failure(report.status, report.log_tail, oom_kill=report.oom_kill)
+        if report.status == ABORT_EXIT_CODE:
+            result = f"rank {rank} {how}: the job was aborted (RestartAbort)"
+            return self._lifecycle.end(now, job, "ABORTED", result)
+        if report.replacement:
+            job.budget.spend(now)
+            job.process_restarts += report.charged
+            process = job.processes.get(report.member)
+            if process is None or process.incarnation != report.replacement:
+                # Otherwise this report is late, and the replacement runs already.
+                job.sentence = f"rank {rank} {how}; a replacement joins"
+            # Independent ranks each meet a mistake of the script alone. With the wrapper, the other ranks go on.
+            if job.spec.independent and not has_progressed(job):
+                hopeless = job.startup_failures.replaced(now, report.member, report.status, report.log_tail)
+                if hopeless:
+                    return self._lifecycle.end(now, job, "FAILED", f"rank {rank} {how}, {hopeless}")
+            return [persist(job)]
+        if report.drains:
+            node = next(slot.node for slot in job.slots if slot.member == report.member)
+            return self.node_lost(now, job, node, drains=report.drains)
+        job.failed.add(report.member)
+        if not has_progressed(job):
+            hopeless = job.startup_failures.failed(now, report.status, report.log_tail)
+            if hopeless:
+                return self._lifecycle.end(now, job, "FAILED", f"rank {rank} {how}, {hopeless}")
+        return self._apply_policy(now, job, "worker-failed", f"rank {rank} {how}")
+
+    def progressed(self, now: float, job: Job, at: float = math.inf) -> list[Effect]:
+        """Forgets restarts before durable progress, which was made ``at`` this time or now, and tells the nodes."""
+        if job.budget.renew(at) and job.state == "RUNNING":
+            return self._cluster.to_nodes(job, self._cluster.roster(now, job))
+        return []
+
+    def charged_restart(self, now: float, job: Job, why: str, *, notice: str = "") -> list[Effect]:
+        """Restarts all workers and charges ``--max-restarts``. The job ends when no restart is left."""
+        if job.budget.spend(now):
+            job.process_restarts += 1
+            job.notice = notice or job.notice
+            return self._lifecycle.restart(now, job, f"{why}; all workers are restarted")
+        match job.spec.max_restarts:
+            case 0:
+                tried = "--max-restarts 0 allows no restart"
+            case 1:
+                tried = "the 1 restart of --max-restarts is used up"
+            case most:
+                tried = f"the {most} restarts of --max-restarts are used up"
+        return self.end_unless_checkpointed(now, job, f"{why}, and {tried}")
+
+    def start_interrupted(self, now: float, job: Job, why: str) -> list[Effect]:
+        """An unexpected exception of a daemon concerns this job. A job that runs or stops does not depend on it."""
+        if job.state == "STARTING" and job.generation > 0:
+            # The job has started before, so another try may succeed.
+            return self.charged_restart(now, job, why)
+        # The ranks of a new job have not met yet. Without a wrapper they never do, so only the time can tell.
+        is_new = job.generation == 0 and job.iteration < 0 and not job.last_step_at
+        is_new = is_new and now + self._cluster.unix_offset < job.placed_at + job.spec.start_timeout
+        starts = {"PENDING": True, "STARTING": True, "RUNNING": is_new}
+        starts["RESTARTING"] = not job.nodes_to_stop and not job.restart_at
+        return self._lifecycle.end(now, job, "FAILED", why) if starts.get(job.state) else []
+
+    def end_unless_checkpointed(self, now: float, job: Job, result: str) -> list[Effect]:
+        """Ends the job with this result, unless its nodes find a new checkpoint.
+
+        The workers are stopped first, and then the nodes look for one.
+        """
+        if not job.spec.max_restarts or not job.spec.checkpoint_dir:
+            return self._lifecycle.end(now, job, "FAILED", result)
+        job.provisional_result = result
+        return self._lifecycle.restart(now, job, f"{result}; ends, unless there is a new checkpoint")
+
+    def node_lost(
+        self, now: float, job: Job, node: str, drains: str = "", *, cut_off: str = "", charged: bool = True
+    ) -> list[Effect]:
+        """A node of the job is lost, or will be because it ``drains`` for this reason.
+
+        ``cut_off`` is a sentence about a node that lives, but can't reach the others. ``charged`` tells whether a
+        restart of all workers counts for ``--max-restarts``; that after ``cut_off`` does not.
+        """
+        if job.state == "STARTING" and node not in self._cluster.nodes and now < self._cluster.settles_at:
+            # This coordinator has just started, and the node's agent may not have found it yet.
+            return []
+        members = {slot.member for slot in job.slots if slot.node == node} - job.finished - job.failed
+        known = self._cluster.nodes.get(node)
+        draining = drains or (known.draining if known is not None else "")
+        effects: list[Effect] = []
+        if not drains:
+            for member in members:
+                if member in job.processes:
+                    job.processes[member].alive = False
+            effects = self._shards.node_lost(now, job, node, draining)
+        # Otherwise only one of its workers has ended. The others may still complete shards.
+        why = cut_off or (f"node {node} drains: {draining}" if draining else f"node {node} is lost")
+        if not draining and not cut_off:
+            # If the node is back at once, it introduces itself.
+            self._cluster.nodes.pop(node, None)
+        charged = charged and not draining and not cut_off
+        return [*effects, *self._without_node(now, job, node, members, why, charged=charged)]
+
+    def host_rebooted(self, now: float, job: Job, node: str) -> list[Effect]:
+        """The node is back without the job's processes. The job is not charged for the power loss of its host."""
+        if job.spec.policy != "min-healthy":
+            return self.node_lost(now, job, node, charged=False)
+        if job.state != "RUNNING":
+            return []
+        # The lighthouse may have restarted too. Then it does not tell the other ranks to go on without this node.
+        return self._lifecycle.restart(now, job, f"node {node} has rebooted; all workers are restarted")
+
+    def _without_node(
+        self, now: float, job: Job, node: str, members: set[str], why: str, *, charged: bool
+    ) -> list[Effect]:
+        if not members or job.state not in ("STARTING", "RUNNING"):
+            return []
+        job.former_nodes.add(node)
+        job.failed |= members
+        health = job_health(job)
+        if job.completed and (health.workers_running == 0 or health.policy != "replace"):
+            # The function has returned on all ranks, and no rank is left that may call another one.
+            job.failed -= members
+            job.finished |= members
+            return self._apply_policy(now, job, "worker-finished", "")
+        if decide("node-lost", health) in ("fill", "go-on"):
+            # The members lose their slots even without a replacement. Workers that come back with the node are stopped.
+            job.slots = [slot for slot in job.slots if slot.node != node]
+            job.failed -= members
+            for member in members:
+                if member in job.processes and not job.processes[member].alive:
+                    del job.processes[member]
+        return self._apply_policy(now, job, "node-lost", why, charged=charged)
+
+    def _apply_policy(
+        self, now: float, job: Job, event: PolicyEvent, why: str, *, charged: bool = True
+    ) -> list[Effect]:
+        """Asks the policy about an event and carries out its verdict. ``why`` describes the event to the user."""
+        health = job_health(job)
+        match decide(event, health):
+            case "succeed":
+                done = job.shards is None or job.shards.complete
+                return self._lifecycle.end(now, job, "SUCCEEDED" if done else "FAILED", success(job))
+            case "fail":
+                left = len(job.slots) - len(job.discarded)
+                result = f"{why}: {left} ranks are left, fewer than {job.spec.min_ranks}"
+                return self._lifecycle.end(now, job, "FAILED", result)
+            case "fill":
+                return self._lifecycle.fill(now, job, why)
+            case "restart":
+                if job.spec.policy == "min-healthy":
+                    why += f"; {health.groups_healthy} worker groups are well, fewer than {health.groups_needed}"
+                if charged and not self._cluster.drains(job):
+                    return self.charged_restart(now, job, why, notice=unwrapped(job))
+                return self._lifecycle.restart(now, job, f"{why}; all workers are restarted")
+            case _:
+                job.sentence = f"{why}; {health.groups_healthy} worker groups go on" if why else job.sentence
+                return [persist(job)]

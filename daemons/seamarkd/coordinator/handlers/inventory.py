@@ -1,0 +1,335 @@
+"""After the coordinator was restored from a copy: asks the nodes which jobs run, and gives each job a state.
+
+Jobs that are not decided yet, or left alone, are not among the cluster's jobs, so no other part acts on them. Their
+slots are reserved. Reports about undecided jobs get no acknowledgement, so the agents repeat them until the job is
+taken over. ``adoption.py`` has the rules.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
+
+from seamark.protocol.messages import (
+    Acknowledged,
+    DecisionsRequest,
+    FollowJob,
+    Incident,
+    IncidentsRequest,
+    JobStatus,
+    ListLogs,
+    Message,
+    ReadLog,
+    Refused,
+    Roster,
+    SignalJob,
+    SnapshotRequest,
+    StopJob,
+    StopWorkers,
+    WorkerExited,
+    WorkerStarted,
+)
+from seamarkd.common.effects import Send
+from seamarkd.coordinator.handlers.adoption import (
+    ENDED_UNSEEN,
+    SETTLE_TIME,
+    OpenJob,
+    adopted,
+    assigned_gpus,
+    decide,
+    ended_unseen,
+    newest_roster,
+    present_members,
+)
+from seamarkd.coordinator.handlers.lifecycle import Lifecycle
+from seamarkd.coordinator.handlers.nodes import Nodes
+from seamarkd.coordinator.model.cluster import STOP_GRACE, Cluster
+from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
+from seamarkd.coordinator.model.gpus import uses_of
+from seamarkd.coordinator.model.job import ENDED, Job, JobRecord, status
+from seamarkd.coordinator.shards.records import SavedShards
+
+log = logging.getLogger(__name__)
+
+OF_USERS = (DecisionsRequest, FollowJob, IncidentsRequest, ListLogs, ReadLog, SignalJob, StopJob)
+
+TakeOver = Callable[[float, JobRecord, list[Incident], SavedShards | None], Job]
+"""Adds a job to the cluster's jobs, as after any restart of the coordinator."""
+
+
+class Inventory:
+    """The jobs that a restored coordinator has to ask about.
+
+    Args:
+        cluster: the shared state.
+        nodes: introduces nodes again when their job was taken over.
+        lifecycle: ends a job that a user cancels.
+        take_over: adds a job to the cluster's.
+    """
+
+    def __init__(self, cluster: Cluster, nodes: Nodes, lifecycle: Lifecycle, take_over: TakeOver) -> None:
+        self._cluster = cluster
+        self._nodes = nodes
+        self._lifecycle = lifecycle
+        self._take_over = take_over
+        self._began, self._is_first = 0.0, False
+        self.jobs: dict[str, OpenJob] = {}
+        self._ended_in_copy: set[str] = set()
+        """Submissions that had ended in the copy. A newer job may have their name."""
+        self._unseen: dict[str, OpenJob] = {}
+        """Jobs that count as ended because no node had them. A node may still come with one."""
+
+    def begin(self, now: float, *, first: bool = True) -> None:
+        """The database was once a copy: from now on, nodes are asked for their jobs.
+
+        ``first``: no coordinator has asked yet. Later ones take new jobs at once.
+        """
+        self._cluster.asks_for_jobs = True
+        self._began, self._is_first = now, first
+
+    def keep(self, now: float, record: JobRecord, incidents: list[Incident]) -> None:
+        """Keeps a job of the copy until it is decided."""
+        if record.state in ENDED:
+            self._ended_in_copy.add(record.submission)
+            return
+        self._put(record.spec.name, OpenJob(now, record, incidents, user=record.user))
+
+    # --- what the nodes tell ---------------------------------------------------------------------------------
+
+    def has_asked(self, node: str) -> bool:
+        """Whether this node was asked for its jobs and has not told all yet. No other node may send a roster."""
+        known = self._cluster.nodes.get(node)
+        return self._cluster.asks_for_jobs and known is not None and not known.told_jobs
+
+    def told(self, now: float, route: bytes, roster: Roster) -> list[Effect]:
+        """An agent tells a job of its node."""
+        node = self._cluster.node_at(route)
+        if node is None or not self.has_asked(node):
+            return []
+        user = self._cluster.nodes[node].user
+        known = self._cluster.jobs.get(roster.job)
+        if known is not None and not self._is_news(known, roster):
+            return self._end_other_ranks(known, node, roster)
+        job = self.jobs.get(roster.job) or self._unknown(now, known, roster, user)
+        if job.user == user:
+            job.rosters[node] = roster
+            job.mute.pop(node, None)  # the agent was upgraded
+            self._put(roster.job, job)
+        return []
+
+    def _is_news(self, known: Job, roster: Roster) -> bool:
+        """Whether a node runs a job that does not run as far as the copy tells."""
+        if not roster.present:
+            return False
+        if known.state == "PENDING":
+            return roster.submission == known.submission
+        if known.state not in ENDED:
+            return False
+        return known.result.startswith(ENDED_UNSEEN) or (
+            roster.submission != known.submission and known.submission in self._ended_in_copy
+        )
+
+    def _unknown(self, now: float, known: Job | None, roster: Roster, user: str) -> OpenJob:
+        """A job of which a node is the first to tell, with what the copy has of it."""
+        unseen = self._unseen.pop(roster.job, None)
+        if unseen is not None and unseen.record is not None and unseen.record.submission == roster.submission:
+            unseen.since = now
+            return unseen
+        if known is not None and known.state == "PENDING":
+            del self._cluster.jobs[roster.job]
+            return OpenJob(now, persist(known).record, user=user)
+        return OpenJob(now, user=user)
+
+    def _end_other_ranks(self, known: Job, node: str, roster: Roster) -> list[Effect]:
+        """A node that was away has ranks of a job that runs elsewhere or was submitted again. No rank may run twice."""
+        same = (roster.submission, roster.generation) == (known.submission, known.generation)
+        has_place = known.state not in ENDED and any(slot.node == node for slot in known.slots)
+        if same or not roster.present or has_place:
+            # A node with a place in the job gets the present roster, and ends older ranks by itself.
+            return []
+        return self._cluster.stop_leftovers(known, node)
+
+    def _started(self, now: float, route: bytes, report: WorkerStarted) -> None:
+        """An agent of an older release tells no rosters, but repeats which workers run."""
+        node = self._cluster.node_at(route)
+        if node is None or not self._cluster.has_told(now, node) or self._cluster.nodes[node].told_jobs:
+            return
+        job = self.jobs.get(report.job) or OpenJob(now, user=self._cluster.nodes[node].user)
+        job.mute.setdefault(node, set()).add(report.member)
+        self._put(report.job, job)
+
+    # --- what others ask -------------------------------------------------------------------------------------
+
+    def concerns(self, now: float, message: Message, name: str) -> bool:
+        """Whether a message about the job with this name is for ``handle``.
+
+        A job that has ended in the copy may run again: a command that follows it must not get the earlier result.
+        """
+        if isinstance(message, Roster) or not name:
+            return False
+        if name in self.jobs:
+            return True
+        known = self._cluster.jobs.get(name)
+        return self.asks(now) and (known is None or (known.state in ENDED and isinstance(message, FollowJob | StopJob)))
+
+    def asks(self, now: float) -> bool:
+        """Whether any job may still turn up, so that no new one begins."""
+        return self._is_first and now < self._began + SETTLE_TIME
+
+    def handle(self, now: float, route: bytes, message: Any) -> list[Effect]:
+        """Answers a message about such a job. A sender without an answer asks again."""
+        if isinstance(message, WorkerStarted):
+            self._started(now, route, message)
+        job = self.jobs.get(message.job)
+        if job is None:
+            return []
+        match message:
+            case StopJob():
+                return self._stop(now, route, job, message)
+            case FollowJob():
+                return [Send(route, self._status(now, message.job, job, message.request))]
+            case DecisionsRequest() | IncidentsRequest() | ListLogs() | ReadLog() | SignalJob() if job.left_alone:
+                why = f"the coordinator does not control job {message.job}: {job.left_alone}"
+                return [Send(route, Refused(message.request, "BAD_REQUEST", why))]
+            case WorkerStarted() | WorkerExited() if job.left_alone:
+                if isinstance(message, WorkerExited) and not message.replacement:
+                    self._exited(message.job, job, message.member)
+                return [Send(route, Acknowledged(message.request))]
+        return []
+
+    def _exited(self, name: str, job: OpenJob, member: str) -> None:
+        """A rank of a job that is left alone has ended."""
+        for node, roster in job.rosters.items():
+            job.rosters[node] = replace(roster, present=[one for one in roster.present if one != member])
+        for members in job.mute.values():
+            members.discard(member)
+        self._put(name, job)
+
+    def _stop(self, now: float, route: bytes, job: OpenJob, request: StopJob) -> list[Effect]:
+        """A user ends a job that may run on its nodes."""
+        if newest_roster(job) is None and job.record is None:
+            order = StopWorkers(0, request.job, 0, STOP_GRACE, final=True)
+            stops = [effect for node in job.mute for effect in self._cluster.to_node(node, order)]
+            return [*stops, Send(route, self._status(now, request.job, job, request.request))]
+        taken = self._take(now, request.job, job, replace(adopted(job, now), state="RUNNING"))
+        taken.former_nodes |= job.rosters.keys() | job.mute.keys()
+        ended = self._lifecycle.end(now, taken, "CANCELLED", f"stopped: {request.reason}")
+        return [*ended, Send(route, status(taken, now, request.request))]
+
+    def foreign(self, guest: str, message: Message) -> bool:
+        """Whether a request of a guest of a shared suite is about another user's job."""
+        job = self.jobs.get(getattr(message, "job", ""))
+        return job is not None and isinstance(message, OF_USERS) and job.user != guest
+
+    def statuses(self, now: float) -> list[JobStatus]:
+        """The jobs for ``seamark status``."""
+        return [replace(self._status(now, name, job, 0), log_tail=[]) for name, job in self.jobs.items()]
+
+    def _status(self, now: float, name: str, job: OpenJob, request: int) -> JobStatus:
+        present = present_members(job)
+        places = newest_roster(job) or job.record
+        sentence = decide(job, self._heard(now), self._waited(now, job)).why
+        notice = ""
+        if job.left_alone:
+            sentence = f"runs without the coordinator, which was restored from a copy: {job.left_alone}"
+            notice = f"{sentence}. No rank is replaced after a fault. To end it: seamark cancel {name}"
+        return JobStatus(
+            request=request,
+            job=name,
+            state="RUNNING",
+            generation=max(places.generation, 0) if places else 0,
+            iteration=-1,
+            alive=len(present),
+            world_size=len(places.slots) if places else len(present),
+            restarts=0,
+            process_restarts=0,
+            step=0,
+            pids={},
+            sentence=sentence,
+            notice=notice,
+            result="",
+            log_tail=[],
+            incidents=0,
+            running_for=max(0.0, now - job.since),
+        )
+
+    # --- decisions -------------------------------------------------------------------------------------------
+
+    def tick(self, now: float) -> list[Effect]:
+        """Decides the jobs about which enough is known."""
+        effects: list[Effect] = []
+        for name, job in list(self.jobs.items()):
+            decision = decide(job, self._heard(now), self._waited(now, job))
+            if decision.kind == "leave" and decision.why != job.left_alone:
+                job.left_alone = decision.why
+                log.error("the job is left alone: %s", decision.why, extra={"job": name})
+            elif decision.kind == "adopt":
+                effects += self._adopt(now, name, job)
+            elif decision.kind == "ended":
+                effects += self._end(now, name, job, decision.why)
+        return effects
+
+    def _heard(self, now: float) -> set[str]:
+        return {node for node in self._cluster.nodes if self._cluster.has_told(now, node)}
+
+    def _waited(self, now: float, job: OpenJob) -> float:
+        return now - max(self._began, job.since)
+
+    def _take(self, now: float, name: str, job: OpenJob, record: JobRecord) -> Job:
+        """Hands a decided job over to the other parts of the coordinator."""
+        del self.jobs[name]
+        self._reserve(name)
+        known = job.record is not None and job.record.submission == record.submission
+        return self._take_over(now, record, job.incidents if known else [], job.shards if known else None)
+
+    def _adopt(self, now: float, name: str, job: OpenJob) -> list[Effect]:
+        taken = self._take(now, name, job, adopted(job, now))
+        known = job.record is not None and job.record.submission == taken.submission
+        log.info("the nodes run this job, and the coordinator goes on with it", extra={"job": name, "in_copy": known})
+        # The nodes report their workers when they introduce themselves, and get the roster.
+        self._nodes.ask_again({slot.node for slot in taken.slots} | {taken.store_node})
+        ask = ToLighthouse(SnapshotRequest(self._cluster.next_request(), name))
+        return [persist(taken, fresh=not known), *self._cluster.announce(now, taken), ask]
+
+    def _end(self, now: float, name: str, job: OpenJob, why: str) -> list[Effect]:
+        if newest_roster(job) is None and job.record is None:
+            del self.jobs[name]
+            self._reserve(name)
+            return []
+        record = job.record or adopted(job, now)
+        if job.record is not None:
+            self._unseen[name] = OpenJob(now, job.record, job.incidents, job.shards, user=job.user)
+        job.shards = None
+        ended = self._take(now, name, job, ended_unseen(record, why, now, job.rosters.keys()))
+        log.warning("no node has this job, so it has ended", extra={"job": name})
+        # A keeper or a TCPStore may be left.
+        stops = [effect for node in sorted(job.rosters) for effect in self._cluster.stop_leftovers(ended, node)]
+        return [persist(ended), *stops]
+
+    # --- slots -----------------------------------------------------------------------------------------------
+
+    def _put(self, name: str, job: OpenJob) -> None:
+        self.jobs[name] = job
+        self._reserve(name)
+
+    def _reserve(self, name: str) -> None:
+        """Keeps the slots and GPUs of a job from others while it is open."""
+        job = self.jobs.get(name)
+        places: dict[str, int] = {}
+        self._cluster.reserved_gpus.pop(name, None)
+        if job is not None:
+            known = newest_roster(job) or job.record
+            if known is not None:
+                uses = uses_of(self._cluster, known.spec, known.slots, assigned_gpus(job))
+                self._cluster.reserved_gpus[name] = list(uses)
+                for slot in known.slots:
+                    places[slot.node] = places.get(slot.node, 0) + 1
+            for node, members in job.mute.items():
+                places[node] = max(places.get(node, 0), len(members))
+        if places:
+            self._cluster.reserved[name] = places
+        else:
+            self._cluster.reserved.pop(name, None)

@@ -1,0 +1,375 @@
+"""The states of a job: which transitions exist, and what the coordinator does at each of them.
+
+``TRANSITIONS`` lists every change of state. ``change_state`` is the only function that sets ``Job.state``. A job that
+stops or restarts waits until each of its nodes has stopped its workers, or has run out of time.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Literal
+
+from msgspec.structs import replace
+
+from seamark.failures.backoff import SHORT_LIFE, pause
+from seamark.protocol.messages import JobEnded, PrepareJob, StopWorkers, StoreAddress, StoreReady, WorkersStopped
+from seamark.shortening import listed
+from seamarkd.common.worker_exits import PREEMPTION_GRACE
+from seamarkd.coordinator.handlers.job_details import in_use, out_of_use
+from seamarkd.coordinator.handlers.node_history import NodeHistory
+from seamarkd.coordinator.handlers.shard_requests import ShardRequests
+from seamarkd.coordinator.model.cluster import NODE_SILENT, STOP_GRACE, SUSPENDED, UNHEARD, Cluster
+from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
+from seamarkd.coordinator.model.gpus import assign
+from seamarkd.coordinator.model.job import (
+    ENDED,
+    Job,
+    State,
+    dataset_status,
+    job_health,
+    slots_by_node,
+    success,
+    take_store,
+    without_environment,
+)
+from seamarkd.coordinator.model.placement import fill, place, waits_for
+from seamarkd.coordinator.model.policy import decide
+from seamarkd.runtime.unexpected import concerning
+
+log = logging.getLogger(__name__)
+
+Event = Literal[
+    "placed",
+    "no-room",
+    "all-started",
+    "restart",
+    "end",
+    "suspend",
+    "suspended",
+    "succeeded",
+    "failed",
+    "aborted",
+    "cancelled",
+]
+
+TRANSITIONS: dict[State, dict[Event, State]] = {
+    "PENDING": {"placed": "STARTING", "end": "STOPPING"},
+    "STARTING": {"all-started": "RUNNING", "restart": "RESTARTING", "suspend": "STOPPING", "end": "STOPPING"},
+    "RUNNING": {"restart": "RESTARTING", "suspend": "STOPPING", "end": "STOPPING"},
+    "RESTARTING": {"placed": "STARTING", "no-room": "PENDING", "suspend": "STOPPING", "end": "STOPPING"},
+    "STOPPING": {
+        "end": "STOPPING",  # a job that is being suspended is cancelled
+        "suspended": "PENDING",
+        "succeeded": "SUCCEEDED",
+        "failed": "FAILED",
+        "aborted": "ABORTED",
+        "cancelled": "CANCELLED",
+    },
+    "SUCCEEDED": {},
+    "FAILED": {},
+    "ABORTED": {},
+    "CANCELLED": {},
+}
+"""By state and event: the next state."""
+
+
+def change_state(job: Job, event: Event, cause: str) -> None:
+    """Sets the state that follows from an event, and logs the transition.
+
+    Raises:
+        ValueError: the event can't happen in this state.
+    """
+    before = job.state
+    after = TRANSITIONS[before].get(event)
+    if after is None:
+        raise ValueError(f"job {job.spec.name}: no transition from {before} by {event}")
+    job.state = after
+    log.info("the job changes its state", extra={"job": job.spec.name, "from": before, "to": after, "cause": cause})
+
+
+def _only_on(job: Job) -> str:
+    return f"its ranks may run only on {listed(job.only_on)}"
+
+
+class Lifecycle:
+    """Starts, restarts, suspends and ends jobs."""
+
+    def __init__(self, cluster: Cluster, shards: ShardRequests, history: NodeHistory) -> None:
+        self._cluster = cluster
+        self._shards = shards
+        self._history = history
+
+    # --- start -----------------------------------------------------------------------------------------------
+
+    def start(self, now: float, job: Job) -> list[Effect]:
+        """Gives all ranks a slot and starts them. The nodes of the previous start are preferred."""
+        # It is also called for jobs in the queue, which the message or the tick that leads to it does not name.
+        with concerning(job.spec.name):
+            return self._start(now, job)
+
+    def _start(self, now: float, job: Job) -> list[Effect]:
+        cluster = self._cluster
+        free = cluster.free(now, job)
+        slots = place(job.spec, free, cluster.links)
+        before = set(slots_by_node(job))
+        if slots is None:
+            job.former_nodes |= before
+            job.slots = []
+            agent_away = bool(job.user) and not cluster.serves(now, job.user)
+            job.sentence = waits_for(
+                job.spec,
+                free,
+                cluster.links,
+                agent_away=agent_away,
+                out_of_use=out_of_use(cluster, job, self._history.lost_slots()),
+                in_use=in_use(cluster, job, free),
+            )
+            if job.only_on:
+                job.sentence += f"; {_only_on(job)}"
+            if job.state == "PENDING":
+                return []
+            job.queued_since = now
+            change_state(job, "no-room", job.sentence)
+            return [persist(job), *cluster.notify_followers(job)]
+        nodes = dict.fromkeys(slot.node for slot in slots)
+        former = (job.former_nodes | before) - nodes.keys()
+        effects = [effect for node in sorted(former) for effect in cluster.stop_leftovers(job, node)]
+        job.former_nodes = former
+        job.slots = slots
+        job.gpus = {node: gpus for node, gpus in job.gpus.items() if node in nodes}
+        assign(cluster, job, nodes)
+        job.placement, job.most_ranks = 0, len(slots)
+        if not before:
+            job.placed_at = now + cluster.unix_offset
+        change_state(job, "placed", f"slots are free on {listed(nodes)}")
+        if job.store.port and job.store_node in nodes:
+            return [*effects, *self._start_generation(now, job)]
+        job.store, job.store_node = StoreAddress(), ""
+        imports = " (they import torch)" if "torch" in job.spec.preload else ""
+        job.sentence = f"starts the keepers{imports} and the store"
+        job.request = cluster.next_request()
+        prepare = [effect for node in nodes for effect in self.prepare(job, node)]
+        return [*effects, persist(job), *prepare, *cluster.notify_followers(job)]
+
+    def prepare(self, job: Job, node: str) -> list[Effect]:
+        """Tells a node to start the job's keeper. The first node of the job also starts the TCPStore."""
+        return self._cluster.to_node(node, PrepareJob(job.request, job.spec, store=node == job.slots[0].node))
+
+    def store_ready(self, now: float, job: Job, report: StoreReady) -> list[Effect]:
+        """The job's TCPStore listens, so the workers can start."""
+        if job.state != "STARTING":
+            return []
+        job.next_store_node = ""
+        if report.store == job.store:
+            # The node was asked again because it introduced itself again.
+            return []
+        # An earlier store ended with its host. Ranks that used it start again.
+        take_store(job, report, job.store_node or job.slots[0].node)
+        job.store_lost_message = None
+        return self._start_generation(now, job)
+
+    def _start_generation(self, now: float, job: Job) -> list[Effect]:
+        released = self._shards.release_all(now, job)
+        if job.generation >= 0:
+            # The first quorum of the previous generation may have been answered and its event lost with the host.
+            job.iteration = max(job.iteration, 0)
+        job.generation += 1
+        self._cluster.counts.process_restarts += job.generation > 0
+        for members in (job.processes, job.finished, job.discarded, job.failed, job.pings, job.step):
+            members.clear()
+        job.completed = job.wrapped = False
+        job.waiting_since = -1.0
+        job.sentence = "starts the workers"
+        return [persist(job), *released, *self._cluster.announce(now, job), *self._cluster.notify_followers(job)]
+
+    def use_free_slots(self, now: float) -> list[Effect]:
+        """Gives free slots to jobs in the order of their submission. A small job may overtake a large one."""
+        if self._cluster.suspended:
+            return []
+        effects: list[Effect] = []
+        for job in sorted(self._cluster.jobs.values(), key=lambda job: (job.submitted_at, job.spec.name)):
+            if job.state == "PENDING":
+                effects += self.start(now, job)
+            elif job.state == "RUNNING":
+                effects += self.grow(now, job)
+        return effects
+
+    def grow(self, now: float, job: Job) -> list[Effect]:
+        """Lets a running job use free slots, if it lacks ranks and its policy allows it."""
+        cluster = self._cluster
+        if len(job.slots) >= job.spec.max_ranks:
+            return []
+        if not fill(job.spec, job.slots, cluster.free(now, job), 0, cluster.links):
+            return []
+        match decide("node-new", job_health(job)):
+            case "fill":
+                return self.fill(now, job, "")
+            case "grow":
+                return self.restart(now, job, "another node is available: all workers are restarted to use it too")
+            case _:
+                return []
+
+    def fill(self, now: float, job: Job, why: str) -> list[Effect]:
+        """Gives ranks without a slot one on another node. The workers that live restart in process.
+
+        The lighthouse is also told when no node has room, so that it stops waiting for these ranks.
+        """
+        cluster = self._cluster
+        job.placement += 1
+        found = fill(job.spec, job.slots, cluster.free(now, job), job.placement, cluster.links)
+        new_nodes = {slot.node for slot in found} - slots_by_node(job).keys()
+        job.slots = sorted([*job.slots, *found], key=lambda slot: slot.rank)
+        assign(cluster, job, new_nodes)
+        job.former_nodes -= {slot.node for slot in found}
+        job.most_ranks = max(job.most_ranks, len(job.slots))
+        where = f"ranks {listed(slot.rank for slot in found)} start on {listed({s.node: 0 for s in found})}"
+        if not found:
+            where = _only_on(job) if job.only_on else "no other node has room for its ranks"
+        job.sentence = f"{why}{'; ' * bool(why)}{where}"
+        return [persist(job), *cluster.announce(now, job), *cluster.notify_followers(job)]
+
+    # --- stop ------------------------------------------------------------------------------------------------
+
+    def restart(self, now: float, job: Job, sentence: str) -> list[Effect]:
+        """Stops all workers and starts them again. ``sentence`` says why."""
+        if job.state == "RUNNING":
+            began = job.startup_failures.at
+            worked = job.last_step_at > began or now - began >= SHORT_LIFE
+            job.failed_starts = 0 if worked else job.failed_starts + 1
+        job.sentence = sentence
+        change_state(job, "restart", sentence)
+        if job.next_store_node:
+            # It is not known where the store is, or whether there is one. The next start asks for one.
+            job.next_store_node, job.store, job.store_node = "", StoreAddress(), ""
+        return self._stop_workers(now, job, final=False)
+
+    def end(self, now: float, job: Job, outcome: State, result: str) -> list[Effect]:
+        """Stops all workers and ends the job with this outcome. ``result`` is a sentence for the user."""
+        job.outcome, job.result, job.ended_at = outcome, result, now
+        job.sentence = "stops the workers"
+        change_state(job, "end", result)
+        return self._stop_workers(now, job, final=True)
+
+    def suspend_all(self, now: float) -> list[Effect]:
+        """The coordinator's host shuts down: workers save a checkpoint, and the next coordinator starts them again."""
+        effects: list[Effect] = []
+        for job in self._cluster.jobs.values():
+            if job.state in ("STARTING", "RUNNING", "RESTARTING"):
+                job.outcome = "PENDING"
+                job.sentence = f"{SUSPENDED}: its workers save a checkpoint, and the next coordinator starts them again"
+                change_state(job, "suspend", SUSPENDED)
+                effects += self._stop_workers(now, job, final=True)
+        return effects
+
+    def _stop_workers(self, now: float, job: Job, *, final: bool) -> list[Effect]:
+        cluster = self._cluster
+        job.request = cluster.next_request()
+        job.roster_request = 0
+        job.stop_deadline = now + (PREEMPTION_GRACE if cluster.drains(job) else _grace(job)) + NODE_SILENT
+        nodes = {slot.node for slot in job.slots}
+        job.nodes_to_stop = {node for node in nodes if node in cluster.nodes or now < cluster.settles_at}
+        effects: list[Effect] = []
+        if final:
+            for node in sorted(job.former_nodes - nodes):
+                effects += cluster.stop_leftovers(job, node)
+            # Nodes that are away get the order when they are back.
+            job.former_nodes |= nodes - job.nodes_to_stop
+        effects = [persist(job), *cluster.to_nodes(job, self.stop_order(job)), *effects]
+        if not job.nodes_to_stop:
+            effects += self._all_stopped(now, job)
+        return [*effects, *cluster.notify_followers(job)]
+
+    @staticmethod
+    def stop_order(job: Job) -> StopWorkers:
+        """The order to the nodes of a job that stops or restarts. A repeated order is the same."""
+        final = job.state == "STOPPING"
+        abort = job.result if final and job.outcome == "ABORTED" else ""
+        return StopWorkers(
+            request=job.request,
+            job=job.spec.name,
+            generation=max(job.generation, 0),
+            grace=_grace(job),
+            final=final,
+            abort=abort,
+        )
+
+    def workers_stopped(self, now: float, route: bytes, report: WorkersStopped) -> list[Effect]:
+        """A node has stopped its workers of a job."""
+        job = self._cluster.jobs.get(report.job)
+        if job is None:
+            return []
+        here = {name for name, node in self._cluster.nodes.items() if node.route == route}
+        if job.state in ENDED and here & job.former_nodes:
+            job.former_nodes -= here
+            return [persist(job)]
+        if report.request != job.request or job.state not in ("STOPPING", "RESTARTING"):
+            return []
+        job.nodes_to_stop -= here
+        return [] if job.nodes_to_stop else self._all_stopped(now, job)
+
+    def stop_waiting(self, now: float, job: Job, gone: set[str]) -> list[Effect]:
+        """Stops waiting for nodes that are ``gone``, and for all nodes once the deadline is over."""
+        late = job.nodes_to_stop if now >= job.stop_deadline else job.nodes_to_stop & gone
+        if not late:
+            return []
+        job.former_nodes |= late
+        job.nodes_to_stop -= late
+        return [] if job.nodes_to_stop else self._all_stopped(now, job)
+
+    def _all_stopped(self, now: float, job: Job) -> list[Effect]:
+        if job.state == "STOPPING":
+            return self._suspended(now, job) if job.outcome == "PENDING" else self._ended(now, job)
+        job.incidents.restarted()
+        if job.provisional_result:
+            result, job.provisional_result = job.provisional_result, ""
+            if job.repeated_failures.hopeless or not job.budget.spend(now):
+                return self.end(now, job, "FAILED", result)
+            job.process_restarts += 1
+        if seconds := pause(job.failed_starts):
+            job.restart_at = now + seconds
+            job.sentence += f" in {seconds:.1f} s"
+            return self._cluster.notify_followers(job)
+        return self.start(now, job)
+
+    def start_after_pause(self, now: float, job: Job) -> list[Effect]:
+        """Starts a job whose pause between restarts is over."""
+        if job.state != "RESTARTING" or job.nodes_to_stop or not 0.0 < job.restart_at <= now:
+            return []
+        job.restart_at = 0.0
+        return self.start(now, job)
+
+    def _ended(self, now: float, job: Job) -> list[Effect]:
+        endings: dict[State, Event] = {
+            "SUCCEEDED": "succeeded",
+            "FAILED": "failed",
+            "ABORTED": "aborted",
+            "CANCELLED": "cancelled",
+        }
+        change_state(job, endings[job.outcome], job.result)
+        self._cluster.counts.endings[job.outcome] += 1
+        job.copying_since = now if job.books else -1.0
+        job.sentence = job.result
+        # Its leases have ended, even if no worker said so.
+        job.datasets = [replace(one, leased=0) for one in dataset_status(job)]
+        saved, ended = persist(job), ToLighthouse(JobEnded(job.spec.name, job.submission))
+        job.spec = without_environment(job.spec)
+        return [saved, ended, *self._cluster.notify_followers(job), *self.use_free_slots(now)]
+
+    def _suspended(self, now: float, job: Job) -> list[Effect]:
+        if job.slots and all(slot.member in job.finished for slot in job.slots):
+            good = job.shards is None or job.shards.complete
+            job.outcome, job.result, job.ended_at = "SUCCEEDED" if good else "FAILED", success(job), now
+            return self._ended(now, job)
+        job.outcome = "FAILED"
+        job.former_nodes |= {slot.node for slot in job.slots}
+        job.slots, job.store, job.store_node = [], StoreAddress(), ""
+        job.processes.clear()
+        job.sentence = SUSPENDED if self._cluster.suspended else UNHEARD
+        job.queued_since = now
+        change_state(job, "suspended", job.sentence)
+        return [persist(job), *self._cluster.notify_followers(job), *self.use_free_slots(now)]
+
+
+def _grace(job: Job) -> float:
+    """Seconds between SIGTERM and SIGKILL. A worker that is suspended needs time to save a checkpoint."""
+    return PREEMPTION_GRACE if job.state == "STOPPING" and job.outcome == "PENDING" else STOP_GRACE

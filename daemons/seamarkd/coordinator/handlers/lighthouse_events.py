@@ -1,0 +1,308 @@
+"""Events of the lighthouse: failures, quorums and completions. Each is handled once, and in order.
+
+The lighthouse decides which workers are alive. Its events are numbered: an event that comes after a gap waits for the
+snapshot that fills the gap. A lighthouse that was restarted gets the rosters again.
+"""
+
+from __future__ import annotations
+
+from seamark.protocol.messages import (
+    RANKS,
+    Acknowledged,
+    CompletedEvent,
+    Event,
+    EventBeat,
+    Failure,
+    FailureEvent,
+    Message,
+    QuorumEvent,
+    RecoveredEvent,
+    ReplicaQuorumEvent,
+    Slot,
+    Snapshot,
+    SnapshotRequest,
+)
+from seamark.shortening import without_full_stop
+from seamarkd.common.detectors import CUT_OFF, LOST_NODE, hangs_with_its_job
+from seamarkd.common.event_cursor import EventCursor
+from seamarkd.coordinator.handlers.failures import Failures
+from seamarkd.coordinator.handlers.lifecycle import Lifecycle
+from seamarkd.coordinator.handlers.node_history import NodeHistory
+from seamarkd.coordinator.handlers.reachability import Reachability
+from seamarkd.coordinator.handlers.shard_requests import ShardRequests
+from seamarkd.coordinator.handlers.tcp_store import TcpStores
+from seamarkd.coordinator.model.cluster import UNHEARD, Cluster
+from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
+from seamarkd.coordinator.model.job import ENDED, FRUITLESS_RESTARTS, STORE_LOSSES, Job, first_line, slots_by_node
+from seamarkd.coordinator.model.links import explained
+from seamarkd.coordinator.model.node_states import begins_fault
+
+SAME_FAULTS_SHOWN = 3
+"""Equal faults in a row after which the user is told."""
+LINES_SHOWN = 20
+"""Lines of a traceback that are shown when a job ends."""
+WAITING_SHOWN = 3.0
+"""Seconds of waiting for a quorum after which the job's sentence says so."""
+STORE_UNREACHABLE = "StoreUnreachableError"
+"""The exception of a rank that finds no TCPStore; part of the text of the failure's cause."""
+STORE_PATIENCE = 45.0
+"""Seconds after which all ranks are restarted if they find no TCPStore, or wait for another one."""
+
+
+class LighthouseEvents:
+    """Handles what the lighthouse sends."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        shards: ShardRequests,
+        failures: Failures,
+        lifecycle: Lifecycle,
+        stores: TcpStores,
+        history: NodeHistory,
+        reachability: Reachability,
+    ) -> None:
+        self._cluster = cluster
+        self._shards = shards
+        self._failures = failures
+        self._lifecycle = lifecycle
+        self._stores = stores
+        self._history = history
+        self._reachability = reachability
+        self._cursor = EventCursor()
+
+    def handle(self, now: float, message: Message) -> list[Effect]:
+        """The effects of an answer or an event of the lighthouse."""
+        effects: list[Effect] = []
+        if isinstance(message, Event | EventBeat | Snapshot):
+            turn = self._cursor.turn(message.epoch)
+            if turn == "old":
+                return []
+            if turn == "new":
+                effects += self._lighthouse_restarted(now)
+        match message:
+            case Acknowledged():
+                effects += self._acknowledged(now, message)
+            case FailureEvent() | QuorumEvent() | CompletedEvent() | RecoveredEvent() | ReplicaQuorumEvent():
+                job = self._cluster.jobs.get(message.job)
+                if job is not None:
+                    effects += self._in_order(now, job, message)
+            case EventBeat():
+                effects += [self._ask(job) for job in self._cursor.behind(message.latest) if job in self._cluster.jobs]
+                effects += self._waiting(now, message)
+            case Snapshot():
+                effects += self._snapshot(now, message)
+            case _:
+                pass
+        return effects
+
+    def _lighthouse_restarted(self, now: float) -> list[Effect]:
+        effects: list[Effect] = []
+        for job in self._cluster.jobs.values():
+            if job.state in ("STARTING", "RUNNING") and job.store.port:
+                effects += [*self._cluster.announce(now, job), self._ask(job.spec.name)]
+        return effects
+
+    def _ask(self, job: str) -> Effect:
+        return ToLighthouse(SnapshotRequest(self._cluster.next_request(), job))
+
+    def _acknowledged(self, now: float, answer: Acknowledged) -> list[Effect]:
+        """Sends a roster to the nodes after the lighthouse has acknowledged it."""
+        effects: list[Effect] = []
+        for job in self._cluster.jobs.values():
+            if job.store_lost_message is not None and job.store_lost_message.request == answer.request:
+                job.store_lost_message = None
+            if job.roster_request == answer.request and job.state in ("STARTING", "RUNNING"):
+                job.roster_request = 0
+                effects += self._cluster.to_nodes(job, self._cluster.roster(now, job))
+        return effects
+
+    def _in_order(self, now: float, job: Job, event: Event) -> list[Effect]:
+        """Order matters: a quorum closes the incident of the failure before it."""
+        position = self._cursor.position(event.job)
+        if event.sequence <= position:
+            return []
+        if event.sequence > position + 1:
+            return [self._ask(event.job)]
+        self._cursor.advance(event.job, event.sequence)
+        return self._event(now, job, event)
+
+    def _snapshot(self, now: float, snapshot: Snapshot) -> list[Effect]:
+        """Handles the events that were missed. Events that were already handled change nothing."""
+        job = self._cluster.jobs.get(snapshot.job)
+        if job is None:
+            return []
+        # Also for a job that has ended. Otherwise the coordinator would ask about it again and again.
+        self._cursor.advance(snapshot.job, snapshot.sequence)
+        if job.state in ENDED or _is_unannounced(job):
+            return []
+        effects: list[Effect] = []
+        job.completed = job.completed or snapshot.completed
+        events: list[FailureEvent | QuorumEvent] = [*snapshot.failures, *snapshot.quorums]
+        for event in sorted(events, key=lambda one: one.sequence):
+            iteration = event.failure.iteration if isinstance(event, FailureEvent) else event.iteration - 1
+            of_a_node = isinstance(event, FailureEvent) and event.failure.cause.kind == "node"
+            if iteration >= job.iteration or of_a_node:
+                effects += self._event(now, job, event)
+        return effects
+
+    def _event(self, now: float, job: Job, event: Event) -> list[Effect]:
+        """Events of replica groups change nothing here, because no roster lists them."""
+        if (event.epoch, event.sequence) <= job.last_event or _is_unannounced(job):
+            return []
+        job.last_event = (event.epoch, event.sequence)
+        match event:
+            case FailureEvent(group=group) if group == RANKS:
+                asked = self._reachability.failed(now, job, event.failure)
+                return [*asked, *self._failure(now, job, event), *self._cluster.notify_followers(job)]
+            case QuorumEvent():
+                return self._quorum(now, job, event)
+            case CompletedEvent():
+                job.completed = True
+                job.sentence = "all ranks completed"
+        return []
+
+    def _failure(self, now: float, job: Job, event: FailureEvent) -> list[Effect]:
+        failure = event.failure
+        if failure.iteration >= 0 or job.iteration < 0 or not job.wrapped:
+            # Otherwise the rank was lost before it joined the session, and the session goes on.
+            is_new = job.incidents.failed(event, alone=job.spec.independent and not job.wrapped)
+            if is_new:
+                self._cluster.counts.failed(job.incidents.incidents[-1], failure)
+                job.incident_dates.setdefault(job.incidents.count, now + self._cluster.unix_offset)
+                job.incident_dates.pop(job.incidents.incidents[0].number - 1, None)
+            counts = is_new and job.state in ("STARTING", "RUNNING") and not hangs_with_its_job(failure)
+            if counts and begins_fault(job.incidents.incidents[-1], failure):
+                self._history.faulted(now, failure.node)
+        released = (
+            self._shards.faulted(now, job, failure.incarnation, failure.cause) if failure.kind == "faulted" else []
+        )
+        if failure.cause.kind == "node":
+            if failure.detector in LOST_NODE:
+                self._history.lost(now, failure.node, job.spec.name)
+            cut_off = first_line(failure.cause.text) if failure.detector == CUT_OFF else ""
+            effects = self._failures.node_lost(now, job, failure.node, cut_off=cut_off)
+            if failure.node == job.store_node and job.next_store_node in ("", failure.node) and job.state == "RUNNING":
+                effects += self._stores.move(now, job)
+            return effects
+        if failure.cause.kind == "store" and job.state == "RUNNING" and not job.store_losses.spend(now):
+            where = f"store.log of the job on node {job.store_node}"
+            why = f"its TCPStore ended {STORE_LOSSES + 1} times within a minute, without a step in between: see {where}"
+            return [*released, *self._lifecycle.end(now, job, "FAILED", why)]
+        if STORE_UNREACHABLE in failure.cause.text and job.state == "RUNNING":
+            if job.store_missing_since < 0:
+                job.store_missing_since = now
+            if now - job.store_missing_since >= STORE_PATIENCE:
+                why = f"rank {failure.rank}: {without_full_stop(first_line(failure.cause.text))}"
+                return [*released, *self._restart_without_store(now, job, why)]
+            released += self._stores.check(now, job)
+        # A failure that was charged to a shard has the limits of that shard.
+        if not released and (ending := self._repeated_failure(now, job, failure)):
+            return ending
+        if job.state in ("STARTING", "RUNNING"):
+            who = "the store" if failure.rank < 0 else f"rank {failure.rank}"
+            job.sentence = f"restarts: {who} {failure.kind} ({first_line(failure.cause.text)})"
+            is_hang = hangs_with_its_job(failure)
+            if failure.kind == "faulted" and not is_hang and job.incidents.same_faults >= SAME_FAULTS_SHOWN:
+                way = without_full_stop(first_line(failure.cause.text))
+                job.notice = (
+                    f"{who} fails again and again in the same way: {way}. If restarts don't help, end the job with "
+                    f"seamark cancel {job.spec.name}, or use RetryController(max_iterations=N)"
+                )
+            if failure.cause.kind == "joined":
+                job.sentence = f"restarts in process: {first_line(failure.cause.text)}"
+            elif is_hang:
+                # Which rank the others wait for is not known yet.
+                job.sentence = f"restarts: {first_line(failure.cause.text)}"
+        return released
+
+    def _repeated_failure(self, now: float, job: Job, failure: Failure) -> list[Effect]:
+        """Restarts all workers, or ends the job, if its function always fails in the same way."""
+        cause = failure.cause
+        own = failure.kind == "faulted" and cause.kind == "exception" and not cause.communication
+        if not own or job.state != "RUNNING" or job.spec.independent:
+            return []
+        lasted, steps = now - job.iteration_started_at, job.last_step_at > 0.0
+        why = f"rank {failure.rank} raised {without_full_stop(first_line(cause.text))}"
+        match job.repeated_failures.failed(now, failure.iteration, cause.text, lasted, steps=steps):
+            case "restart":
+                return self._failures.charged_restart(now, job, f"{why} for the third time, at the same step")
+            case "end":
+                job.log_tail = cause.text.splitlines()[-LINES_SHOWN:]
+                why += ", at the same step again in new processes, without a new checkpoint in between"
+                return self._failures.end_unless_checkpointed(now, job, why)
+            case _:
+                return []
+
+    def _quorum(self, now: float, job: Job, event: QuorumEvent) -> list[Effect]:
+        if event.generation != job.generation or event.iteration <= job.iteration:
+            return []
+        if job.incidents.answered(event) and hangs_with_its_job(root := job.incidents.incidents[-1].failures[0]):
+            # Only now it is known which rank the others had waited for.
+            self._history.faulted(now, root.node)
+            repeats = job.incidents.same_faults >= SAME_FAULTS_SHOWN
+            job.hung_again = "; ".join(root.cause.text.splitlines()[1:2]) if repeats else ""
+            job.past_hang_at = now + 2 * (now - job.iteration_started_at)
+        job.iteration = event.iteration
+        job.iteration_started_at = now
+        _restore_members(job, event)
+        job.completed = False
+        again, job.restarts = event.restarts > job.restarts, event.restarts
+        self._cluster.counts.function_restarts += again
+        if again and not job.restarts_without_step.spend(now) and job.state == "RUNNING":
+            why = job.sentence.removeprefix("restarts: ")
+            result = f"{FRUITLESS_RESTARTS} restarts followed each other without a ping(); the last: {why}"
+            return self._lifecycle.end(now, job, "FAILED", result)
+        if job.state != "RESTARTING":
+            job.sentence = "runs"
+        return [persist(job), *self._cluster.notify_followers(job)]
+
+    def _waiting(self, now: float, beat: EventBeat) -> list[Effect]:
+        """The lighthouse says in its beat which quorums wait, and for what."""
+        effects: list[Effect] = []
+        for name, job in self._cluster.jobs.items():
+            reason = beat.waiting.get(name, "") if job.state == "RUNNING" else ""
+            if not reason:
+                job.waiting_since = -1.0
+                if job.waiting_reason and job.sentence == job.waiting_reason and job.state == "RUNNING":
+                    # A restarted lighthouse has heard from all ranks, and they go on without a new quorum.
+                    job.sentence = "runs" if len(job.processes) == len(job.slots) else UNHEARD
+                    effects += self._cluster.notify_followers(job)
+                job.waiting_reason = ""
+                continue
+            if len(job.slots) < job.spec.min_ranks:
+                apart = explained(slots_by_node(job).keys() | job.former_nodes, self._cluster.links)
+                reason += f"{'; ' * bool(apart)}{apart}"
+            if job.waiting_since < 0:
+                job.waiting_since = now
+            waits = now - job.waiting_since
+            alive = any(self._cluster.beats(now, slot.node) for slot in job.slots)
+            if job.next_store_node and waits >= STORE_PATIENCE and alive:
+                effects += self._restart_without_store(now, job, job.sentence)
+            elif job.sentence != reason and waits >= WAITING_SHOWN:
+                job.sentence = job.waiting_reason = reason
+                effects += self._cluster.notify_followers(job)
+        return effects
+
+    def _restart_without_store(self, now: float, job: Job, why: str) -> list[Effect]:
+        """The next start asks for a new store. The restart is charged, because the cause may persist."""
+        job.next_store_node = job.store_node
+        job.store_missing_since = -1.0
+        return self._failures.charged_restart(now, job, why)
+
+
+def _is_unannounced(job: Job) -> bool:
+    """The lighthouse does not know this job yet: its events are about an earlier job of the same name."""
+    return job.generation < 0
+
+
+def _restore_members(job: Job, event: QuorumEvent) -> None:
+    """Gives members of the quorum their slots back: their node was only disconnected, not lost."""
+    job.failed -= {member.member for member in event.members}
+    placed = {slot.member for slot in job.slots}
+    found = [one for one in event.members if one.member not in placed]
+    if found:
+        size = job.spec.nproc_per_node
+        back = [Slot(one.member, one.initial_rank, one.local_rank, one.node, one.initial_rank // size) for one in found]
+        job.slots = sorted([*job.slots, *back], key=lambda slot: slot.rank)
+        job.former_nodes -= {one.node for one in found}

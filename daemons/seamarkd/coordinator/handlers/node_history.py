@@ -1,0 +1,210 @@
+"""Remembers the state of each node with its reason and time, and counts its faults.
+
+``update`` compares the records with the nodes that beat. Nodes of guests have no record: they all are on one host, and
+come and go with their users.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from seamark.protocol.messages import NodeStatus
+from seamark.shortening import listed
+from seamarkd.coordinator.model.cluster import NODE_SILENT, Cluster
+from seamarkd.coordinator.model.links import unreachable
+from seamarkd.coordinator.model.node_states import (
+    ABSENT,
+    DAY,
+    DAYS_COUNTED,
+    LEAVING,
+    NodeRecord,
+    absent_state,
+    present_state,
+    recent_faults,
+    with_fault,
+)
+
+log = logging.getLogger(__name__)
+
+SILENT = "sends no heartbeat"
+SHUT_DOWN = "the suite was shut down"
+LATE = 5.0
+"""If there are more seconds between two updates, this daemon was stopped, and can't know which nodes were silent."""
+MANY = 0.3
+"""If a greater part of the nodes is silent at once, they may be cut off together, or start again after a power cut."""
+MANY_SILENT = 300.0
+"""Seconds that they have to come back."""
+LEFT_SHOWN = DAY
+"""Seconds for which a node that has left is shown."""
+LISTED = 1_000
+"""Absent nodes in one answer, the lost ones first."""
+
+
+class NodeHistory:
+    """The records of all nodes.
+
+    Args:
+        cluster: the nodes that have introduced themselves, and the slots that jobs use.
+
+    Attributes:
+        records: by node.
+    """
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.records: dict[str, NodeRecord] = {}
+        self._cluster = cluster
+        self._heard: dict[str, float] = {}
+        """When each node was heard last. If it is absent: when that was found out."""
+        self._updated_at = self._awake_since = -math.inf
+        self._unsaved: set[str] = set()
+        self._released = False
+
+    @property
+    def unix_offset(self) -> float:
+        """Unix time minus the time that the methods get."""
+        return self._cluster.unix_offset
+
+    # --- changes -------------------------------------------------------------------------------------------
+
+    def update(self, now: float) -> None:
+        """Takes the present state of all nodes. This has to happen every second."""
+        if self._released:
+            return
+        if now - self._updated_at > LATE:
+            self._awake_since = now
+        self._updated_at = now
+        nodes = self._cluster.nodes
+        used = self._cluster.used_slots() if any(node.draining for node in nodes.values()) else {}
+        cut_off = unreachable(self._cluster.links)
+        for name, node in nodes.items():
+            if not node.user and (self.is_present(name) or node.last_beat > self._heard.get(name, -math.inf)):
+                self._heard[name] = node.last_beat
+                state, reason = present_state(node.draining, node.unhealthy, used.get(name, 0), cut_off.get(name, ""))
+                self._change(name, node.last_beat, state, reason, node.slots)
+        self._miss_silent(now)
+        self._forget_old(now)
+
+    def _miss_silent(self, now: float) -> None:
+        present = [name for name in self.records if self.is_present(name)]
+        heard = {name: max(self._heard.get(name, -math.inf), self._awake_since) for name in present}
+        silent = [name for name in present if now - heard[name] >= NODE_SILENT]
+        missed = [name for name in silent if self.records[name].state not in LEAVING]
+        many = len(missed) > 1 and len(missed) > MANY * len(present)
+        for name in silent:
+            if name not in missed or not many or now - heard[name] >= MANY_SILENT:
+                jobs = self._cluster.jobs_on(name)
+                self._lose(now, name, heard[name], f"{SILENT}; it ran ranks of {listed(jobs)}" if jobs else SILENT)
+
+    def _forget_old(self, now: float) -> None:
+        """Forgets nodes that left so long ago that none of their faults counts any more."""
+        oldest = now + self.unix_offset - DAYS_COUNTED * DAY
+        for name in [name for name, one in self.records.items() if one.state == "left" and one.since < oldest]:
+            self.forget(name)
+
+    def lost(self, now: float, name: str, job: str) -> None:
+        """The lighthouse reports that a node was lost with ranks of this job."""
+        if name not in self.records:
+            self.update(now)  # the node may have come a moment ago
+        if self.is_present(name):
+            self._lose(now, name, now, f"{SILENT}; it ran ranks of {job}")
+
+    def _lose(self, now: float, name: str, at: float, reason: str) -> None:
+        before = self.records[name]
+        self._heard[name] = now
+        state, why = absent_state(before, reason)
+        self._change(name, at, state, why, before.slots)
+        if state == "lost":
+            log.warning("a node is lost", extra={"node": name, "reason": why})
+            self.faulted(at, name)
+
+    def faulted(self, now: float, name: str) -> None:
+        """The node, or one of its ranks, had a fault."""
+        record = self.records.get(name)
+        if record is not None and record.state not in LEAVING:
+            self._put(name, replace(record, faults=with_fault(record.faults, now + self.unix_offset)))
+
+    def release(self, now: float) -> None:
+        """The suite is shut down. The next coordinator misses none of the nodes that are here now."""
+        for name in [name for name in self.records if self.is_present(name)]:
+            record = self.records[name]
+            self._change(name, now, "left", record.reason or SHUT_DOWN, record.slots)
+        self._released = True
+
+    def forget(self, name: str) -> None:
+        """Forgets a node."""
+        self.records.pop(name, None)
+        self._heard.pop(name, None)
+        self._unsaved.add(name)
+
+    def _change(self, name: str, at: float, state: str, reason: str, slots: int) -> None:
+        before = self.records.get(name)
+        if before is not None and before.state == "lost" and state not in ABSENT:
+            log.info("a lost node is back", extra={"node": name})
+        since = before.since if before is not None and before.state == state else at + self.unix_offset
+        self._put(name, NodeRecord(state, reason, since, slots, before.faults if before is not None else {}))
+
+    def _put(self, name: str, record: NodeRecord) -> None:
+        if record != self.records.get(name):
+            self.records[name] = record
+            self._unsaved.add(name)
+
+    # --- the database --------------------------------------------------------------------------------------
+
+    def restore(self, records: Mapping[str, NodeRecord]) -> None:
+        """Takes the records from the database."""
+        self.records.update(records)
+
+    @property
+    def has_unsaved(self) -> bool:
+        """Whether records have changed since the last call of ``take_unsaved``."""
+        return bool(self._unsaved)
+
+    def take_unsaved(self) -> dict[str, NodeRecord | None]:
+        """The records that have changed since the last call; None for a node that was forgotten."""
+        changed = {name: self.records.get(name) for name in self._unsaved}
+        self._unsaved.clear()
+        return changed
+
+    def not_saved(self, names: Mapping[str, object]) -> None:
+        """The database did not take these records: the next call of ``take_unsaved`` returns them again."""
+        self._unsaved |= names.keys()
+
+    # --- questions -----------------------------------------------------------------------------------------
+
+    def is_known(self, name: str) -> bool:
+        """Whether this node has a record."""
+        return name in self.records
+
+    def is_present(self, name: str) -> bool:
+        """Whether this node has a record, and is neither lost nor has left."""
+        return name in self.records and self.records[name].state not in ABSENT
+
+    def is_absent(self, name: str) -> bool:
+        """Whether this node is lost or has left."""
+        return name in self.records and self.records[name].state in ABSENT
+
+    def lost_slots(self) -> dict[str, int]:
+        """By lost node, how many slots it had."""
+        return {name: one.slots for name, one in self.records.items() if one.state == "lost"}
+
+    def described(self, now: float, status: NodeStatus) -> NodeStatus:
+        """The status of a node with its state, reason, time and faults."""
+        record = self.records.get(status.node)
+        if record is None:
+            return status
+        faults = recent_faults(record.faults, now + self.unix_offset)
+        return replace(status, state=record.state, reason=record.reason, since=record.since, faults=faults)
+
+    def absent(self, now: float) -> list[NodeStatus]:
+        """The nodes that are lost, and those that have left lately."""
+        lately = now + self.unix_offset - LEFT_SHOWN
+        found = [
+            (one.state == "left", name, one.slots)
+            for name, one in self.records.items()
+            if one.state == "lost" or (one.state == "left" and one.since >= lately)
+        ]
+        return [self.described(now, NodeStatus(name, slots, 0)) for _, name, slots in sorted(found)[:LISTED]]

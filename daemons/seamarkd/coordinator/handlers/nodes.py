@@ -1,0 +1,260 @@
+"""Nodes: how they introduce themselves, beat, drain and leave, and which orders each gets about its jobs."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+from seamark.protocol.messages import (
+    Acknowledged,
+    Beat,
+    BeatAnswer,
+    DrainNode,
+    ForgetNode,
+    NodeHello,
+    NodeLeft,
+    NodeRefusals,
+    PrepareJob,
+    Refused,
+    Welcome,
+)
+from seamark.shortening import listed
+from seamarkd.common.effects import Send
+from seamarkd.coordinator.handlers.failures import Failures
+from seamarkd.coordinator.handlers.lifecycle import Lifecycle
+from seamarkd.coordinator.handlers.node_history import NodeHistory
+from seamarkd.coordinator.handlers.shard_requests import ShardRequests
+from seamarkd.coordinator.handlers.tcp_store import TcpStores
+from seamarkd.coordinator.model.cluster import Cluster, Node
+from seamarkd.coordinator.model.effects import Effect
+from seamarkd.coordinator.model.job import ENDED, Job, slots_by_node
+from seamarkd.coordinator.model.placement import fill
+
+SILENT_KEPT = 3_600.0
+"""Seconds without a beat after which a node without a job is forgotten. If it beats again, it is a new node."""
+MANY_NODES = 100
+INTRODUCTIONS_PER_SECOND = 200
+"""Nodes that are asked per second to introduce themselves again. Each introduction costs a millisecond."""
+PLACING_PAUSE = 1e-4
+"""With many nodes: seconds per node between two searches for free slots that a new node starts."""
+UNBROKEN = 0.75
+"""Most seconds between two beats of an agent whose connection did not break. It beats every half second."""
+
+
+class Nodes:
+    """Handles the messages of agents about their nodes."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        shards: ShardRequests,
+        failures: Failures,
+        lifecycle: Lifecycle,
+        stores: TcpStores,
+        history: NodeHistory,
+    ) -> None:
+        self._cluster = cluster
+        self._shards = shards
+        self._failures = failures
+        self._lifecycle = lifecycle
+        self._stores = stores
+        self._history = history
+        self._drain_orders: dict[str, DrainNode] = {}
+        """By node: the user's order to drain or to serve again, until the node does it."""
+        self._slots_used_at = -math.inf
+        self._reconnected: set[str] = set()
+        """Nodes that may have a new connection and were not yet asked to introduce themselves."""
+        self._asked_at = -math.inf
+
+    def hello(self, now: float, route: bytes, hello: NodeHello, guest: str = "") -> list[Effect]:
+        """An agent introduces its node: the node is new, or the agent or this coordinator was restarted."""
+        cluster = self._cluster
+        self._reconnected.discard(hello.node)
+        before = cluster.nodes.get(hello.node)
+        if before is None or before.route != route:
+            self._forget_fork_times(hello.node)
+        cluster.nodes[hello.node] = Node(
+            route=route,
+            slots=hello.slots,
+            last_beat=now,
+            address=hello.address,
+            draining=hello.draining,
+            unhealthy=hello.unhealthy,
+            software=hello.software,
+            user=guest,
+            told_jobs=hello.told_jobs or (before is not None and before.route == route and before.told_jobs),
+            introduced_at=now,
+            gpus=hello.gpus,
+        )
+        may_tell = cluster.asks_for_jobs and not cluster.nodes[hello.node].told_jobs
+        # Release 0.1.0 names no software, and would refuse the question.
+        asks = may_tell and hello.software != ""
+        effects: list[Effect] = [
+            Send(route, Welcome(cluster.epoch, tell_jobs=asks)),
+            *self._repeat_drain_order(hello.node),
+        ]
+        for job in cluster.jobs.values():
+            if job.state not in ENDED and _is_on(job, hello.node):
+                effects += self._orders(now, job, hello.node)
+        if hello.draining:
+            return [*effects, *self._shards.drain(hello.node), *self._prepare_elsewhere(now, hello.node)]
+        effects += self._use_free_slots(now)
+        for job in cluster.jobs.values():
+            # A newer job of this name may run there, of which this coordinator has not heard yet.
+            is_clear = not may_tell and job.spec.name not in cluster.reserved
+            if is_clear and hello.node in job.former_nodes and (job.state in ENDED or not _is_on(job, hello.node)):
+                effects += cluster.stop_leftovers(job, hello.node)
+        return effects
+
+    def _use_free_slots(self, now: float) -> list[Effect]:
+        """When many nodes arrive at once, the next tick places the jobs, not each arrival."""
+        count = len(self._cluster.nodes)
+        if count >= MANY_NODES and now - self._slots_used_at < count * PLACING_PAUSE:
+            return []
+        self._slots_used_at = now
+        return self._lifecycle.use_free_slots(now)
+
+    def _forget_fork_times(self, node: str) -> None:
+        """The clock of a rebooted host starts at zero, so new processes would look older than the earlier ones."""
+        for job in self._cluster.jobs.values():
+            for process in job.processes.values() if job.state not in ENDED else ():
+                if process.node == node:
+                    process.forked_at = 0.0
+
+    def _prepare_elsewhere(self, now: float, node: str) -> list[Effect]:
+        """Starts keepers on the nodes that will replace a draining one: they import torch while its workers end."""
+        cluster = self._cluster
+        effects: list[Effect] = []
+        for job in cluster.jobs.values():
+            staying = [slot for slot in job.slots if slot.node != node]
+            if job.state == "RUNNING" and len(staying) < len(job.slots):
+                job.sentence = f"node {node} drains: {cluster.nodes[node].draining}"
+                found = fill(job.spec, staying, cluster.free(now, job), 0, cluster.links)
+                order = PrepareJob(job.request, job.spec, store=False)
+                for other in dict.fromkeys(slot.node for slot in found):
+                    effects += cluster.to_node(other, order)
+                    # If the job gets no slot there in the end, the keeper has to be stopped later.
+                    job.former_nodes.add(other)
+        return effects
+
+    def _orders(self, now: float, job: Job, node: str) -> list[Effect]:
+        """The orders for a node about one of its jobs. It may have received them before."""
+        # The node may have lost the TCPStore since the coordinator last heard from it.
+        check = self._stores.check(now, job) if job.store_node == node else []
+        if job.state == "PENDING":
+            return []
+        if job.state in ("STOPPING", "RESTARTING"):
+            return self._cluster.to_node(node, self._lifecycle.stop_order(job))
+        if not job.store.port:
+            return self._lifecycle.prepare(job, node)
+        if job.roster_request:
+            return check  # the roster follows when the lighthouse has acknowledged it
+        return [*check, *self._cluster.to_node(node, self._cluster.roster(now, job))]
+
+    def beat(self, now: float, route: bytes, beat: Beat) -> list[Effect]:
+        """Answers a heartbeat. An unknown node is asked to introduce itself."""
+        node = self._cluster.nodes.get(beat.node)
+        known = node is not None and node.route == route
+        order: list[Effect] = []
+        if node is not None and known:
+            # Messages may have been lost with a broken connection. The node gets them again when it introduces itself.
+            if now - node.last_beat > UNBROKEN:
+                self._reconnected.add(beat.node)
+            if beat.node in self._reconnected and self._may_ask(now):
+                self._reconnected.discard(beat.node)
+                known = False
+            node.last_beat = now
+            order = self._repeat_drain_order(beat.node)
+        return [Send(route, BeatAnswer(self._cluster.epoch, beat.sequence, known)), *order]
+
+    def ask_again(self, nodes: Iterable[str]) -> None:
+        """Asks these nodes to introduce themselves again: they report their workers, and get their orders."""
+        self._reconnected |= self._cluster.nodes.keys() & set(nodes)
+
+    def _may_ask(self, now: float) -> bool:
+        """Limits introductions: if this daemon was late, a thousand nodes may seem to have been disconnected."""
+        at = max(self._asked_at, now - 1.0) + 1.0 / INTRODUCTIONS_PER_SECOND
+        if at > now:
+            return False
+        self._asked_at = at
+        return True
+
+    def forget_silent(self, now: float) -> set[str]:
+        """Forgets nodes that drained and are gone, and nodes without a job that have been silent for long.
+
+        Returns:
+            The nodes that drained.
+        """
+        cluster = self._cluster
+        drained = {name for name, node in cluster.nodes.items() if node.draining and not cluster.beats(now, name)}
+        silent = {name for name, node in cluster.nodes.items() if now - node.last_beat > SILENT_KEPT}
+        used = {slot.node for job in cluster.jobs.values() if job.state not in ENDED for slot in job.slots}
+        for name in drained | (silent - used):
+            del cluster.nodes[name]
+        return drained
+
+    def drain(self, now: float, route: bytes, order: DrainNode) -> list[Effect]:
+        """A user drains a node, or lets it serve again."""
+        node = self._cluster.nodes.get(order.node)
+        if node is None:
+            known = listed(sorted(self._cluster.nodes)) or "none"
+            sentence = f"there is no node {order.node} here; there are: {known}"
+            return [Send(route, Refused(order.request, "UNKNOWN_NODE", sentence))]
+        self._drain_orders[order.node] = order
+        return [Send(node.route, order), Send(route, Acknowledged(order.request))]
+
+    def forget(self, now: float, route: bytes, request: ForgetNode) -> list[Effect]:
+        """A user says that a lost node will not come back."""
+        cluster, history = self._cluster, self._history
+        history.update(now)
+        name, node = request.node, cluster.nodes.get(request.node)
+        if node is None and not history.is_known(name):
+            absent = listed([one.node for one in history.absent(now)]) or "none"
+            sentence = f"there is no node {name} here; these are lost or have left: {absent}"
+            return [Send(route, Refused(request.request, "UNKNOWN_NODE", sentence))]
+        if node is not None and not history.is_absent(name) and cluster.beats(now, name):
+            sentence = (
+                f"node {name} is not lost: its last heartbeat came {now - node.last_beat:.1f} s ago. To remove a node "
+                "that works, run seamark down on its host"
+            )
+            return [Send(route, Refused(request.request, "BAD_REQUEST", sentence))]
+        history.forget(name)
+        cluster.nodes.pop(name, None)
+        self._drain_orders.pop(name, None)
+        return [Send(route, Acknowledged(request.request))]
+
+    def _repeat_drain_order(self, node: str) -> list[Effect]:
+        order = self._drain_orders.get(node)
+        if order is None:
+            return []
+        if bool(self._cluster.nodes[node].draining) is not order.undo:
+            del self._drain_orders[node]
+            return []
+        return self._cluster.to_node(node, order)
+
+    def left(self, now: float, job: Job, report: NodeLeft) -> list[Effect]:
+        """A node starts no worker of this job: it drains, or its workers ended when the host rebooted."""
+        node = self._cluster.nodes.get(report.node)
+        if node is not None and node.draining:
+            return self._failures.node_lost(now, job, report.node)
+        had_store = report.node == job.store_node
+        if had_store:
+            # If all workers are restarted, the next start must not rely on this store.
+            job.next_store_node = job.store_node
+        effects = self._failures.host_rebooted(now, job, report.node)
+        if had_store and job.state == "RUNNING":
+            effects += self._stores.move(now, job)
+        return effects
+
+    def refusals(self, now: float, route: bytes, report: NodeRefusals) -> list[Effect]:
+        """An agent reports which requests of its workers it has refused."""
+        node = self._cluster.nodes.get(report.node)
+        if node is not None:
+            node.refused = report.refused
+            node.refused_at = {reason: now - ago for reason, ago in report.ago.items()}
+        return []
+
+
+def _is_on(job: Job, node: str) -> bool:
+    """Whether the job has a slot on this node, or its TCPStore."""
+    return node == job.store_node or node in slots_by_node(job)

@@ -1,0 +1,237 @@
+"""Moves ranks away from a node that can't reach the other nodes of its job, although it reaches the coordinator.
+
+A fault of the job is the trigger: then the agents of its nodes connect to each other. ``links.py`` decides which nodes
+the job leaves. For the job, such a node is lost; for other jobs it stays up. The broken links are probed again until
+they work. If a firewall may block the agents' ports, nothing moves, and the job's notice says so.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Mapping
+
+from msgspec import Struct, field
+
+from seamark.protocol.messages import (
+    RANKS,
+    Cause,
+    Failure,
+    FailureEvent,
+    MemberLost,
+    NodesProbed,
+    ProbeNodes,
+    Slot,
+)
+from seamarkd.common.detectors import CUT_OFF
+from seamarkd.common.effects import Send
+from seamarkd.coordinator.handlers.failures import Failures
+from seamarkd.coordinator.handlers.tcp_store import TcpStores
+from seamarkd.coordinator.model.cluster import Cluster
+from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
+from seamarkd.coordinator.model.job import Job, slots_by_node
+from seamarkd.coordinator.model.links import (
+    Link,
+    explained,
+    far_ends,
+    leaving,
+    link,
+    may_be_a_link,
+    probes,
+    proven,
+    unreachable,
+)
+
+log = logging.getLogger(__name__)
+
+PATIENCE = 8.0
+"""Seconds that the agents have to answer. They need three if a node can't be reached."""
+PAUSE = 5.0
+"""Seconds between two questions about one job."""
+RECHECK = 10.0
+"""Seconds between two probes of the links that are broken."""
+HEARD = 1.5
+"""A node that has not answered counts as alive if its last beat is not older. It beats every half second."""
+FIREWALL = (
+    ". Nothing shows that this is no firewall which blocks the ports of the agents, so no rank is moved: allow TCP "
+    "connections between all nodes (docs/hosts.md, Ports)"
+)
+"""The end of a notice."""
+SPARES = 4
+"""Free nodes that are probed too, to see which of two nodes has the fault."""
+
+
+class Question(Struct):
+    """A question to several agents.
+
+    Attributes:
+        job: the job that had a fault; empty if only the broken links are probed again.
+        probes: by agent, the nodes that it probes.
+        until: when the missing answers are given up.
+        silent: the agents that have not answered.
+        broken: the links that the others found broken.
+        reaching: the agents that have reached another node.
+    """
+
+    job: str
+    probes: Mapping[str, list[str]]
+    until: float
+    silent: set[str]
+    broken: set[Link] = field(default_factory=set)
+    reaching: set[str] = field(default_factory=set)
+
+
+class Reachability:
+    """Asks the agents which nodes they reach, and acts on the answers."""
+
+    def __init__(self, cluster: Cluster, failures: Failures, stores: TcpStores) -> None:
+        self._cluster = cluster
+        self._failures = failures
+        self._stores = stores
+        self._questions: dict[int, Question] = {}
+        """By request number."""
+        self._recheck_at = math.inf
+        self._worked: set[Link] = set()
+        """Links that were found to work in both directions."""
+
+    def failed(self, now: float, job: Job, failure: Failure) -> list[Effect]:
+        """A rank had a fault. If a broken link may be the cause, asks the job's nodes whether they reach each other."""
+        cluster = self._cluster
+        nodes = _nodes_of(cluster, job)
+        runs = job.state in ("STARTING", "RUNNING", "RESTARTING") and not job.spec.independent
+        if len(nodes) < 2 or not runs or now < job.probed_at + PAUSE or not may_be_a_link(failure.cause):
+            return []
+        job.probed_at = now
+        free = cluster.free(now, job)
+        room = [node for node, count in free.items() if count >= job.spec.nproc_per_node and node not in nodes]
+        return self._ask(now, job.spec.name, probes([*nodes, *room[:SPARES]], failure.node))
+
+    def _ask(self, now: float, job: str, wanted: Mapping[str, list[str]]) -> list[Effect]:
+        nodes, request = self._cluster.nodes, self._cluster.next_request()
+        # Release 0.1.0 names no software, and does not know the question. Others can probe its nodes.
+        asked = {node: others for node, others in wanted.items() if nodes[node].software}
+        if asked:
+            self._questions[request] = Question(job, asked, now + PATIENCE, set(asked))
+        return [
+            Send(nodes[node].route, ProbeNodes(request, {other: nodes[other].address for other in others}))
+            for node, others in asked.items()
+        ]
+
+    def answered(self, now: float, route: bytes, report: NodesProbed) -> list[Effect]:
+        """An agent says which nodes it can't reach."""
+        question = self._questions.get(report.request)
+        if question is None or report.node not in question.silent:
+            return []
+        question.silent.remove(report.node)
+        asked = question.probes[report.node]
+        question.broken |= {link(report.node, other) for other in report.unreachable if other in asked}
+        if not set(report.unreachable).issuperset(asked):
+            question.reaching.add(report.node)
+        return [] if question.silent else self._conclude(now, report.request)
+
+    def tick(self, now: float) -> list[Effect]:
+        """Gives up missing answers, and probes broken links again."""
+        cluster = self._cluster
+        late = [request for request, question in self._questions.items() if now >= question.until]
+        effects = [effect for request in late for effect in self._conclude(now, request)]
+        # A node that comes back gets a new chance.
+        cluster.links = {one for one in cluster.links if cluster.nodes.keys() >= set(one)}
+        self._worked = {one for one in self._worked if cluster.nodes.keys() >= set(one)}
+        if cluster.links and now >= self._recheck_at:
+            self._recheck_at = now + RECHECK
+            effects += self._ask(now, "", far_ends(cluster.links))
+        return effects
+
+    def _conclude(self, now: float, request: int) -> list[Effect]:
+        cluster, question = self._cluster, self._questions.pop(request)
+        told = question.probes.keys() - question.silent
+        # A node that is dead can't be reached either. The lighthouse reports its loss.
+        alive = told | {name for name, node in cluster.nodes.items() if now - node.last_beat < HEARD}
+        broken = {one for one in question.broken if alive.issuperset(one)}
+        probed = {link(node, other) for node in told for other in question.probes[node]}
+        open_ends = {link(node, other) for node in question.silent for other in question.probes[node]}
+        found = broken - cluster.links
+        unproven = set[Link]() if proven(found, question.reaching, self._worked) else found
+        if found - unproven:
+            self._recheck_at = now + RECHECK
+        cluster.links = (cluster.links - (probed - open_ends)) | (broken - unproven)
+        # The agents of the first release don't probe. A firewall may open their ports for the head alone.
+        both_ways = {one for one in probed - open_ends if question.probes.keys() >= set(one)}
+        self._worked |= both_ways - question.broken
+        job = cluster.jobs.get(question.job)
+        if job is None or job.state not in ("STARTING", "RUNNING", "RESTARTING"):
+            return []
+        nodes = _nodes_of(cluster, job)
+        if apart := explained(nodes, unproven):
+            return self._warn(job, f"after a fault, {apart}{FIREWALL}")
+        if job.notice.endswith(FIREWALL):
+            job.notice = ""
+        cut_off = unreachable(cluster.links, among=nodes)
+        left = sorted(leaving(nodes, cluster.links))
+        return [effect for node in left for effect in self._leave(now, job, node, f"node {node} {cut_off[node]}")]
+
+    def _warn(self, job: Job, notice: str) -> list[Effect]:
+        if notice == job.notice:
+            return []
+        log.warning("%s", notice, extra={"job": job.spec.name})
+        job.notice = notice
+        return [persist(job), *self._cluster.notify_followers(job)]
+
+    def _leave(self, now: float, job: Job, node: str, why: str) -> list[Effect]:
+        """Takes the job's ranks away from a node, as if the node were lost."""
+        cluster, effects = self._cluster, list[Effect]()
+        runs = job.state in ("STARTING", "RUNNING")
+        gone = job.finished | job.failed if runs else job.finished
+        for slot in job.slots:
+            if slot.node == node and slot.member not in gone:
+                process = job.processes.get(slot.member)
+                failure = _loss(now, job, slot, process.incarnation if process else "unknown", why)
+                job.incidents.failed(FailureEvent(job.spec.name, RANKS, 0, 0, failure), alone=not runs)
+                if runs and process is not None and process.alive:
+                    effects.append(ToLighthouse(self._report(job, failure)))
+        if not runs:
+            # All workers are being restarted, and the next start leaves the node out.
+            return [persist(job)]
+        effects += self._failures.node_lost(now, job, node, cut_off=why)
+        if job.state != "RUNNING":
+            return effects
+        if node == job.store_node:
+            # The new store's node is told to the others; then everything of the job ends here.
+            return [*effects, *(self._stores.move(now, job) if job.next_store_node in ("", node) else [])]
+        return [*effects, *([] if node in slots_by_node(job) else cluster.stop_leftovers(job, node))]
+
+    def _report(self, job: Job, failure: Failure) -> MemberLost:
+        """Tells the lighthouse of the loss, so that it interrupts the other ranks."""
+        return MemberLost(
+            request=self._cluster.next_request(),
+            job=job.spec.name,
+            generation=job.generation,
+            member=failure.member,
+            incarnation=failure.incarnation,
+            cause=failure.cause,
+            occurred_at=-1.0,
+            detected_at=failure.detected_at,
+            detector=failure.detector,
+            node=failure.node,
+        )
+
+
+def _nodes_of(cluster: Cluster, job: Job) -> list[str]:
+    """The nodes that the job needs, that of its TCPStore first."""
+    return [node for node in dict.fromkeys([job.store_node, *slots_by_node(job)]) if node in cluster.nodes]
+
+
+def _loss(now: float, job: Job, slot: Slot, incarnation: str, why: str) -> Failure:
+    return Failure(
+        kind="lost",
+        member=slot.member,
+        incarnation=incarnation,
+        rank=slot.rank,
+        node=slot.node,
+        iteration=job.iteration,
+        cause=Cause(kind="node", text=why),
+        occurred_at=-1.0,
+        detected_at=now,
+        published_at=now,
+        detector=CUT_OFF,
+    )

@@ -1,0 +1,115 @@
+"""The TCPStore of each job: whether its node still has it, and which node starts the next one.
+
+A stored record does not prove that the store runs, because its host may have lost power. So the coordinator asks the
+node's agent each time that the agent introduces itself. If the store is gone, another node of the job starts one, and
+the lighthouse is told.
+"""
+
+from __future__ import annotations
+
+from seamark.protocol.messages import PrepareFailed, PrepareJob, StoreAddress, StoreLost, StoreReady
+from seamarkd.coordinator.model.cluster import NODE_SILENT, Cluster
+from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
+from seamarkd.coordinator.model.job import Job, slots_by_node, take_store
+from seamarkd.coordinator.model.links import unreachable
+
+MOVE_RETRY = 3.0
+"""Seconds after which the coordinator asks again for a new TCPStore, if need be on another node."""
+
+
+class TcpStores:
+    """Checks and moves the stores of jobs that have started."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+
+    def restored(self, now: float, job: Job) -> None:
+        """Tells the lighthouse the address again: the previous coordinator may have ended before it did so."""
+        job.store_lost_message = self._store_lost(now, job) if job.store_node else None
+        job.store_check_at = now + NODE_SILENT
+
+    def check(self, now: float, job: Job) -> list[Effect]:
+        """Asks the store's node, which has introduced itself, for the store's address. It may have to start a store."""
+        if job.state in ("STARTING", "RUNNING") and job.store.port and job.next_store_node in ("", job.store_node):
+            job.next_store_node, job.store_check_at = job.store_node, now + MOVE_RETRY
+            if job.state == "RUNNING":
+                job.request = self._cluster.next_request()
+            return self._ask(job, job.store_node)
+        if job.state in ("PENDING", "RESTARTING"):
+            # The next start asks for a store.
+            job.store, job.store_node = StoreAddress(), ""
+        return []
+
+    def _ask(self, job: Job, node: str) -> list[Effect]:
+        return self._cluster.to_node(node, PrepareJob(job.request, job.spec, store=True))
+
+    def move(self, now: float, job: Job) -> list[Effect]:
+        """Asks the first living node of the job that has not refused to start a store; repeated until one answers."""
+        cluster = self._cluster
+        # The store's own node comes first: if it was only disconnected, it still has the store.
+        nodes = dict.fromkeys([job.store_node, *(slot.node for slot in job.slots)])
+        cut_off = unreachable(cluster.links, among=slots_by_node(job))
+        alive = [
+            one for one in nodes if cluster.beats(now, one) and not cluster.nodes[one].draining and one not in cut_off
+        ]
+        willing = [one for one in alive if one not in job.store_refusals]
+        job.store_check_at = now + MOVE_RETRY
+        job.next_store_node = willing[0] if willing else job.store_node
+        if not willing:
+            why = "; ".join(job.store_refusals.values()) if alive else "no other node of the job is available"
+            job.sentence = f"the TCPStore was on node {job.store_node}, which is gone: {why}"
+            job.store_refusals.clear()
+            return cluster.notify_followers(job)
+        job.request = cluster.next_request()
+        if job.next_store_node != job.store_node:
+            node = cluster.nodes.get(job.store_node)
+            gone = f"drains: {node.draining}" if node is not None and node.draining else ""
+            gone = gone or cut_off.get(job.store_node, "is gone")
+            job.sentence = f"starts another TCPStore on node {job.next_store_node}: node {job.store_node} {gone}"
+        return [*self._ask(job, job.next_store_node), *cluster.notify_followers(job)]
+
+    def ready(self, now: float, job: Job, report: StoreReady) -> list[Effect]:
+        """The node that was asked has a store: the same one as before, or a new one."""
+        cluster = self._cluster
+        node, job.next_store_node = job.next_store_node, ""
+        job.store_refusals.clear()
+        if report.store == job.store and node == job.store_node:
+            job.store_check_at = now
+            return []
+        before = job.store_node
+        take_store(job, report, node)
+        job.store_lost_message = self._store_lost(now, job)
+        job.store_check_at = now + MOVE_RETRY
+        told = cluster.to_nodes(job, cluster.roster(now, job))
+        if before in job.former_nodes and all(slot.node != before for slot in job.slots):
+            # The job used this node only for the store.
+            told += cluster.stop_leftovers(job, before)
+        return [persist(job), ToLighthouse(job.store_lost_message), *told, *cluster.notify_followers(job)]
+
+    def refused(self, now: float, job: Job, report: PrepareFailed) -> list[Effect]:
+        """The node that was asked can't start a store."""
+        job.store_refusals[job.next_store_node] = report.reason
+        return self.move(now, job)
+
+    def _store_lost(self, now: float, job: Job) -> StoreLost:
+        return StoreLost(
+            request=self._cluster.next_request(),
+            job=job.spec.name,
+            generation=job.generation,
+            store=job.store,
+            detected_at=now,
+            node=job.store_node,
+        )
+
+    def tick(self, now: float, job: Job) -> list[Effect]:
+        """Repeats unanswered requests, and moves the store when its node is silent."""
+        if now < job.store_check_at or job.state != "RUNNING":
+            return []
+        # No event tells of a silent store node that has no worker of the job.
+        others = any(self._cluster.beats(now, slot.node) for slot in job.slots)
+        if job.next_store_node or (others and job.store_node and not self._cluster.beats(now, job.store_node)):
+            return self.move(now, job)
+        if job.store_lost_message is None:
+            return []
+        job.store_check_at = now + MOVE_RETRY
+        return [ToLighthouse(job.store_lost_message)]

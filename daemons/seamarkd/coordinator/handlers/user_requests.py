@@ -1,0 +1,227 @@
+"""Requests of users, mostly from the command line: submit, follow and stop a job, and show the status."""
+
+from __future__ import annotations
+
+import logging
+from typing import Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from seamark.protocol.codec import MAX_BODY
+from seamark.protocol.messages import (
+    CoordinatorStatus,
+    FollowJob,
+    Incident,
+    Incidents,
+    IncidentsRequest,
+    JobStatus,
+    NodeStatus,
+    Refused,
+    StopJob,
+    StopWorkers,
+    SubmitJob,
+)
+from seamark.shortening import shortened
+from seamarkd.common.effects import Send
+from seamarkd.coordinator.handlers.common_jobs import belongs_to, difference
+from seamarkd.coordinator.handlers.job_details import details_of_all
+from seamarkd.coordinator.handlers.lifecycle import Lifecycle
+from seamarkd.coordinator.handlers.node_history import NodeHistory
+from seamarkd.coordinator.handlers.shard_requests import ShardRequests, invalid_options
+from seamarkd.coordinator.model.cluster import STOP_GRACE, SUSPENDED, Cluster, Node
+from seamarkd.coordinator.model.effects import DeleteJob, Effect, LoadPreviousRun, persist
+from seamarkd.coordinator.model.gpus import GpuUses
+from seamarkd.coordinator.model.job import ENDED, Job, members, status
+from seamarkd.coordinator.model.placement import beyond_a_guest, larger_than, refusal
+from seamarkd.coordinator.model.restart_limits import RestartBudget
+from seamarkd.coordinator.shards.resume import PreviousRun, first_run, not_resumed, notice
+
+FOLLOW_FOR = 10.0
+"""Seconds for which a follower gets changes of a job without asking again."""
+INCIDENTS_BYTES = MAX_BODY // 2
+"""Size of the incidents in one answer. If there are more, the oldest are left out."""
+LISTED_TEXT = MAX_BODY // 8
+"""Characters of each of five texts in a list of all jobs. A message of this size takes milliseconds."""
+ENDED_KEPT = 1_000
+"""Ended jobs that are kept; the oldest are deleted first."""
+
+Code = Literal["READ_ONLY", "NAME_TAKEN", "BAD_REQUEST", "NO_SLOTS"]
+
+log = logging.getLogger(__name__)
+_encoded = msgspec.msgpack.Encoder().encode
+
+
+class UserRequests:
+    """Answers users."""
+
+    def __init__(self, cluster: Cluster, shards: ShardRequests, lifecycle: Lifecycle, history: NodeHistory) -> None:
+        self._cluster = cluster
+        self._shards = shards
+        self._lifecycle = lifecycle
+        self._history = history
+
+    def submit(self, now: float, route: bytes, request: SubmitJob, guest: str = "") -> list[Effect]:
+        """Submits a job. A repeated request with the same submission id gets the job that exists."""
+        if request.spec.name not in self._cluster.jobs and not request.books:
+            return self.begin(now, route, request, None, guest)
+        return self._answer_now(now, route, request, guest) or [LoadPreviousRun(route, request, guest)]
+
+    def begin(
+        self, now: float, route: bytes, request: SubmitJob, earlier: PreviousRun | None, guest: str = ""
+    ) -> list[Effect]:
+        """Begins the job after the previous run of its name was loaded from the database; None if there was none."""
+        if answer := self._answer_now(now, route, request, guest):
+            return answer
+        cluster, spec = self._cluster, request.spec
+        known = cluster.jobs.get(spec.name)
+        job = cluster.jobs[spec.name] = Job(spec, RestartBudget(spec.max_restarts), now, request.submission, guest)
+        # Workers of an earlier job of this name, on nodes that are away, are stopped when the nodes are back.
+        job.former_nodes = set(known.former_nodes) if known is not None else set()
+        job.books, job.previous_runs = request.books, earlier.previous_runs if earlier is not None else []
+        kept = self._shards.take_over(job, earlier, request.resume) if earlier is not None else []
+        if earlier is not None:
+            lost = not_resumed(earlier, request.resume, independent=spec.independent)
+            job.notice = notice(earlier, kept, spec.argv) if kept else lost
+        elif request.books or request.resume == "always":
+            job.notice = first_run(request.books)
+        job.commands = {request.submission: request.host} if request.host else {}
+        job.submitter, job.began_at = request.submitter, now + cluster.unix_offset
+        log.info("a job was submitted", extra={"job": spec.name, "user": guest or request.submitter or "unknown"})
+        job.followers[route] = now + FOLLOW_FOR
+        durable: list[Effect] = [*self._forget_oldest(), persist(job, fresh=True, kept=kept)]
+        return [*durable, Send(route, status(job, now, request.request)), *self._lifecycle.start(now, job)]
+
+    def _answer_now(self, now: float, route: bytes, request: SubmitJob, guest: str) -> list[Effect]:
+        """The answer if the job exists already or can't be accepted; empty if it can begin."""
+        known = self._cluster.jobs.get(request.spec.name)
+        if known is not None and request.submission in (known.submission, *known.commands):
+            known.followers[route] = now + FOLLOW_FOR
+            return [Send(route, status(known, now, request.request))]
+        if known is not None and known.user == guest and belongs_to(now, known, request):
+            known.followers[route] = now + FOLLOW_FOR
+            known.commands[request.submission] = request.host
+            return [persist(known), Send(route, status(known, now, request.request))]
+        code, why = self._refusal(known, request, guest)
+        return [Send(route, Refused(request.request, code, why))] if why else []
+
+    def _refusal(self, known: Job | None, request: SubmitJob, guest: str) -> tuple[Code, str]:
+        """Code and reason of the refusal; an empty reason if the job can begin."""
+        cluster, spec = self._cluster, request.spec
+        if cluster.trouble or cluster.suspended:
+            return "READ_ONLY", f"no new jobs now: {cluster.trouble or SUSPENDED}"
+        if known is not None and known.user != guest:
+            return "NAME_TAKEN", f"another user has a job named {spec.name}: give this one another name with --name"
+        if known is not None and known.state not in ENDED:
+            if request.host and (option := difference(known.spec, spec)):
+                return (
+                    "NAME_TAKEN",
+                    f"a job named {spec.name} is running, and its command differs from this one in {option}: give "
+                    "another job another --rdzv-id or --name, and the same job the same command on each host",
+                )
+            follow = f"follow it with seamark run --attach {spec.name}"
+            return (
+                "NAME_TAKEN",
+                f"a job named {spec.name} is running: {follow}, or give this one another name with --name",
+            )
+        if guest and request.books:
+            # The coordinator would access the directory as its own user.
+            return (
+                "BAD_REQUEST",
+                "--books: a shared suite writes no copies for guests: use seamark run --standalone",
+            )
+        if why := refusal(spec) or invalid_options(spec):
+            return "BAD_REQUEST", why
+        slots = {name: node.slots for name, node in cluster.nodes.items() if node.user == guest}
+        return "NO_SLOTS", larger_than(spec, slots) or (beyond_a_guest(spec, slots) if guest else "")
+
+    def _forget_oldest(self) -> list[Effect]:
+        jobs = self._cluster.jobs
+        ended = sorted((job.ended_at, name) for name, job in jobs.items() if job.state in ENDED)
+        forgotten = [name for _, name in ended[:-ENDED_KEPT]]
+        for name in forgotten:
+            del jobs[name]
+        return [DeleteJob(name) for name in forgotten]
+
+    def status(self, now: float, request: int) -> CoordinatorStatus:
+        """The nodes and jobs. The shell adds the fields about its process."""
+        cluster, history = self._cluster, self._history
+        history.update(now)
+        used, gpus = cluster.used_slots(), GpuUses(cluster)
+        return CoordinatorStatus(
+            request=request,
+            epoch=cluster.epoch,
+            software="",
+            pid=0,
+            uptime=0.0,
+            trouble=cluster.trouble,
+            nodes=[
+                history.described(now, _node_status(now, name, node, used.get(name, 0), gpus))
+                for name, node in sorted(cluster.nodes.items())
+                if not history.is_absent(name)
+            ],
+            jobs=[_listed(status(job, now), LISTED_TEXT // len(cluster.jobs)) for job in cluster.jobs.values()],
+            members={job.spec.name: members(job) for job in cluster.jobs.values() if job.state not in ENDED},
+            users={job.spec.name: job.user for job in cluster.jobs.values() if job.user},
+            absent_nodes=history.absent(now),
+            details=details_of_all(cluster, now),
+            gpus=gpus.all,
+        )
+
+    def follow(self, now: float, route: bytes, job: Job, request: FollowJob) -> list[Effect]:
+        """Sends the job's status now, and after each change for a while."""
+        job.followers[route] = now + FOLLOW_FOR
+        return [Send(route, status(job, now, request.request))]
+
+    def incidents(self, now: float, route: bytes, job: Job, request: IncidentsRequest) -> list[Effect]:
+        """The latest incidents of a job."""
+        found = _latest(job.incidents.incidents)
+        dates = [job.incident_dates.get(one.number, -1.0) for one in found]
+        return [Send(route, Incidents(request.request, request.job, found, dates))]
+
+    def stop(self, now: float, route: bytes, job: Job, request: StopJob) -> list[Effect]:
+        """Ends a job. A repeated request changes nothing, and gives the nodes no more time."""
+        ends = job.state in ENDED or (job.state == "STOPPING" and job.outcome != "PENDING")
+        effects = [] if ends else self._lifecycle.end(now, job, "CANCELLED", f"stopped: {request.reason}")
+        if effects and request.grace:
+            job.stop_deadline += request.grace - STOP_GRACE
+            effects = [_with_grace(effect, request.grace) for effect in effects]
+        return [*effects, Send(route, status(job, now, request.request))]
+
+
+def _node_status(now: float, name: str, node: Node, used: int, gpus: GpuUses) -> NodeStatus:
+    names = node.gpus.names if node.gpus else []
+    return NodeStatus(
+        node=name,
+        slots=node.slots,
+        used=used,
+        draining=node.draining,
+        refused=node.refused,
+        unhealthy=node.unhealthy,
+        refused_ago={reason: max(0.0, now - at) for reason, at in node.refused_at.items()},
+        software=node.software,
+        gpus=names,
+        free_gpus=[gpu for gpu in names if not gpus.jobs(name, gpu)],
+    )
+
+
+def _listed(job: JobStatus, room: int) -> JobStatus:
+    """The status for a list of jobs: without log lines, and with long texts shortened."""
+    texts = {name: shortened(getattr(job, name), room) for name in ("sentence", "notice", "result", "unsaved")}
+    notes = [shortened(note, room // len(job.notes)) for note in job.notes if job.state not in ENDED]
+    return replace(job, log_tail=[], notes=notes, saved="", **texts)
+
+
+def _with_grace(effect: Effect, grace: float) -> Effect:
+    """The same effect; in an order to stop workers, they get so many seconds to end."""
+    if isinstance(effect, Send) and isinstance(effect.message, StopWorkers):
+        return replace(effect, message=replace(effect.message, grace=grace))
+    return effect
+
+
+def _latest(incidents: list[Incident]) -> list[Incident]:
+    """As many incidents as fit into one answer, at least the last one."""
+    room, first = INCIDENTS_BYTES, len(incidents)
+    while first > 0 and (room := room - len(_encoded(incidents[first - 1]))) >= 0:
+        first -= 1
+    return incidents[min(first, len(incidents) - 1) :] if incidents else []

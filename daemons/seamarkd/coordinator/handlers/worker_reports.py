@@ -1,0 +1,218 @@
+"""Reports about workers: started, registered, exited, progressed, and requests to abort the job.
+
+A report counts once, for the present generation, and only from the node that has the worker's slot. ``failures.py``
+decides what the end of a worker means for the job.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from seamark.protocol.messages import (
+    AbortJob,
+    Acknowledged,
+    JobProgress,
+    SaveReport,
+    SharedState,
+    Timeline,
+    WorkerExited,
+    WorkerRegistered,
+    WorkerStarted,
+)
+from seamarkd.common.effects import Send
+from seamarkd.common.worker_exits import ABORT_EXIT_CODE, NOT_STARTED
+from seamarkd.coordinator.handlers.failures import Failures
+from seamarkd.coordinator.handlers.lifecycle import Lifecycle, change_state
+from seamarkd.coordinator.handlers.shard_requests import ShardRequests
+from seamarkd.coordinator.model.cluster import UNHEARD, Cluster
+from seamarkd.coordinator.model.effects import Effect, persist
+from seamarkd.coordinator.model.job import ENDED, Job, Process, has_slot
+from seamarkd.coordinator.model.notes import add_note
+from seamarkd.coordinator.model.saves import outage_note, take_report, unsaved
+from seamarkd.coordinator.shards.classification import Evidence
+
+EXITS_KEPT = 1_000
+"""At least so many exits of a job are remembered, and two per rank: an agent repeats each until it is acknowledged."""
+
+
+class WorkerReports:
+    """Handles the reports of agents about workers."""
+
+    def __init__(self, cluster: Cluster, shards: ShardRequests, failures: Failures, lifecycle: Lifecycle) -> None:
+        self._cluster = cluster
+        self._shards = shards
+        self._failures = failures
+        self._lifecycle = lifecycle
+
+    def started(self, now: float, route: bytes, report: WorkerStarted) -> list[Effect]:
+        """A worker process runs."""
+        effects: list[Effect] = [Send(route, Acknowledged(report.request))]
+        job = self._cluster.jobs.get(report.job)
+        if job is None or report.generation != job.generation or job.state not in ("STARTING", "RUNNING"):
+            return effects
+        known = job.processes.get(report.member)
+        if known is not None and known.incarnation == report.incarnation:
+            return effects
+        if known is not None and known.node == report.node and report.forked_at < known.forked_at:
+            # A repeated report about an earlier process: the report about its successor was faster.
+            return effects
+        if not job.store.port or not has_slot(job, report):
+            # A worker of an earlier generation, or on a node that the job has left. The node gets an order to stop it.
+            return effects
+        if known is not None and known.alive and not report.replaces:
+            # The earlier process ended with its host, and the host was back before its loss was noticed.
+            effects += self._shards.lost(now, job, [known.incarnation], Evidence(node_lost=True))
+        job.processes[report.member] = Process(
+            report.incarnation, report.pid, alive=True, node=report.node, forked_at=report.forked_at
+        )
+        job.startup_failures.begin(now, job.generation)
+        job.incidents.started(report)
+        effects += self._shards.started(now, job, report)
+        all_started = len(job.processes) == len(job.slots)
+        if job.state == "STARTING" and all_started:
+            change_state(job, "all-started", f"all {len(job.slots)} workers run")
+            job.sentence = "runs"
+            effects.insert(0, persist(job))
+        elif all_started and job.sentence == UNHEARD:
+            job.sentence = "runs"
+        return [*effects, *self._cluster.notify_followers(job)]
+
+    def registered(self, now: float, job: Job, report: WorkerRegistered) -> list[Effect]:
+        """A worker uses the restart wrapper."""
+        first, job.wrapped = not job.wrapped, True
+        if job.spec.policy == "any-failed" and job.state != "STOPPING":
+            return self._lifecycle.end(
+                now,
+                job,
+                "FAILED",
+                "--restart-policy any-failed restarts every process after any failure, so seamark.Wrapper can't "
+                "restart them in process: use --restart-policy replace or min-healthy, or remove the wrapper",
+            )
+        if not first:
+            return []
+        # Until now, the job could use nodes that came later only by a restart of all workers.
+        return [persist(job), *(self._lifecycle.grow(now, job) if job.state == "RUNNING" else [])]
+
+    def exited(self, now: float, route: bytes, report: WorkerExited) -> list[Effect]:
+        """A worker process has ended. The agent repeats the report until the consequences are durable."""
+        acknowledged: list[Effect] = [Send(route, Acknowledged(report.request))]
+        job = self._cluster.jobs.get(report.job)
+        if job is not None:
+            acknowledged = [*self._shards.exited(now, job, report), *acknowledged]
+        if job is None or report.generation != job.generation or job.state in ENDED:
+            return acknowledged
+        if report.incarnation in job.exited:
+            return acknowledged
+        job.exited[report.incarnation] = report.member
+        if len(job.exited) > max(EXITS_KEPT, 2 * len(job.slots)):
+            del job.exited[next(iter(job.exited))]
+        # The lighthouse may have ended right after it answered a quorum. Its iteration must not be used again.
+        job.iteration = max(job.iteration, report.iteration)
+        current = _is_current(job, report)
+        job.incidents.exited(report)
+        if job.state == "STOPPING" and job.outcome == "PENDING":
+            return [*self._exited_while_suspending(now, job, report), *acknowledged]
+        if job.state in ("STOPPING", "RESTARTING") or report.ordered or not has_slot(job, report):
+            return acknowledged
+        if not current and not report.replacement:
+            # Another node has the slot now.
+            return acknowledged
+        return [
+            *self._failures.worker_ended(now, job, report),
+            *acknowledged,
+            *self._cluster.notify_followers(job),
+        ]
+
+    def _exited_while_suspending(self, now: float, job: Job, report: WorkerExited) -> list[Effect]:
+        """The worker may have finished its work, which the exit code alone does not say."""
+        if report.status == ABORT_EXIT_CODE:
+            rank = report.member.rpartition("/")[2]
+            return self._abort_suspending(now, job, f"rank {rank} aborted the job (RestartAbort)")
+        if report.wrapped and report.completed:
+            job.finished.add(report.member)
+        return [persist(job)]
+
+    def _abort_suspending(self, now: float, job: Job, result: str) -> list[Effect]:
+        """Ends a job that was going to be started again later. Its workers are being stopped already."""
+        if job.outcome != "PENDING":
+            return []
+        job.outcome, job.result, job.ended_at = "ABORTED", result, now
+        return [persist(job)]
+
+    def abort(self, now: float, job: Job, report: AbortJob) -> list[Effect]:
+        """A worker asks for the end of the whole job."""
+        rank = report.member.rpartition("/")[2]
+        result = f"rank {rank} asked for the end of the job: {report.reason}"
+        if job.state == "STOPPING":
+            return self._abort_suspending(now, job, result)
+        return self._lifecycle.end(now, job, "ABORTED", result)
+
+    def progressed(self, now: float, job: Job, report: JobProgress) -> list[Effect]:
+        """Steps and checkpoints. A new checkpoint resets the job's restart budget."""
+        if any(pings and pings != job.pings.get(member) for member, pings in report.step.items()):
+            job.restarts_without_step.renew()
+            job.store_losses.renew()
+            job.store_missing_since = -1.0
+            job.last_step_at = now
+        job.pings.update(report.step)
+        job.step.update(report.step | report.committed)
+        checkpoint = max(report.checkpoint.values(), default=0)
+        effects: list[Effect] = []
+        if checkpoint > job.checkpoint:
+            job.checkpoint = checkpoint
+            job.repeated_failures.checkpointed(now)
+            effects += self._failures.progressed(now, job)
+        if report.checkpointed_ago >= 0.0:
+            effects += self._failures.progressed(now, job, now - report.checkpointed_ago)
+            job.repeated_failures.checkpointed(now - report.checkpointed_ago)
+        return [*effects, *self._cluster.notify_followers(job)]
+
+    def timeline(self, now: float, route: bytes, report: Timeline) -> list[Effect]:
+        """The times at which a worker went through the phases of an incident."""
+        job = self._cluster.jobs.get(report.job)
+        if job is None:
+            return []
+        process = job.processes.get(report.member)
+        if not job.incidents.timeline(report, process.node if process is not None else ""):
+            return []
+        recovered = job.incidents.recovered(report.iteration) if report.whereabouts is None else None
+        if recovered is not None:
+            self._cluster.counts.recovered(recovered)
+        return [persist(job)]
+
+    def shared_state(self, now: float, job: Job, report: SharedState) -> list[Effect]:
+        """The workers have changed their shared state (``call.state_dict``), or have a note or a save to report."""
+        if report.notice or (report.text and not report.version):
+            is_news = add_note(job.notes, report.notice) if report.notice else _take_save(job, report.text)
+            return [persist(job), *self._cluster.notify_followers(job)] if is_news else []
+        if report.version <= job.state_version:
+            return []
+        job.state_version, job.state_text = report.version, report.text
+        return [persist(job)]
+
+
+def _take_save(job: Job, text: str) -> bool:
+    """Takes a ``SaveReport`` as JSON. Returns whether the job's record has changed."""
+    try:
+        report = msgspec.json.decode(text, type=SaveReport)
+    except (msgspec.DecodeError, RecursionError):
+        return False
+    before = unsaved(job.disks)
+    changed = take_report(job.disks, job.incomplete_saves, report)
+    if note := outage_note(job.notes, before, report, unsaved(job.disks)):
+        add_note(job.notes, note)
+    return changed
+
+
+def _is_current(job: Job, report: WorkerExited) -> bool:
+    """Whether the report is about the latest process of its member; that process is then marked as ended."""
+    process = job.processes.get(report.member)
+    # A process that could not be started was never reported as started.
+    current = (
+        process is None
+        or process.incarnation == report.incarnation
+        or (report.status == NOT_STARTED and has_slot(job, report))
+    )
+    if process is not None and current:
+        process.alive = False
+    return current

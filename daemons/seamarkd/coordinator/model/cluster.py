@@ -1,0 +1,197 @@
+"""The nodes and jobs that the coordinator knows, the free slots, and how it sends messages to nodes.
+
+All parts of the coordinator share this. It makes no decision about a job: see ``lifecycle.py`` and ``failures.py``.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from seamark.protocol.messages import GpuUse, Message, NodeGpus, Roster, StopWorkers
+from seamarkd.common.effects import Send
+from seamarkd.coordinator.model.counts import Counts
+from seamarkd.coordinator.model.effects import Effect, NotifyFollowers, ToLighthouse
+from seamarkd.coordinator.model.job import ENDED, Job, slots_by_node
+from seamarkd.coordinator.model.links import Link
+
+NODE_SILENT = 10.0
+"""Seconds without a beat after which a node gets no new work, and the end of a job does not wait for it."""
+ROSTER_RETRY = 0.5
+"""Seconds after which a roster that the lighthouse has not acknowledged is sent again."""
+STOP_GRACE = 10.0
+"""Seconds between SIGTERM and SIGKILL when all workers are stopped."""
+SUSPENDED = "the coordinator's host shuts down"
+UNHEARD = "waits to hear from its nodes"
+MUTE_AFTER = 5.0
+"""Seconds after which an agent that was asked for its jobs is one of an older release, which can't tell them."""
+REQUEST_SHIFT = 32
+
+
+class Node(Struct):
+    """A host whose agent has introduced itself."""
+
+    route: bytes
+    slots: int
+    last_beat: float
+    address: str = ""
+    """Where other daemons see whether its host is up."""
+    draining: str = ""
+    """Why the node drains: it gets no workers, and its workers leave."""
+    unhealthy: str = ""
+    """Why the node gets no workers, except replacements of its own."""
+    software: str = ""
+    """The release of its agent; empty for release 0.1.0."""
+    user: str = ""
+    """The guest of a shared suite whose jobs it runs; empty for the suite's own user."""
+    refused: dict[str, int] = field(default_factory=dict)
+    """By reason: how many requests of workers its agent refused."""
+    refused_at: dict[str, float] = field(default_factory=dict)
+    """By reason: when the latest of them was refused."""
+    told_jobs: bool = False
+    """Its agent has told which jobs run there. Only a coordinator that was restored from a copy asks for this."""
+    introduced_at: float = 0.0
+    gpus: NodeGpus | None = None
+
+
+class Cluster:
+    """All jobs and nodes. The epoch is the upper half of the request numbers, so that a restart repeats none."""
+
+    def __init__(self, epoch: int) -> None:
+        self.epoch = epoch
+        self.nodes: dict[str, Node] = {}
+        self.jobs: dict[str, Job] = {}
+        self.unix_offset = 0.0
+        """Unix time minus the time that the rules get."""
+        self.links: set[Link] = set()
+        """Pairs of nodes that can't reach each other (``reachability.py``)."""
+        self.trouble = ""
+        """Why the database can't be written now. New jobs are refused with this reason."""
+        self.suspended = False
+        """The coordinator's host shuts down: no job is started."""
+        self.settles_at = 0.0
+        """Until then, a node that is silent may not have found this coordinator yet."""
+        self.asks_for_jobs = False
+        """This coordinator was restored from a copy, so the nodes may run jobs that it does not know."""
+        self.reserved: dict[str, dict[str, int]] = {}
+        """By job and node: slots of jobs that this coordinator does not control (``inventory.py``)."""
+        self.reserved_gpus: dict[str, list[GpuUse]] = {}
+        """By job: the GPUs that go with these slots."""
+        self.counts = Counts()
+        self._request = epoch << REQUEST_SHIFT
+
+    def next_request(self) -> int:
+        """A new request number."""
+        self._request += 1
+        return self._request
+
+    def beats(self, now: float, node: str) -> bool:
+        """Whether the node has sent a beat lately."""
+        return node in self.nodes and now - self.nodes[node].last_beat < NODE_SILENT
+
+    def node_at(self, route: bytes) -> str | None:
+        """The node whose agent has this route."""
+        return next((name for name, node in self.nodes.items() if node.route == route), None)
+
+    def has_told(self, now: float, node: str) -> bool:
+        """Whether it is known which jobs the node runs, as far as its agent can tell."""
+        known = self.nodes.get(node)
+        if known is None:
+            return False
+        return not self.asks_for_jobs or known.told_jobs or now - known.introduced_at > MUTE_AFTER
+
+    def serves(self, now: float, user: str) -> bool:
+        """Whether an agent of this user is connected; an empty name means the suite's own user."""
+        return any(node.user == user and self.beats(now, name) for name, node in self.nodes.items())
+
+    def drains(self, job: Job) -> bool:
+        """Whether a node of the job drains."""
+        return any(node in self.nodes and self.nodes[node].draining for node in slots_by_node(job))
+
+    def used_slots(self, *, without: Job | None = None) -> dict[str, int]:
+        """Slots that jobs use, by node."""
+        used: dict[str, int] = {}
+        for places in self.reserved.values():
+            for node, count in places.items():
+                used[node] = used.get(node, 0) + count
+        for job in self.jobs.values():
+            for node, count in slots_by_node(job).items() if job.state not in ENDED and job is not without else ():
+                used[node] = used.get(node, 0) + count
+        return used
+
+    def jobs_on(self, node: str) -> list[str]:
+        """The jobs that have ranks on this node."""
+        return [name for name, job in self.jobs.items() if job.state not in ENDED and node in slots_by_node(job)]
+
+    def free(self, now: float, job: Job) -> dict[str, int]:
+        """Slots that other jobs leave free, by node. The nodes that the job is on come first.
+
+        A job runs only on nodes of its own user. The nodes of a shared suite are all on one host and share its slots.
+        """
+        taken = self.used_slots(without=job)
+        if any(node.user for node in self.nodes.values()):
+            taken = dict.fromkeys(self.nodes, sum(taken.values()))
+        own = [node for node in slots_by_node(job) if node in self.nodes]
+        return {
+            name: self.nodes[name].slots - taken.get(name, 0)
+            for name in dict.fromkeys([*own, *self.nodes])
+            if self.beats(now, name)
+            and self.has_told(now, name)
+            and (not job.only_on or name in job.only_on)
+            and not self.nodes[name].draining
+            and not self.nodes[name].unhealthy
+            and self.nodes[name].user == job.user
+        }
+
+    def to_node(self, node: str, message: Message) -> list[Effect]:
+        """Sends a message to one node, if it is known."""
+        known = self.nodes.get(node)
+        return [Send(known.route, message if known.software else message.for_first_release())] if known else []
+
+    def to_nodes(self, job: Job, message: Message) -> list[Effect]:
+        """Sends a message to all nodes of a job."""
+        return [effect for node in slots_by_node(job) for effect in self.to_node(node, message)]
+
+    def notify_followers(self, job: Job) -> list[Effect]:
+        """Sends the job's status to its followers."""
+        return [NotifyFollowers(job.spec.name)] if job.followers else []
+
+    def stop_leftovers(self, job: Job, node: str) -> list[Effect]:
+        """Stops workers of a job that may still run on a node where it has no slot any more."""
+        return self.to_node(node, StopWorkers(0, job.spec.name, max(job.generation, 0), STOP_GRACE, final=True))
+
+    def roster(self, now: float, job: Job) -> Roster:
+        """The present members of the job."""
+        return Roster(
+            request=self.next_request(),
+            job=job.spec.name,
+            generation=job.generation,
+            policy=job.spec.policy,
+            min_members=job.spec.min_ranks,
+            slots=job.slots,
+            store=job.store,
+            master_addr=job.master_addr,
+            master_port=job.master_port,
+            base_iteration=job.iteration,
+            join_timeout=job.spec.join_timeout,
+            start_timeout=job.spec.start_timeout,
+            allowance=job.budget.remaining(now),
+            spec=job.spec,
+            running=job.state == "RUNNING",
+            state=job.state_text,
+            store_node=job.store_node,
+            submission=job.submission,
+            placement=job.placement,
+            gpus=job.gpus.copy(),
+        )
+
+    def announce(self, now: float, job: Job) -> list[Effect]:
+        """Sends the roster to the lighthouse. The nodes get it afterwards, because they report to the lighthouse."""
+        job.roster_request = self.next_request()
+        return self.announce_again(now, job)
+
+    def announce_again(self, now: float, job: Job) -> list[Effect]:
+        """Repeats the roster under the same request number, so that a late acknowledgement also counts."""
+        job.roster_due = now + ROSTER_RETRY
+        # The lighthouse needs no GPUs, and one of release 0.1.0 would refuse them.
+        return [ToLighthouse(replace(self.roster(now, job), request=job.roster_request, gpus={}))]

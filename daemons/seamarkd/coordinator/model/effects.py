@@ -1,0 +1,66 @@
+"""Effects that the coordinator's core returns to its shell, besides ``Send``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TypeAlias
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from seamark.protocol.messages import Incident, Message, SubmitJob
+from seamarkd.common.effects import Send
+from seamarkd.common.host_clock import HostClock
+from seamarkd.coordinator.model.job import Job, JobRecord, record
+from seamarkd.coordinator.shards.records import SavedDataset, ShardChanges
+
+
+class ToLighthouse(Struct, frozen=True):
+    """Send to the lighthouse."""
+
+    message: Message
+
+
+class Persist(Struct, frozen=True):
+    """Write the job to the database before any later effect happens."""
+
+    record: JobRecord
+    incidents: tuple[Incident, ...]
+    fresh: bool = False
+    """A new run: delete everything about the previous job of this name, except ``kept``."""
+    kept: tuple[SavedDataset, ...] = ()
+    """Data sets of the previous run, in the state in which the new run begins with them."""
+
+
+class LoadPreviousRun(Struct, frozen=True):
+    """Load the previous run of this job name from the database, and pass it to ``Coordinator.begin``."""
+
+    to: bytes
+    message: SubmitJob
+    guest: str = ""
+    """The user of a shared suite who submits the job."""
+
+
+class DeleteJob(Struct, frozen=True):
+    """Delete the job from the database."""
+
+    job: str
+
+
+class NotifyFollowers(Struct, frozen=True):
+    """Send the job's status to its followers soon. Several changes may share one message."""
+
+    job: str
+
+
+Effect: TypeAlias = Send | ToLighthouse | Persist | DeleteJob | ShardChanges | NotifyFollowers | LoadPreviousRun
+
+
+def persist(job: Job, *, fresh: bool = False, kept: Iterable[SavedDataset] = ()) -> Persist:
+    """Persists the job as it is now, with the incidents that have changed; see ``Persist``."""
+    return Persist(record(job), job.incidents.take_changed(), fresh, tuple(kept))
+
+
+def with_clock(change: Persist | DeleteJob, clock: HostClock) -> Persist | DeleteJob:
+    """The change, with the clock of its times in the record."""
+    return replace(change, record=replace(change.record, clock=clock)) if isinstance(change, Persist) else change

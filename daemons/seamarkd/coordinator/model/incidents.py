@@ -1,0 +1,302 @@
+"""The incidents of a job: one record for each fault, with what each process reported about it.
+
+Events of the lighthouse say what failed and when the quorum was answered. Exit reports say how a process ended.
+Timelines say when each worker was told, had aborted and was back. Pure: all times come from the reports.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+from msgspec.structs import replace
+
+from seamark.protocol.messages import (
+    Failure,
+    FailureEvent,
+    Incident,
+    QuorumEvent,
+    Timeline,
+    Whereabouts,
+    WorkerExited,
+    WorkerStarted,
+)
+from seamarkd.common.detectors import hangs_with_its_job
+from seamarkd.common.worker_exits import exit_cause
+from seamarkd.coordinator.model.hang_analysis import blocking_ranks, explain_hang
+
+KEPT = 1_000
+"""Incidents kept in memory for each job. Their numbers go on rising."""
+RECENT = 64
+"""The latest incidents, to which a late report may belong."""
+EXPLAIN_INTERVAL = 100
+"""With many ranks, a hang is explained again after so many more reports."""
+
+
+class IncidentLog:
+    """The incidents of one job, oldest first."""
+
+    def __init__(self, incidents: list[Incident] | None = None) -> None:
+        self.incidents = incidents or []
+        last = self.incidents[-1] if self.incidents else None
+        self._open = last is not None and last.next_iteration < 0 and not last.closed
+        self._exits: dict[str, WorkerExited] = {}
+        self._starts: dict[str, WorkerStarted] = {}
+        """By the incarnation that was replaced: the replacement."""
+        self._whereabouts: dict[int, dict[int, Whereabouts]] = {}
+        """By iteration and rank: where the rank was when a hang ended the iteration."""
+        self._told_by: dict[tuple[int, int], tuple[str, str, str]] = {}
+        """By iteration and rank: the member, incarnation and node of that rank."""
+        self._changed: set[int] = set()
+        self._news: set[int] = set()
+
+    def take_news(self) -> list[Incident]:
+        """The incidents that are new or have changed since the last call, for the accounts."""
+        if not self._news:
+            return []
+        news = [incident for incident in self.incidents[-RECENT:] if incident.number in self._news]
+        self._news.clear()
+        return news
+
+    @property
+    def unanswered(self) -> int:
+        """The iteration that the open incident has ended, and that no quorum follows yet; -2 if there is none."""
+        return self.incidents[-1].iteration if self._open else -2
+
+    def take_changed(self) -> tuple[Incident, ...]:
+        """The incidents that have changed since the last call."""
+        changed = tuple(incident for incident in self.incidents if incident.number in self._changed)
+        self._changed.clear()
+        return changed
+
+    @property
+    def count(self) -> int:
+        """The number of all incidents so far."""
+        return self.incidents[-1].number if self.incidents else 0
+
+    @property
+    def same_faults(self) -> int:
+        """How many of the latest incidents in a row began in the same way with the same rank."""
+        ways = [_way(incident.failures[0]) for incident in reversed(self.incidents[-RECENT:])]
+        return next((count for count, way in enumerate(ways) if way != ways[0]), len(ways))
+
+    def failed(self, event: FailureEvent, *, alone: bool = False) -> bool:
+        """Adds a failure to the open incident, or begins a new one. False if the failure is known already.
+
+        ``alone`` means that the other ranks don't restart, so that no quorum will close the incident.
+        """
+        failure = self._with_exit(event.failure)
+        if self._is_known(failure):
+            return False
+        replacement = self._starts.get(failure.incarnation)
+        started = {failure.member: replacement.forked_at} if replacement else {}
+        if self._continues(failure) if alone else self._open:
+            incident = self.incidents[-1]
+            failures = sorted([*incident.failures, failure], key=_precedence)
+            self._change(-1, replace(incident, failures=failures, started=incident.started | started))
+            self._explain(failure.iteration)
+            return True
+        self._open = not alone
+        self._note(self.count + 1)
+        exited = self._exits.get(failure.incarnation)
+        self.incidents.append(
+            Incident(
+                number=self.count + 1,
+                group=event.group,
+                iteration=failure.iteration,
+                failures=[failure],
+                consequences=[],
+                next_iteration=-1,
+                quorum_at=-1.0,
+                members=[],
+                stamps={},
+                started=started,
+                log_tail=exited.log_tail if exited else [],
+                closed=alone,
+            )
+        )
+        del self.incidents[:-KEPT]
+        self._explain(failure.iteration)
+        return True
+
+    def answered(self, event: QuorumEvent) -> bool:
+        """A quorum closes the open incident. False if none is open."""
+        if not self._open:
+            return False
+        self._open = False
+        ended = replace(
+            self.incidents[-1],
+            consequences=event.consequences,
+            next_iteration=event.iteration,
+            quorum_at=event.answered_at,
+            members=event.members,
+        )
+        self._change(-1, ended)
+        self._explain(ended.iteration)
+        return True
+
+    def restarted(self) -> None:
+        """A restart of all workers closes the open incident, because no quorum follows it."""
+        if self._open:
+            self._open = False
+            self._change(-1, replace(self.incidents[-1], closed=True))
+
+    def exited(self, report: WorkerExited) -> None:
+        """Adds how a process ended. Its loss may have been published before this was known."""
+        self._exits[report.incarnation] = report
+        _bound(self._exits)
+        for position in self._latest():
+            incident = self.incidents[position]
+            if any(failure.incarnation == report.incarnation for failure in incident.failures):
+                failures = sorted(map(self._with_exit, incident.failures), key=_precedence)
+                culprit = failures[0].incarnation == report.incarnation
+                tail = report.log_tail if culprit else incident.log_tail
+                self._change(position, replace(incident, failures=failures, log_tail=tail))
+
+    def started(self, report: WorkerStarted) -> None:
+        """Adds the start of a replacement. It may be reported before or after the failure."""
+        if not report.replaces:
+            return
+        self._starts[report.replaces] = report
+        _bound(self._starts)
+        for position in self._latest():
+            incident = self.incidents[position]
+            if any(failure.incarnation == report.replaces for failure in incident.failures):
+                started = {**incident.started, report.member: report.forked_at}
+                self._change(position, replace(incident, started=started))
+                return
+
+    def timeline(self, report: Timeline, node: str = "") -> bool:
+        """Adds the timeline of a worker on this node. False if it belongs to no known incident."""
+        if report.whereabouts is not None:
+            rank = report.whereabouts.rank
+            known = self._whereabouts.setdefault(report.ended_iteration, {})
+            known[rank] = report.whereabouts
+            self._told_by[report.ended_iteration, rank] = (report.member, report.incarnation, node)
+            while len(self._whereabouts) > RECENT:
+                oldest = next(iter(self._whereabouts))
+                for one in self._whereabouts.pop(oldest):
+                    self._told_by.pop((oldest, one), None)
+            # The text is about all ranks. With thousands of them, it is not made again for each report.
+            due = len(known) < EXPLAIN_INTERVAL or len(known) % EXPLAIN_INTERVAL == 0
+            return due and self._explain(report.ended_iteration)
+        for position in range(len(self.incidents) - 1, -1, -1):
+            incident = self.incidents[position]
+            if incident.next_iteration == report.iteration:
+                stamps = {**incident.stamps, report.member: report.stamps}
+                self._change(position, replace(incident, stamps=stamps))
+                return True
+        return False
+
+    def recovered(self, iteration: int) -> Incident | None:
+        """The incident before this iteration, if all ranks have made a step since."""
+        found = next((one for one in reversed(self.incidents) if one.next_iteration == iteration), None)
+        if found is None or len(found.stamps) < len(found.members):
+            return None
+        # The next fault may come before the first step of a rank.
+        return found if all(one.first_step >= 0 for one in found.stamps.values()) else None
+
+    def _explain(self, iteration: int) -> bool:
+        """Writes into the cause of a hang which ranks were waited for. False if there is no such incident.
+
+        If the whole job hangs, the failure then names a rank that is waited for, and not the one that reported it.
+        The text follows the first line of the cause, because release 0.1.0 can't read a record with a new field.
+        """
+        known = self._whereabouts.get(iteration, {})
+        for position in self._latest() if known else ():
+            incident = self.incidents[position]
+            ended = [one for one in incident.failures if one.iteration == iteration]
+            hangs = [one for one in ended if one.cause.kind in ("hang", "stuck")]
+            if hangs:
+                # Only into the first: a rank that can't be interrupted is also reported as lost.
+                awaited = blocking_ranks(known.values())
+                texts = {hangs[0].incarnation: explain_hang(known, awaited)}
+                failures = [
+                    self._blamed(_with_text(one, texts.get(one.incarnation, [])), awaited) if one in hangs else one
+                    for one in incident.failures
+                ]
+                self._change(position, replace(incident, failures=failures))
+                return True
+        return False
+
+    def _blamed(self, failure: Failure, awaited: Collection[int]) -> Failure:
+        """The failure with a rank that the others wait for, if the whole job hangs."""
+        found = [self._told_by[failure.iteration, rank] for rank in sorted(awaited)]
+        if not hangs_with_its_job(failure) or not found or any(failure.member == member for member, _, _ in found):
+            return failure
+        member, incarnation, node = found[0]
+        rank = int(member.rpartition("/")[2])
+        return replace(failure, member=member, incarnation=incarnation, rank=rank, node=node or failure.node)
+
+    def _latest(self) -> range:
+        """Positions of the recent incidents, the latest first."""
+        last = len(self.incidents) - 1
+        return range(last, max(-1, last - RECENT), -1)
+
+    def _continues(self, failure: Failure) -> bool:
+        """Whether another rank was lost with the node of the latest incident."""
+        known = self.incidents[-1].failures if self.incidents else []
+        same = any(one.cause.kind == failure.cause.kind == "node" and one.node == failure.node for one in known)
+        return same and all(one.member != failure.member for one in known)
+
+    def _is_known(self, failure: Failure) -> bool:
+        """Whether the event is repeated, by a snapshot or after a restart of either daemon.
+
+        A process is lost only once, even if a restarted lighthouse reports the loss in a later iteration. A job hangs
+        only once in an iteration, whichever rank is named.
+        """
+        hangs = hangs_with_its_job(failure)
+        return any(
+            (hangs and hangs_with_its_job(known) and known.iteration == failure.iteration)
+            or (
+                (known.kind, known.member, known.incarnation) == (failure.kind, failure.member, failure.incarnation)
+                and (failure.kind == "lost" or known.iteration == failure.iteration)
+            )
+            for incident in self.incidents[-RECENT:]
+            for known in incident.failures
+        )
+
+    def _change(self, position: int, incident: Incident) -> None:
+        self.incidents[position] = incident
+        self._note(incident.number)
+
+    def _note(self, number: int) -> None:
+        self._changed.add(number)
+        self._news.add(number)
+
+    def _with_exit(self, failure: Failure) -> Failure:
+        report = self._exits.get(failure.incarnation)
+        if report is None or failure.kind != "lost" or failure.cause.kind not in ("exit", "signal"):
+            # If Seamark ended the process, the cause is Seamark's reason and not the signal.
+            return failure
+        return replace(failure, cause=exit_cause(report.status, report.log_tail, oom_kill=report.oom_kill))
+
+
+def _with_text(failure: Failure, lines: list[str]) -> Failure:
+    """The failure with these lines after the first line of its cause."""
+    return replace(failure, cause=replace(failure.cause, text="\n".join([_first_line(failure), *lines])))
+
+
+def _way(failure: Failure) -> tuple[int, str, str]:
+    """What equal faults have in common. For a hang of the job that is the place at which the others wait."""
+    lines = failure.cause.text.splitlines()
+    return (
+        failure.rank,
+        failure.kind,
+        lines[1] if hangs_with_its_job(failure) and len(lines) > 1 else _first_line(failure),
+    )
+
+
+def _first_line(failure: Failure) -> str:
+    return failure.cause.text.partition("\n")[0]
+
+
+def _bound(reports: dict[str, Any]) -> None:
+    while len(reports) > KEPT:
+        del reports[next(iter(reports))]
+
+
+def _precedence(failure: Failure) -> tuple[int, float]:
+    """Sorts the root cause first: losses, then a rank's own faults, then errors about a lost peer; each by time."""
+    rank = 0 if failure.kind == "lost" else 2 if failure.cause.communication else 1
+    return rank, failure.detected_at

@@ -1,0 +1,475 @@
+"""A job: its state in memory, its record in the database, and its status for users."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any, Literal
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from seamark.protocol.messages import (
+    DatasetStatus,
+    Incident,
+    JobSpec,
+    JobStatus,
+    MemberStatus,
+    Slot,
+    StoreAddress,
+    StoreLost,
+    StoreReady,
+    WorkerExited,
+    WorkerStarted,
+)
+from seamarkd.common.host_clock import HostClock
+from seamarkd.coordinator.model.incidents import IncidentLog
+from seamarkd.coordinator.model.policy import JobHealth
+from seamarkd.coordinator.model.repeated_failures import RepeatedFailures
+from seamarkd.coordinator.model.restart_limits import RestartBudget
+from seamarkd.coordinator.model.saves import Disks, Incomplete, newest_saved, unsaved
+from seamarkd.coordinator.model.startup_failures import StartupFailures
+from seamarkd.coordinator.shards.service import JobShards
+
+State = Literal[
+    "PENDING", "STARTING", "RUNNING", "RESTARTING", "STOPPING", "SUCCEEDED", "FAILED", "ABORTED", "CANCELLED"
+]
+NO_PROGRESS = "makes no progress"
+"""Start of the sentence about a job whose ranks have only waited or restarted for a while."""
+FRUITLESS_SHOWN = 3
+"""Restarts without a step in between after which the sentence says so."""
+FRUITLESS_WINDOW = 300.0
+"""Seconds within which these restarts happen."""
+STEP_REPORTED = 2.0
+"""Seconds within which the agents report a step. A restart that is more recent may have followed one."""
+WAITING_LONG = 10.0
+"""Seconds after which the sentence says that the ranks wait."""
+ENDED: frozenset[str] = frozenset({"SUCCEEDED", "FAILED", "ABORTED", "CANCELLED"})
+STORE_LOSSES = 10
+"""Ends of a TCPStore within a minute without a ``ping()`` after which the job fails: the store can't start."""
+FRUITLESS_RESTARTS = 100
+"""Restarts within an hour without a ``ping()`` after which the job fails. Their pauses take eight minutes."""
+NOT_ENDED = -1.0
+"""``ended_at`` of a job that has not ended. A job that ended before the host booted has another negative time."""
+_RECORD_ONLY = ("spent", "copied_at", "unconfirmed", "clock")
+"""Fields of ``JobRecord`` that ``Job`` does not have."""
+_SETS = ("finished", "discarded", "failed", "former_nodes")
+"""Fields that are sets in ``Job`` and lists in ``JobRecord``."""
+_STORED_NAMES = {
+    "former_nodes": "left",
+    "last_event": "heard",
+    "most_ranks": "width",
+    "previous_runs": "runs",
+    "provisional_result": "last_result",
+}
+"""Fields of ``JobRecord`` that have another name in the database."""
+
+
+class JobRecord(Struct, frozen=True, rename=_STORED_NAMES):
+    """A job in the database. Times are of the monotonic clock of the host that wrote them; see ``on_clock``."""
+
+    spec: JobSpec
+    state: State
+    generation: int
+    iteration: int
+    restarts: int
+    process_restarts: int
+    result: str
+    slots: list[Slot]
+    store: StoreAddress
+    master_addr: str
+    master_port: int
+    log_tail: list[str]
+    submission: str = ""
+    outcome: State = "FAILED"
+    submitted_at: float = 0.0
+    ended_at: float = NOT_ENDED
+    checkpoint: int = 0
+    notice: str = ""
+    wrapped: bool = False
+    spent: list[float] = []
+    finished: list[str] = []
+    discarded: list[str] = []
+    exited: dict[str, str] = {}
+    state_version: int = 0
+    state_text: str = ""
+    store_node: str = ""
+    placement: int = 0
+    most_ranks: int = 0
+    failed: list[str] = []
+    former_nodes: list[str] = []
+    last_event: tuple[int, int] = (0, 0)
+    datasets: list[DatasetStatus] = []
+    inputs: dict[str, str] = {}
+    unopened: dict[str, bool] = {}
+    books: str = ""
+    previous_runs: list[str] = []
+    copied_at: float = -1.0
+    """When this copy of the record was made for ``--books``; negative in the coordinator's own database."""
+    user: str = ""
+    provisional_result: str = ""
+    only_on: list[str] = []
+    commands: dict[str, str] = {}
+    unconfirmed: bool = False
+    """The record is from a copy, and may be older than the job's last start or end: the nodes have to be asked."""
+    clock: HostClock | None = None
+    """The clock of ``submitted_at``, ``ended_at`` and ``spent``. Records of earlier releases don't have it."""
+    submitter: str = ""
+    began_at: float = -1.0
+    placed_at: float = -1.0
+    incident_dates: dict[int, float] = {}
+    gpus: dict[str, list[str]] = {}
+    notes: list[str] = []
+    disks: Disks = {}
+
+
+class Process(Struct):
+    """A worker process, as its agent reports it."""
+
+    incarnation: str
+    pid: int
+    alive: bool
+    node: str = ""
+    forked_at: float = 0.0
+    """By the clock of the worker's host."""
+
+
+class Job(Struct):
+    """A job in memory."""
+
+    spec: JobSpec
+    budget: RestartBudget
+    submitted_at: float
+    submission: str = ""
+    user: str = ""
+    """The guest of a shared suite who submitted the job; empty for the suite's own user."""
+    submitter: str = ""
+    """The login name that the command of the user has told."""
+    began_at: float = -1.0
+    """Unix time of the submission; -1 for a job of an older release."""
+    placed_at: float = -1.0
+    """Unix time since which the job has slots."""
+    incident_dates: dict[int, float] = field(default_factory=dict)
+    """By number: Unix time of the incidents that are kept."""
+    state: State = "PENDING"
+    outcome: State = "FAILED"
+    """The state that follows when all workers of a stopping job have stopped."""
+    generation: int = -1
+    iteration: int = -1
+    restarts: int = 0
+    process_restarts: int = 0
+    result: str = ""
+    provisional_result: str = ""
+    """Set when no restart is left: the job ends with this result, unless its nodes find a new checkpoint."""
+    sentence: str = "waits for nodes"
+    notice: str = ""
+    notes: list[str] = field(default_factory=list)
+    """What the ranks have told the user; see ``notes.py``."""
+    disks: Disks = field(default_factory=dict)
+    incomplete_saves: Incomplete = field(default_factory=dict)
+    slots: list[Slot] = field(default_factory=list)
+    gpus: dict[str, list[str]] = field(default_factory=dict)
+    """By node: the GPUs that were assigned to it (``gpus.py``). They count only where it has slots."""
+    shared_gpus: str = ""
+    """Says which of its GPUs other jobs have too; empty if there is none."""
+    store: StoreAddress = field(default_factory=StoreAddress)
+    master_addr: str = ""
+    master_port: int = 0
+    request: int = 0
+    roster_request: int = 0
+    roster_due: float = 0.0
+    exited: dict[str, str] = field(default_factory=dict)
+    """By incarnation: members whose exits were handled."""
+    stop_deadline: float = 0.0
+    restarts_without_step: RestartBudget = field(default_factory=lambda: RestartBudget(FRUITLESS_RESTARTS))
+    """Restarts of any kind since the last step."""
+    store_losses: RestartBudget = field(default_factory=lambda: RestartBudget(STORE_LOSSES, window=60.0))
+    """Ends of the TCPStore since the last step."""
+    processes: dict[str, Process] = field(default_factory=dict)
+    finished: set[str] = field(default_factory=set)
+    discarded: set[str] = field(default_factory=set)
+    failed: set[str] = field(default_factory=set)
+    """Members that were lost and are not replaced."""
+    placement: int = 0
+    most_ranks: int = 0
+    """The largest number of ranks in this generation."""
+    last_event: tuple[int, int] = (0, 0)
+    """Epoch and number of the lighthouse's last event that was handled. A snapshot may repeat events."""
+    completed: bool = False
+    """The function has returned on all ranks. A rank that is lost from now on counts as finished."""
+    former_nodes: set[str] = field(default_factory=set)
+    """Nodes that the job has left. Workers that may still run there are stopped when the node is back."""
+    nodes_to_stop: set[str] = field(default_factory=set)
+    """Nodes that have not yet stopped their workers."""
+    failed_starts: int = 0
+    """Starts in a row that ended soon and without a step."""
+    restart_at: float = 0.0
+    """When the pause between such starts ends."""
+    pings: dict[str, int] = field(default_factory=dict)
+    """By member: how often its process has called ``ping()``."""
+    step: dict[str, int] = field(default_factory=dict)
+    """By member: its committed steps if it has told them, otherwise its pings."""
+    checkpoint: int = 0
+    wrapped: bool = False
+    state_version: int = 0
+    """Version of the state that the workers share (``call.state_dict``)."""
+    state_text: str = ""
+    store_node: str = ""
+    next_store_node: str = ""
+    """The node that was asked for the TCPStore and has not answered yet."""
+    store_refusals: dict[str, str] = field(default_factory=dict)
+    store_check_at: float = 0.0
+    store_lost_message: StoreLost | None = None
+    """Repeated until the lighthouse has acknowledged it."""
+    store_missing_since: float = -1.0
+    """When a rank first found no TCPStore since the last step; negative if none did."""
+    queued_since: float = -1.0
+    """When the job went back to the queue, because no node had room for its next start; negative if it never did."""
+    waiting_since: float = -1.0
+    """Since when the ranks wait for a quorum; negative if they don't."""
+    waiting_reason: str = ""
+    """The lighthouse's reason for this wait, if ``sentence`` shows it."""
+    hung_again: str = ""
+    """Where it has hung several times in a row; empty if it has not."""
+    past_hang_at: float = 0.0
+    """If it does not hang until then, it has got past that place."""
+    last_step_at: float = 0.0
+    probed_at: float = -math.inf
+    """When the job's nodes were last asked whether they reach each other."""
+    startup_failures: StartupFailures = field(default_factory=StartupFailures)
+    repeated_failures: RepeatedFailures = field(default_factory=RepeatedFailures)
+    iteration_started_at: float = 0.0
+    log_tail: list[str] = field(default_factory=list)
+    incidents: IncidentLog = field(default_factory=IncidentLog)
+    followers: dict[bytes, float] = field(default_factory=dict)
+    ended_at: float = NOT_ENDED
+    shards: JobShards | None = None
+    datasets: list[DatasetStatus] = field(default_factory=list)
+    """The progress of each data set when the job ended."""
+    inputs: dict[str, str] = field(default_factory=dict)
+    """By data set: a fingerprint of its inputs."""
+    unopened: dict[str, bool] = field(default_factory=dict)
+    """Data sets of the previous run that no rank has opened yet; see ``JobShards.unopened``."""
+    books: str = ""
+    """The directory of ``--books``, which gets copies of the job's part of the database; empty for none."""
+    previous_runs: list[str] = field(default_factory=list)
+    """Submission ids of the runs that this one continues, the latest last."""
+    commands: dict[str, str] = field(default_factory=dict)
+    """By submission id: the host of a command, if the job's command is started on each host; see ``common_jobs.py``."""
+    copying_since: float = -1.0
+    """Since when the ended job waits for its last copy; negative if it does not."""
+    copy_error: str = ""
+    only_on: list[str] = field(default_factory=list)
+    """The nodes that may run the job; empty for all. See ``adoption.adopted``."""
+    slots_counted: tuple[list[Slot], dict[str, int]] = field(default_factory=lambda: ([], {}))
+    """The cache of ``slots_by_node``: a list of slots and its result."""
+
+
+def slots_by_node(job: Job) -> Mapping[str, int]:
+    """The number of the job's slots on each node, in the order of the ranks.
+
+    The result is cached, because each of a thousand nodes may ask for it. This works because a list of slots is never
+    changed, only replaced.
+    """
+    slots, found = job.slots_counted
+    if slots is not job.slots:
+        found = {}
+        for slot in job.slots:
+            found[slot.node] = found.get(slot.node, 0) + 1
+        job.slots_counted = job.slots, found
+    return found
+
+
+def record(job: Job) -> JobRecord:
+    """The job's present state for the database."""
+    kept = {name: _copy(getattr(job, name)) for name in JobRecord.__struct_fields__ if name not in _RECORD_ONLY}
+    return JobRecord(**kept, spent=job.budget.spent)
+
+
+def _copy(value: Any) -> Any:
+    if isinstance(value, set):
+        return sorted(value)
+    return value.copy() if isinstance(value, list | dict) else value
+
+
+def on_clock(record: JobRecord, clock: HostClock) -> JobRecord:
+    """The record with its times on this clock. A record that does not name its clock keeps its times."""
+    ahead = clock.ahead_of(record.clock) if record.clock is not None else 0.0
+    if ahead == 0.0:
+        return record
+    return replace(
+        record,
+        clock=clock,
+        submitted_at=record.submitted_at + ahead,
+        ended_at=record.ended_at if record.ended_at == NOT_ENDED else record.ended_at + ahead,
+        spent=[at + ahead for at in record.spent],
+    )
+
+
+def restored(now: float, record: JobRecord, incidents: list[Incident]) -> Job:
+    """The job from its record, after a restart of the coordinator."""
+    kept = {name: _copy(getattr(record, name)) for name in JobRecord.__struct_fields__ if name not in _RECORD_ONLY}
+    kept |= {name: set(kept[name]) for name in _SETS}
+    kept["submitted_at"] = _of_this_boot(now, record.submitted_at)
+    if record.ended_at > now:
+        kept["ended_at"] = max(0.0, _of_this_boot(now, record.ended_at))
+        kept["submitted_at"] = kept["ended_at"] - (record.ended_at - record.submitted_at)
+    budget = RestartBudget(record.spec.max_restarts, (min(at, now) for at in record.spent))
+    job = Job(**kept, budget=budget, sentence=record.result, incidents=IncidentLog(incidents))
+    if job.state == "PENDING" and job.generation >= 0:
+        job.queued_since = now  # it has run, and the record does not say until when
+    return job
+
+
+def without_environment(spec: JobSpec) -> JobSpec:
+    """The specification of an ended job. Its environment may have secrets, and no worker needs it any more."""
+    return replace(spec, env={})
+
+
+def _of_this_boot(now: float, at: float) -> float:
+    """A time in the past. Times from before a reboot may be ahead of the clock; they are moved and keep their order."""
+    return at if at <= now else now - 1.0 / (1.0 + math.log1p(at - now))
+
+
+def status(job: Job, now: float, request: int = 0) -> JobStatus:
+    """The job's status for users."""
+    alive = [process for process in job.processes.values() if process.alive]
+    ended = job.state in ENDED and job.copying_since < 0
+    until = now if job.ended_at == NOT_ENDED else job.ended_at
+    return JobStatus(
+        request=request,
+        job=job.spec.name,
+        state="STOPPING" if job.copying_since >= 0 else job.state,
+        generation=max(job.generation, 0),
+        iteration=job.iteration,
+        alive=len(alive),
+        world_size=len(job.slots),
+        restarts=job.restarts,
+        process_restarts=job.process_restarts,
+        step=max(job.step.values(), default=0),
+        pids={member: process.pid for member, process in job.processes.items() if process.alive},
+        sentence=_sentence(job, now),
+        # The commands of earlier releases know no notes, and get the latest one here.
+        notice="; ".join(filter(None, (job.notice, job.shared_gpus))) or "".join(job.notes[-1:]),
+        result=job.result if ended else "",
+        log_tail=job.log_tail if ended else [],
+        incidents=job.incidents.count,
+        running_for=max(0.0, until - job.submitted_at),
+        datasets=job.datasets if job.state in ENDED else dataset_status(job),
+        notes=job.notes.copy(),
+        unsaved=unsaved(job.disks),
+        saved=newest_saved(job.disks, job.checkpoint) if ended else "",
+    )
+
+
+def _sentence(job: Job, now: float) -> str:
+    if job.copying_since >= 0:
+        return f"copies its records to {job.books}"
+    if job.state != "RUNNING":
+        return job.sentence
+    # Some ranks may wait while others still work.
+    waits = now - max(job.waiting_since, job.last_step_at) if job.waiting_since >= 0 else 0.0
+    if waits >= WAITING_LONG:
+        return f"{NO_PROGRESS}: its ranks have waited for {waits:.0f} s: {job.sentence}"
+    if job.hung_again and now < job.past_hang_at:
+        return f"{NO_PROGRESS}: it hangs again and again at the same place: {job.hung_again}"
+    restarts = [at for at in job.restarts_without_step.spent if now - at < FRUITLESS_WINDOW]
+    fruitless = sum(now - at >= STEP_REPORTED for at in restarts) >= FRUITLESS_SHOWN
+    if fruitless and job.last_step_at > 0.0:
+        return f"{NO_PROGRESS}: {len(restarts)} restarts without a step: {job.sentence}"
+    if fruitless:
+        return f"{len(restarts)} restarts; its steps are not known, because it has not called ping(): {job.sentence}"
+    return job.sentence
+
+
+def dataset_status(job: Job) -> list[DatasetStatus]:
+    """The progress of each data set of the job."""
+    return job.shards.status() if job.shards is not None else []
+
+
+def members(job: Job) -> list[MemberStatus]:
+    """The present state of the job's ranks. A rank that moves has no process on its new node yet."""
+    none = Process("", 0, alive=False)
+    found = [(slot, job.processes.get(slot.member, none)) for slot in job.slots]
+    found = [(slot, one if one.alive or one.node in ("", slot.node) else none) for slot, one in found]
+    return [
+        MemberStatus(
+            member=slot.member,
+            rank=slot.rank,
+            node=(process.node if process.alive else "") or slot.node,
+            pid=process.pid,
+            alive=process.alive,
+            step=job.step.get(slot.member, -1),
+        )
+        for slot, process in found
+    ]
+
+
+def has_progressed(job: Job) -> bool:
+    """Whether a rank has made a step. With independent ranks, a leased shard counts as a step."""
+    shard = job.spec.independent and job.shards is not None and job.shards.any_leased
+    return shard or job.last_step_at > 0.0 or job.checkpoint > 0
+
+
+def job_health(job: Job) -> JobHealth:
+    """The job as the policies see it. ``min-healthy`` counts nodes or ranks, the other policies count ranks."""
+    by_node = job.spec.policy == "min-healthy" and job.spec.worker_group == "node"
+    groups: dict[int, list[str]] = {}
+    for slot in job.slots:
+        groups.setdefault(slot.group_rank if by_node else slot.rank, []).append(slot.member)
+    lost = job.failed | job.discarded
+    # Members that have finished stay finished, even if their slot was lost with its node.
+    done_before = 0 if by_node else len(job.finished - lost - {slot.member for slot in job.slots})
+    return JobHealth(
+        policy=job.spec.policy,
+        wrapped=job.wrapped or job.spec.independent,
+        groups_needed=job.spec.min_nodes if by_node else job.spec.min_ranks,
+        groups_healthy=sum(lost.isdisjoint(members) for members in groups.values()) + done_before,
+        groups_finished=sum(job.finished.issuperset(members) for members in groups.values()),
+        workers_running=sum(slot.member not in lost and slot.member not in job.finished for slot in job.slots),
+        slots_missing=job.spec.max_ranks - len(job.slots),
+    )
+
+
+def success(job: Job) -> str:
+    """The result of a successful job for users: how many ranks completed, and how many did not."""
+    finished, width = len(job.finished - job.discarded), max(job.most_ranks, len(job.slots))
+    text = f"{'all' if finished == width else f'{finished} of'} {width} ranks completed"
+    text += f", {len(job.discarded)} were discarded by its rank assignment" if job.discarded else ""
+    lost = width - finished - len(job.discarded)
+    text += f", {lost} were lost and had no replacement" if lost else ""
+    report = job.shards.summary() if job.shards is not None else ""
+    return f"{text}; {report}" if report else text
+
+
+def unwrapped(job: Job) -> str:
+    """Tells the user why policy ``replace`` restarts all ranks; empty if the wrapper is used."""
+    if job.wrapped or job.spec.policy != "replace":
+        return ""
+    return (
+        "no rank used seamark.Wrapper before the failure, and only a wrapped function can restart in process: all "
+        "ranks are restarted, as with --restart-policy any-failed"
+    )
+
+
+def uses_node(job: Job, node: str) -> bool:
+    """Whether the job uses this node, or may have left workers there."""
+    with_store = (job.next_store_node, job.store_node)
+    return node != "" and (node in slots_by_node(job) or node in job.former_nodes or node in with_store)
+
+
+def has_slot(job: Job, report: WorkerStarted | WorkerExited) -> bool:
+    """Whether the worker's member has its slot on the reporting node. A disconnected node may have lost the slot."""
+    node = next((slot.node for slot in job.slots if slot.member == report.member), None)
+    return node is not None and report.node in ("", node)
+
+
+def take_store(job: Job, report: StoreReady, node: str) -> None:
+    """Stores the address of the job's TCPStore and its node."""
+    job.store, job.store_node = report.store, node
+    job.master_addr, job.master_port = report.master_addr, report.master_port
+
+
+def first_line(text: str) -> str:
+    """The first line of a text."""
+    return text.strip().split("\n", 1)[0]

@@ -1,0 +1,155 @@
+"""Assigns ranks to nodes. Pure functions of the job and the free slots."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Mapping, Sequence
+from types import MappingProxyType
+
+from seamark.protocol.codec import MAX_BODY, UnsendableError, encode
+from seamark.protocol.messages import JobSpec, PrepareJob, Slot
+from seamark.shortening import listed
+from seamarkd.config.directories import MAX_JOB_NAME
+from seamarkd.coordinator.model.links import Link, connected, explained
+
+SLOT_BYTES = 130
+"""Size of one rank's slot in a roster: with the name of its node, without the name of the job."""
+
+
+def place(spec: JobSpec, free_slots: Mapping[str, int], links: Collection[Link] = ()) -> list[Slot] | None:
+    """The slots of a new start; None if too few nodes have room and reach each other.
+
+    ``free_slots`` has the preferred nodes first. ``links`` are the pairs of nodes that can't reach each other.
+    """
+    room = [node for node, free in free_slots.items() if free >= spec.nproc_per_node]
+    nodes = connected(room, links)[: spec.max_nodes]
+    if len(nodes) < spec.min_nodes:
+        return None
+    return [slot for group_rank, node in enumerate(nodes) for slot in _on_node(spec, group_rank, node, 0)]
+
+
+def fill(
+    spec: JobSpec,
+    slots: Sequence[Slot],
+    free_slots: Mapping[str, int],
+    placement: int,
+    links: Collection[Link] = (),
+) -> list[Slot]:
+    """Slots for the ranks that have none, up to MAX nodes.
+
+    A rank joins its worker group; a group without a node gets a node where the job has no slot.
+
+    Args:
+        spec: the job.
+        slots: the slots that the job has. They don't change.
+        free_slots: number of free slots by node, the preferred nodes first.
+        placement: the number of this change.
+        links: pairs of nodes that can't reach each other.
+    """
+    home = {slot.group_rank: slot.node for slot in slots}
+    have = {slot.rank for slot in slots}
+    taken = set(home.values())
+    room = [node for node, free in free_slots.items() if free >= spec.nproc_per_node and node not in taken]
+    empty = deque(connected(room, links, taken))
+    found: list[Slot] = []
+    for group_rank in range(spec.max_nodes):
+        node = home.get(group_rank) or (empty.popleft() if empty else "")
+        if node in free_slots:
+            found += [slot for slot in _on_node(spec, group_rank, node, placement) if slot.rank not in have]
+    return found
+
+
+def _on_node(spec: JobSpec, group_rank: int, node: str, placement: int) -> list[Slot]:
+    first = group_rank * spec.nproc_per_node
+    return [
+        Slot(
+            member=f"{spec.name}/{rank}",
+            rank=rank,
+            local_rank=rank - first,
+            node=node,
+            group_rank=group_rank,
+            placed=placement,
+        )
+        for rank in range(first, first + spec.nproc_per_node)
+    ]
+
+
+def waits_for(
+    spec: JobSpec,
+    free_slots: Mapping[str, int],
+    links: Collection[Link] = (),
+    *,
+    agent_away: bool,
+    out_of_use: Mapping[str, str] = MappingProxyType({}),
+    in_use: str = "",
+) -> str:
+    """Says what a job without slots waits for, and what an operator can change.
+
+    Args:
+        spec: the job.
+        free_slots: number of free slots by node.
+        links: pairs of nodes that can't reach each other.
+        agent_away: a guest of a shared suite has to start an agent.
+        out_of_use: by node with enough slots: why it takes no workers.
+        in_use: which jobs use the slots that would be enough.
+    """
+    if agent_away:
+        return "waits for its user's agent: seamark up starts it"
+    most_first = sorted(free_slots.items(), key=lambda one: -one[1])
+    several = spec.min_nodes > 1
+    slots = f"{spec.nproc_per_node} free slot{'s' * (spec.nproc_per_node > 1)}{' each' * several}"
+    parts = [
+        f"waits for {spec.min_nodes} node{'s' * several} with {slots}",
+        f"free now: {listed(f'{count} on {node}' for node, count in most_first) or 'no slot'}",
+        out_of_use and f"out of use: {listed(f'{node} ({why})' for node, why in out_of_use.items())}",
+        in_use,
+        explained(free_slots.keys(), links),
+    ]
+    return "; ".join(part for part in parts if part)
+
+
+def larger_than(spec: JobSpec, slots: Mapping[str, int]) -> str:
+    """Why nodes with these slots could never run the job, even if no other job ran; empty if they could."""
+    if len(slots) < spec.min_nodes:
+        return ""  # more nodes may come
+    if sum(count >= spec.nproc_per_node for count in slots.values()) >= spec.min_nodes:
+        return ""
+    nodes = f"{spec.min_nodes} node{'s' * (spec.min_nodes > 1)}"
+    return (
+        f"--nproc-per-node {spec.nproc_per_node} on {nodes} is more than the nodes have: "
+        f"{listed(f'{node} {count}' for node, count in slots.items())} slots (agent.slots in seamark.toml)"
+    )
+
+
+def beyond_a_guest(spec: JobSpec, slots: Mapping[str, int]) -> str:
+    """Why the job of a guest of a shared suite could never run on the guest's node; empty if it could."""
+    if not slots:
+        return "you have no agent in this suite to run your jobs: start it with seamark up"
+    if spec.min_nodes > 1:
+        return f"--nnodes {spec.min_nodes}: a shared suite runs on one host; write --nnodes 1"
+    return ""
+
+
+def refusal(spec: JobSpec) -> str | None:
+    """Why this job is refused on any cluster, and what the user can do; None if it is not."""
+    if not spec.name.isprintable():
+        return f"--name {spec.name!a}: a job's name is printable text"
+    if len(spec.name.encode()) > MAX_JOB_NAME:
+        return f"--name {spec.name[:40]}...: a job's name has {MAX_JOB_NAME} bytes at most"
+    if spec.max_nodes < spec.min_nodes:
+        return f"--nnodes {spec.min_nodes}:{spec.max_nodes}: the maximum is below the minimum; write MIN:MAX"
+    return _too_large(spec)
+
+
+def _too_large(spec: JobSpec) -> str | None:
+    """The job's roster has to fit into one message."""
+    ranks = spec.min_ranks * (SLOT_BYTES + len(spec.name.encode()))
+    try:
+        if len(encode(PrepareJob(0, spec, store=True))[1]) + ranks <= MAX_BODY:
+            return None
+    except UnsendableError as error:
+        return str(error)
+    return (
+        f"the arguments, the environment and {spec.min_ranks:,} ranks of this job are more than the {MAX_BODY:,} bytes "
+        "of a message to its nodes: put file names into a file"
+    )

@@ -1,0 +1,148 @@
+"""Copies of the coordinator's database in another directory, for ``seamark restore`` on another host.
+
+The directory may be a network share that hangs, and a process that waits for it can't always be killed. So each copy is
+written by a process of its own (``head_copier.py``), which runs this module:
+
+    python -m seamarkd.coordinator.storage.head_copies BACKUP DIRECTORY NAME
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+import shutil
+import socket
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import quote
+
+from seamarkd.coordinator.storage.backups import remove_unfinished, sync
+from seamarkd.coordinator.storage.database_file import is_seamarks
+from seamarkd.coordinator.storage.environment_cleanup import environments_in, has_old_environment
+
+NAME = re.compile(r"[\w.%~-]{1,100}", re.ASCII)
+
+PREVIOUS = "previous.db"
+"""How the name of the older copy ends."""
+NAME_FILE = ".copies"
+"""Suffix of the file beside the database that keeps the name."""
+
+
+class HeadCopies(NamedTuple):
+    """The paths of the two copies that are kept, of the one that is being written, and of a note.
+
+    The note names the host that has restored one of them (``former_head.py``).
+    """
+
+    newest: Path
+    previous: Path
+    unfinished: Path
+    note: Path
+
+
+def copies_in(directory: Path, name: str) -> HeadCopies:
+    """The copies of the coordinator with this name."""
+    parts = ("newest.db", PREVIOUS, "unfinished", "restored")
+    return HeadCopies(*(directory / f"seamark-{name}.{part}" for part in parts))
+
+
+def own_name(path: Path) -> str:
+    """The name of this coordinator's copies, which no other one has. It is chosen at the first call.
+
+    Args:
+        path: the file that keeps the name.
+
+    Raises:
+        OSError: the file can't be read or written, or is another program's.
+    """
+    if name := known_name(path):
+        return name
+    name = f"{quote(socket.gethostname(), safe='')[:60]}-{secrets.token_hex(4)}"
+    unfinished = path.with_name(f"{path.name}.tmp")
+    unfinished.write_text(f"{name}\n")
+    sync(unfinished)
+    unfinished.rename(path)
+    return name
+
+
+def forget_name(path: Path) -> None:
+    """Lets the coordinator choose another name. The copies under the old one stay.
+
+    Raises:
+        OSError: the file can't be removed, or is another program's.
+    """
+    if known_name(path):
+        path.unlink()
+
+
+def known_name(path: Path) -> str:
+    """The name in this file; empty if there is none.
+
+    Raises:
+        OSError: the file can't be read, or is another program's.
+    """
+    if not path.exists():
+        return ""
+    known = path.read_text(errors="replace").strip()
+    if known and not NAME.fullmatch(known):
+        raise FileExistsError(f"{path} is not Seamark's: move it away")
+    return known
+
+
+def write(backup: Path, directory: Path, name: str) -> None:
+    """Copies a backup to the directory. The copies there are replaced only when the new one is complete.
+
+    Raises:
+        OSError: it failed. The newest copy that was there did not change.
+    """
+    if not directory.is_dir():
+        # Don't make the directory: if the storage is not mounted, the copies would be on this host's own disk.
+        raise FileNotFoundError(f"there is no directory {directory}: make it, or mount its storage")
+    copies = copies_in(directory, name)
+    for path in (copies.newest, copies.previous):
+        if os.path.lexists(path) and not is_seamarks(path):
+            raise FileExistsError(f"{path} is not Seamark's: move it away")
+    _write(backup, copies.unfinished)
+    if copies.newest.exists():
+        copies.newest.rename(copies.previous)
+    copies.unfinished.rename(copies.newest)
+    if has_old_environment(copies.previous, environments_in(backup)):
+        _write(backup, copies.unfinished)
+        copies.unfinished.rename(copies.previous)
+    with suppress(OSError):  # some networked file systems can't sync a directory
+        sync(directory)
+
+
+def _write(source: Path, target: Path) -> None:
+    remove_unfinished(target)
+    try:
+        with source.open("rb") as original, open(target, "xb", opener=_private) as file:
+            shutil.copyfileobj(original, file, 1 << 20)
+            file.flush()
+            os.fsync(file.fileno())
+    except BaseException:
+        with suppress(OSError):
+            target.unlink(missing_ok=True)
+        raise
+
+
+def _private(path: str, flags: int) -> int:
+    """Opens a file for its owner only: the environments of jobs may have secrets."""
+    return os.open(path, flags, 0o600)
+
+
+def main(backup: str, directory: str, name: str) -> int:
+    """Writes a copy. If that fails, the last line of stderr says why."""
+    try:
+        write(Path(backup), Path(directory), name)
+    except OSError as error:
+        print(f"{error.filename or directory}: {error.strerror}" if error.strerror else error, file=sys.stderr)
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))

@@ -1,0 +1,221 @@
+"""Copies of one job's data in a file of its own, from which another host can resume the job (``seamark run --books``).
+
+SQLite can't rely on networked file systems, so the coordinator's database stays on a local disk. A copy is a complete
+database with one job, without the job's environment. It is made locally, and gets its name on the storage only when it
+is complete there. Each run lists the runs that it continues. So if two runs write to one place, the older one can stop.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sqlite3
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from seamarkd.common.json_records import to_json
+from seamarkd.coordinator.model.job import JobRecord, without_environment
+from seamarkd.coordinator.storage import backups
+from seamarkd.coordinator.storage.database_file import is_seamarks
+from seamarkd.coordinator.storage.reader import open_read_only
+from seamarkd.coordinator.storage.schema import SCHEMA_VERSION, migrate
+from seamarkd.errors import DatabaseFileError
+
+RUNS_KEPT = 1_000
+"""Previous runs that a run lists."""
+_JOB_TABLES = ("incidents", "decisions", "datasets")
+
+
+def copy_path(directory: str | Path, job: str) -> Path:
+    """The path of a job's copy."""
+    return Path(directory) / f"{job}.db"
+
+
+def previous_runs(*runs: JobRecord | None) -> list[str]:
+    """The submission ids of these runs and the runs before them, the latest last."""
+    names = [name for run in runs if run is not None for name in (*run.previous_runs, run.submission) if name]
+    return list(dict.fromkeys(names))[-RUNS_KEPT:]
+
+
+def is_newer(copy: JobRecord, own: JobRecord | None) -> bool:
+    """Whether a copy is of a later run than this coordinator's own record."""
+    return own is None or (copy.submission != own.submission and copy.submission not in own.previous_runs)
+
+
+def may_replace(own: JobRecord, there: JobRecord | None) -> bool:
+    """Whether this run may replace a copy: the copy is not of a later run."""
+    return there is None or there.submission == own.submission or there.submission in own.previous_runs
+
+
+def extract(connection: sqlite3.Connection, record: JobRecord, target: Path) -> None:
+    """Writes the data of a job into a new database.
+
+    Args:
+        connection: to the coordinator's database, outside of a transaction.
+        record: of the job.
+        target: path of the new database. An incomplete file there is removed.
+
+    Raises:
+        sqlite3.Error, OSError: it failed.
+    """
+    job = record.spec.name
+    with new_copy(target, record):
+        pass
+    with _attached(connection, target):
+        for table in _JOB_TABLES:
+            connection.execute(f"INSERT INTO copy.{table} SELECT * FROM main.{table} WHERE job = ?", (job,))
+        connection.execute(
+            "INSERT INTO copy.shards SELECT * FROM main.shards WHERE dataset IN (SELECT number FROM copy.datasets)"
+        )
+
+
+@contextmanager
+def new_copy(target: Path, record: JobRecord) -> Iterator[sqlite3.Connection]:
+    """A new database that has only the record of a job, without its environment. An incomplete file is removed."""
+    backups.remove_unfinished(target)
+    with closing(sqlite3.connect(target, isolation_level=None)) as fresh:
+        fresh.execute("PRAGMA synchronous = OFF")  # ``store`` makes the copy durable
+        migrate(fresh)
+        durable = to_json(replace(record, spec=without_environment(record.spec), copied_at=time.monotonic()))
+        fresh.execute("INSERT INTO jobs VALUES (?, ?)", (record.spec.name, durable))
+        yield fresh
+
+
+@contextmanager
+def _attached(connection: sqlite3.Connection, file: Path) -> Iterator[None]:
+    """Attaches the file as schema ``copy``, and makes everything within this context one transaction."""
+    connection.execute("ATTACH ? AS copy", (str(file),))
+    connection.execute("PRAGMA copy.synchronous = OFF")  # ``store`` makes the copy durable
+    try:
+        connection.execute("BEGIN")
+        try:
+            yield
+        except BaseException:
+            if connection.in_transaction:
+                connection.execute("ROLLBACK")
+            raise
+        connection.execute("COMMIT")
+    finally:
+        connection.execute("DETACH copy")
+
+
+def adopt(connection: sqlite3.Connection, copy: Path, record: JobRecord, ahead: float) -> None:
+    """Replaces the coordinator's data of a job by those of a copy, in one transaction.
+
+    Args:
+        connection: to the coordinator's database, outside of a transaction.
+        copy: a complete one, on a local disk.
+        record: the new record of the job.
+        ahead: seconds by which this host's clock is ahead of the clock in the copy.
+
+    Raises:
+        sqlite3.Error: nothing was changed.
+    """
+    job = record.spec.name
+    with open_read_only(copy, copy=True) as reader:
+        known = reader.decisions(job)
+    with _attached(connection, copy):
+        run, many = connection.execute, connection.executemany
+        run("DELETE FROM main.shards WHERE dataset IN (SELECT number FROM main.datasets WHERE job = ?)", (job,))
+        for table in (*_JOB_TABLES, "replies"):
+            run(f"DELETE FROM main.{table} WHERE job = ?", (job,))
+        run("INSERT OR REPLACE INTO main.jobs VALUES (?, ?)", (job, to_json(record)))
+        # Numbers begin at random, but a data set of another job may still have the same one.
+        (highest,) = run("SELECT coalesce(max(number), 0) FROM main.datasets").fetchone()
+        (lowest,) = run("SELECT coalesce(min(number), 0) FROM copy.datasets").fetchone()
+        taken = run("SELECT 1 FROM main.datasets WHERE number IN (SELECT number FROM copy.datasets)").fetchone()
+        shift = highest - lowest + 1 if taken else 0
+        run("INSERT INTO main.datasets SELECT number + ?, job, spec FROM copy.datasets", (shift,))
+        columns = "shard, state, lease_id, consumer, member, node, digest, account"
+        run(f"INSERT INTO main.shards SELECT dataset + ?, {columns} FROM copy.shards", (shift,))
+        decisions = [replace(one, at=max(0.0, one.at + ahead)) for one in known]
+        rows = [(one.number, job, to_json(one)) for one in decisions]
+        many("INSERT OR IGNORE INTO main.decisions VALUES (?, ?, ?)", rows)
+
+
+def check(directory: str, job: str) -> None:
+    """Makes sure that copies of this job can be written to the directory.
+
+    Raises:
+        DatabaseFileError: they can't; the message says why and what to do.
+    """
+    if os.sep in job:
+        raise DatabaseFileError(f"--name {job}: the name of a job with --books has no slash")
+    if not os.path.isdir(directory):
+        # Don't make the directory: if the storage is not mounted, the job would begin again with nothing done.
+        raise DatabaseFileError(f"--books {directory}: there is no such directory: make it, or mount its storage")
+    try:
+        with tempfile.TemporaryFile(dir=directory):
+            pass
+    except OSError as error:
+        raise DatabaseFileError(f"--books {directory}: nothing can be written there: {error.strerror}") from error
+
+
+def record_in(copy: Path, job: str) -> JobRecord | None:
+    """The record of the job in a copy; None if there is no copy.
+
+    Raises:
+        DatabaseFileError: the file is no copy, or can't be read.
+    """
+    if not os.path.lexists(copy):
+        return None
+    if not is_seamarks(copy):
+        raise DatabaseFileError(f"{copy} is not Seamark's: move it away, or give this job another --name or --books")
+    with open_read_only(copy, copy=True) as reader:
+        if reader.version() > SCHEMA_VERSION:
+            raise DatabaseFileError(f"{copy} has schema version {reader.version()}: start the Seamark that wrote it")
+        found = reader.job(job)
+    if found is None:
+        raise DatabaseFileError(f"{copy} has no job {job}: move it away")
+    return found
+
+
+def clock_of(copy: Path, record: JobRecord) -> float:
+    """The present monotonic clock of the host that wrote the copy, computed from the file's time."""
+    return record.copied_at + max(0.0, time.time() - copy.stat().st_mtime)
+
+
+def _private(path: str, flags: int) -> int:
+    """Opens a file for its owner only: the copy has the script's arguments and lines of its log."""
+    return os.open(path, flags, 0o600)
+
+
+def store(local: Path, directory: str, record: JobRecord) -> bool:
+    """Writes a copy to the storage. It gets its name only when it is complete and durable.
+
+    Returns:
+        False if a later run has its copy there. That copy stays.
+
+    Raises:
+        DatabaseFileError, OSError: it failed. The copy that was there did not change.
+    """
+    target = copy_path(directory, record.spec.name)
+    if not may_replace(record, record_in(target, record.spec.name)):
+        return False
+    fresh = target.with_name(f"{target.name}.{record.submission}.new")
+    try:
+        with local.open("rb") as source, open(fresh, "wb", opener=_private) as file:
+            shutil.copyfileobj(source, file, 1 << 20)
+            file.flush()
+            os.fsync(file.fileno())
+        fresh.rename(target)
+    except BaseException:
+        with suppress(OSError):
+            fresh.unlink(missing_ok=True)
+        raise
+    with suppress(OSError):  # some networked file systems can't sync a directory
+        backups.sync(target.parent)
+    return True
+
+
+def remove_incomplete(directory: str, record: JobRecord) -> None:
+    """Removes the files of previous runs that were killed while they wrote a copy."""
+    target = copy_path(directory, record.spec.name)
+    for run in record.previous_runs:
+        with suppress(OSError):
+            target.with_name(f"{target.name}.{run}.new").unlink(missing_ok=True)

@@ -1,0 +1,251 @@
+"""The coordinator's connection to PostgreSQL, which is made again after it has broken.
+
+Changes are sent as one text, which costs one round trip. The server begins with them when it has the whole text, and
+needs nothing more to commit them. So a coordinator that freezes or is cut off never leaves a transaction open, and
+can't block the next leader.
+
+Each transaction checks first whether this coordinator leads, and whether its connection is the newest one. So changes
+that a broken connection has sent take effect before those of the next connection, or never.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, TypeVar
+
+import psycopg
+from psycopg import errors
+
+from seamarkd.coordinator.storage.postgres.changes import Statement, with_nul, without_nul
+from seamarkd.coordinator.storage.postgres.schema import NEWER_SHARD, OLD_CONNECTION, OTHER_LEADER, prepare
+from seamarkd.errors import DatabaseFileError, LostConnectionError, LostLeadershipError
+from seamarkd.runtime.postgres import ENCODING, WRITABLE, why_not
+
+SILENCE = 3_000
+"""Milliseconds after which a connection whose other end does not answer has ended."""
+CONNECT_TIMEOUT = 2
+"""Seconds."""
+TIME_LIMITS = (1_000, 600_000)
+"""Milliseconds that the server gives each statement of a commit. Another head that wants to lead has to wait for them,
+so only a commit that can't be done in the first limit gets the second one."""
+SESSION = f"""
+SET synchronous_commit = on; SET statement_timeout = 0; SET idle_in_transaction_session_timeout = 1000;
+SET default_transaction_isolation = 'read committed'; SET standard_conforming_strings = on;
+SET tcp_user_timeout = {SILENCE}; SET tcp_keepalives_idle = 1; SET tcp_keepalives_interval = 1;
+SET tcp_keepalives_count = 3;
+SELECT set_config('search_path', quote_ident(current_schema()), false) WHERE current_schema() IS NOT NULL
+"""
+"""Settings of each connection. The tables of another suite may be in a later schema of the search path."""
+LEADS = f"""
+SELECT seamark_require(
+    (SELECT true FROM leaders WHERE role = 'coordinator' AND epoch = %s FOR KEY SHARE), '{OTHER_LEADER}', '')
+"""
+"""Until the transaction ends, no other head can lead. This one can renew its lease, which changes no key of the row."""
+NEWEST = f"""
+SELECT seamark_require(
+    (SELECT true FROM seamark WHERE name = 'connection' AND value = %s FOR SHARE), '{OLD_CONNECTION}', '')
+"""
+REPLACE_CONNECTION = "UPDATE seamark SET value = value + 1 WHERE name = 'connection' RETURNING value"
+LOST = ("08", "57P")
+"""How the error codes of a lost connection begin."""
+
+T = TypeVar("T")
+Connection = psycopg.Connection[tuple[Any, ...]]
+
+
+class Rows(list[tuple[Any, ...]]):
+    """The result of a statement, with the methods of a cursor."""
+
+    def fetchone(self) -> tuple[Any, ...] | None:
+        return self[0] if self else None
+
+    def fetchall(self) -> list[tuple[Any, ...]]:
+        return self
+
+
+class PostgresConnection:
+    """The connection of one coordinator.
+
+    Args:
+        url: the database.
+        epoch: the coordinator's, as in the table ``leaders``.
+
+    Raises:
+        DatabaseFileError: see ``connect`` and ``prepare``.
+        LostConnectionError: the server can't be reached.
+        LostLeadershipError: another head leads.
+    """
+
+    def __init__(self, url: str, epoch: int) -> None:
+        self.place = place_of(url)
+        self._url = url
+        self._epoch = epoch
+        self._number = 0
+        """Rises with each connection, in the database too."""
+        self._connection: Connection | None = None
+        self._is_kept = False
+        self._attempt(lambda connection: None)
+
+    def execute(self, statement: str, parameters: Sequence[Any] = (), /) -> Rows:
+        """Runs a statement that reads. Its placeholders are question marks, as for SQLite."""
+        values = [without_nul(one) if isinstance(one, str) else one for one in parameters]
+        rows = self._attempt(lambda connection: run(connection, statement.replace("?", "%s"), values))
+        if rows and any(isinstance(value, str) for value in rows[0]):
+            rows = [tuple(with_nul(value) if isinstance(value, str) else value for value in row) for row in rows]
+        return Rows(rows)
+
+    def write(self, statements: Sequence[Statement]) -> None:
+        """Runs these statements in one transaction, which is durable when this returns.
+
+        Raises:
+            LostLeadershipError: another head leads; nothing was written.
+            DatabaseFileError: it is not known whether they were written. They can be sent again.
+        """
+        for limit in TIME_LIMITS:
+            try:
+                self._attempt(partial(self._write, limit, statements))
+            except _TooSlow:
+                if limit == TIME_LIMITS[-1]:
+                    raise
+            else:
+                return
+
+    def stage(self, statement: Statement) -> None:
+        """Runs a statement that changes only temporary tables. They end with the connection."""
+        self._attempt(lambda connection: run(connection, *statement))
+
+    @contextmanager
+    def kept(self) -> Iterator[None]:
+        """Within this context, a broken connection is an error: its temporary tables are lost, too."""
+        self._is_kept = True
+        try:
+            yield
+        finally:
+            self._is_kept = False
+
+    def close(self) -> None:
+        """Closes the connection."""
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
+
+    def _write(self, limit: int, statements: Sequence[Statement], connection: Connection) -> None:
+        first = Statement(f"SET LOCAL statement_timeout = {limit}")
+        run_all(connection, [first, Statement(LEADS, (self._epoch,)), Statement(NEWEST, (self._number,)), *statements])
+
+    def _attempt(self, work: Callable[[Connection], T]) -> T:
+        """Does this with the connection. If that broke while it was not used, with a new one."""
+        while True:
+            is_new = self._connection is None
+            try:
+                if self._connection is None:
+                    self._connection = self._connect()
+                return work(self._connection)
+            except psycopg.Error as error:
+                lost = self._connection is None or self._connection.closed or (error.sqlstate or "").startswith(LOST)
+                if lost:
+                    self.close()
+                if is_new or not lost or self._is_kept:
+                    raise self._explained(error, lost=lost) from None
+
+    def _connect(self) -> Connection:
+        connection = connect(self._url)
+        try:
+            prepare(lambda text, parameters: run(connection, text, parameters), self.place)
+            both = [Statement(LEADS, (self._epoch,)), Statement(REPLACE_CONNECTION)]
+            ((self._number,),) = run_all(connection, both)
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+    def _explained(self, error: psycopg.Error, *, lost: bool) -> DatabaseFileError:
+        if error.sqlstate == OTHER_LEADER:
+            return LostLeadershipError(f"{self.place}: another head leads, so epoch {self._epoch} changes nothing more")
+        if error.sqlstate == NEWER_SHARD:
+            return DatabaseFileError(f"{self.place}: {error.diag.message_primary}")
+        too_slow = isinstance(error, errors.QueryCanceled)
+        kind = _TooSlow if too_slow else LostConnectionError if lost else DatabaseFileError
+        return kind(f"{self.place}: {reason(error, self._url)}")
+
+
+class _TooSlow(DatabaseFileError):
+    """The server has ended a statement at its time limit."""
+
+
+def connect(url: str) -> Connection:
+    """A connection with the settings of ``SESSION``, on which each call is a transaction.
+
+    Raises:
+        DatabaseFileError: the URL is wrong, or there is no schema for the tables.
+        psycopg.Error: the server can't be reached, or refuses the connection.
+    """
+    place = place_of(url)
+    connection: Connection = psycopg.connect(
+        url,
+        autocommit=True,
+        cursor_factory=psycopg.ClientCursor,
+        connect_timeout=CONNECT_TIMEOUT,
+        client_encoding=ENCODING,
+        application_name="seamark coordinator database",
+        target_session_attrs=psycopg.conninfo.conninfo_to_dict(url).get("target_session_attrs") or WRITABLE,
+        tcp_user_timeout=SILENCE,
+        keepalives_idle=1,
+        keepalives_interval=1,
+        keepalives_count=3,
+    )
+    if not run(connection, SESSION):
+        connection.close()
+        raise DatabaseFileError(f"{place} has no schema of the search path: create it with CREATE SCHEMA")
+    return connection
+
+
+def run(connection: Connection, text: str, parameters: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
+    """Runs the statements in a text as one transaction. Returns the rows of the last one."""
+    with connection.cursor() as cursor:
+        cursor.execute(text.encode(), parameters or None)
+        while cursor.nextset():
+            pass
+        return cursor.fetchall() if cursor.description else []
+
+
+def run_all(connection: Connection, statements: Sequence[Statement]) -> list[tuple[Any, ...]]:
+    """Runs these statements as one transaction. Returns the rows of the last one."""
+    text = ";\n".join(one.text for one in statements)
+    return run(connection, text, [value for one in statements for value in one.parameters])
+
+
+def place_of(url: str) -> str:
+    """Names the database for logs and errors, without user and password.
+
+    Raises:
+        DatabaseFileError: the URL is wrong. The message does not quote it.
+    """
+    try:
+        known = psycopg.conninfo.conninfo_to_dict(url)
+    except (psycopg.Error, UnicodeDecodeError):
+        known = {}
+    hosts, ports = str(known.get("host") or "localhost").split(","), str(known.get("port") or "5432").split(",")
+    if not known or any("@" in one for one in hosts) or not all(one.isdecimal() for one in ports if one):
+        raise DatabaseFileError(
+            "coordinator.database is no address of a PostgreSQL database: write postgresql://USER:PASSWORD@HOST:PORT/"
+            "DATABASE, with %XX for special characters in the password"
+        )
+    places = [f"{host}:{ports[min(at, len(ports) - 1)] or 5432}" for at, host in enumerate(hosts)]
+    return f"PostgreSQL at {','.join(places)}"
+
+
+def reason(error: psycopg.Error, url: str) -> str:
+    """What an error says and how to repair it, in one line and without the password."""
+    text = why_not(error, url)
+    if isinstance(error, errors.InsufficientPrivilege):
+        return f"{text}: give the user of coordinator.database the right to create tables in this schema"
+    if isinstance(error, errors.ReadOnlySqlTransaction):
+        return f"{text}: name the primary server in coordinator.database"
+    if isinstance(error, errors.DiskFull):
+        return f"{text}: free some space on the disk of the server"
+    if isinstance(error, psycopg.OperationalError):
+        return f"{text}: look at the server and the network to it"
+    return text

@@ -1,0 +1,115 @@
+"""Moves the jobs of an SQLite database into an empty PostgreSQL database."""
+
+from __future__ import annotations
+
+import sqlite3
+import tempfile
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import psycopg
+
+from seamarkd.common.json_records import from_json, to_json
+from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.storage.account_table import has_accounts
+from seamarkd.coordinator.storage.environment_cleanup import used_by_first_release, without_old_environment
+from seamarkd.coordinator.storage.head_restore import Restored, prepare_copy
+from seamarkd.coordinator.storage.node_table import read_nodes
+from seamarkd.coordinator.storage.postgres.changes import without_nul
+from seamarkd.coordinator.storage.postgres.connection import Connection, connect, place_of, run
+from seamarkd.coordinator.storage.postgres.schema import prepare
+from seamarkd.errors import DatabaseFileError
+from seamarkd.runtime.daemon_epoch import HIGHEST, epoch_of_new_head, last_epoch
+from seamarkd.runtime.leadership import TABLES
+from seamarkd.runtime.postgres import why_not
+
+ROLES = ("coordinator", "lighthouse")
+UNCHANGED = ("incidents", "datasets", "shards", "replies", "decisions")
+"""Tables that have the same rows in both databases."""
+
+
+def import_database(path: Path, url: str) -> Restored:
+    """Writes all that an SQLite database has into a PostgreSQL database, in one transaction.
+
+    As after ``seamark restore``, the next coordinator asks the nodes which of the jobs still run. The epochs in the
+    table ``leaders`` get higher than those of the head that wrote the file.
+
+    Args:
+        path: a coordinator's database, or a copy of it. No coordinator may use it. It is not changed.
+        url: the PostgreSQL database.
+
+    Raises:
+        DatabaseFileError: the file can't be used, or the PostgreSQL database has jobs or a head. Nothing was changed.
+        OSError: the file can't be read.
+    """
+    place = place_of(url)
+    with tempfile.TemporaryDirectory(prefix="seamark-") as directory:
+        local = Path(directory, "coordinator.db")
+        restored, epoch = prepare_copy(path, local)
+        epoch = max(epoch, *(last_epoch(path.with_name(f"{role}.epoch")) for role in ROLES))
+        try:
+            with closing(connect(url)) as connection, closing(sqlite3.connect(local)) as file:
+                prepare(lambda text, parameters: run(connection, text, parameters), place)
+                run(connection, "SET idle_in_transaction_session_timeout = 0")
+                run(connection, TABLES)
+                with connection.transaction():
+                    _refuse_used(connection, place)
+                    _copy(connection, file)
+                    _raise_epochs(connection, epoch, place)
+        except psycopg.Error as error:
+            raise DatabaseFileError(f"{place}: {why_not(error, url)}") from None
+    return restored
+
+
+def _refuse_used(connection: Connection, place: str) -> None:
+    run(connection, "LOCK TABLE leaders, jobs IN ACCESS EXCLUSIVE MODE")
+    for role, holder in run(connection, "SELECT role, holder FROM leaders WHERE expires > clock_timestamp()"):
+        raise DatabaseFileError(f"the {role} at {holder} uses {place}: end it first (seamark down --keep-jobs)")
+    names = [name for (name,) in run(connection, "SELECT name FROM jobs ORDER BY name LIMIT 3")]
+    if names:
+        raise DatabaseFileError(
+            f"{place} has jobs already ({', '.join(names)}). To go on with them, run seamark up. To use the file "
+            "instead, name an empty database in coordinator.database"
+        )
+
+
+def _copy(connection: Connection, file: sqlite3.Connection) -> None:
+    records = (from_json(record, JobRecord) for (record,) in file.execute("SELECT record FROM jobs"))
+    _add(connection, "jobs", ((one.spec.name, to_json(without_old_environment(one))) for one in records))
+    for table in UNCHANGED:
+        _add(connection, table, file.execute(f"SELECT * FROM {table}"))
+    run(connection, "DELETE FROM nodes")
+    if not used_by_first_release(file):
+        _add(connection, "nodes", ((name, to_json(record)) for name, record in read_nodes(file).items()))
+    run(connection, "DELETE FROM time_accounts")
+    if has_accounts(file):
+        _add(connection, "time_accounts", file.execute("SELECT name, record FROM time_accounts"))
+    # The first coordinator replaces the 0 by its epoch.
+    run(connection, "INSERT INTO seamark VALUES ('restored', 0) ON CONFLICT (name) DO UPDATE SET value = 0")
+
+
+def _add(connection: Connection, table: str, rows: Iterable[Any]) -> None:
+    with connection.cursor() as cursor, cursor.copy(f"COPY {table} FROM STDIN".encode()) as copy:
+        for row in _storable(rows):
+            copy.write_row(row)
+
+
+def _storable(rows: Iterable[Any]) -> Iterator[list[Any]]:
+    for row in rows:
+        yield [without_nul(value) if isinstance(value, str) else value for value in row]
+
+
+def _raise_epochs(connection: Connection, epoch: int, place: str) -> None:
+    known = [epoch, *(found for (found,) in run(connection, "SELECT epoch FROM leaders"))]
+    above = epoch_of_new_head(max(known))
+    if above >= HIGHEST:
+        raise DatabaseFileError(f"{place} or the file has the epoch {max(known)}, and the highest is {HIGHEST}")
+    for role in ROLES:
+        run(
+            connection,
+            "INSERT INTO leaders VALUES (%s, '', %s, clock_timestamp()) ON CONFLICT (role) DO UPDATE "
+            "SET holder = '', epoch = excluded.epoch, expires = excluded.expires",
+            (role, above),
+        )

@@ -1,0 +1,192 @@
+"""How a command talks to a daemon: it sends a request, repeats it, and waits for the answer until a deadline."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Self, TypeVar
+
+import click
+import zmq
+
+from seamark.interfaces import each_address
+from seamark.protocol.codec import ProtocolError, Reason, UnsendableError, decode, encode
+from seamark.protocol.keys import Key
+from seamark.protocol.messages import Message, Refused
+from seamark.protocol.sockets import connect, encrypted, make_socket, receive_with_frame, release_of
+from seamarkd.config.addresses import connectable
+from seamarkd.config.loading import load
+from seamarkd.config.shared_suite import no_permission, owner_of
+from seamarkd.remote.errors import RefusedError, UnreachableError
+from seamarkd.remote.zmtp_greeting import security_mechanism
+from seamarkd.views.text import user_name
+
+T = TypeVar("T", bound=Message)
+REPEAT_INTERVAL = 1.0
+"""Seconds until a request without an answer is sent again."""
+SEEK_TIME = 0.25
+"""Seconds for which a client of several heads waits for one that leads, before it looks at the time."""
+WAIT_NOTICE_AFTER = 2.0
+"""Seconds without an answer until the command prints that it waits."""
+ANSWER_TIMEOUT = 5.0
+SEVERAL_NODES = (
+    "A job on several hosts needs one suite on all of them: scripts/cluster-up.sh HOSTFILE starts it over ssh, and "
+    "examples/slurm_suite.sbatch under Slurm"
+)
+
+
+class DaemonClient:
+    """A connection to the coordinator or the lighthouse; without a key it is not encrypted."""
+
+    def __init__(self, address: str, key: Key | None = None) -> None:
+        self._address = address
+        self._key = key if key is not None and encrypted(address) else None
+        self._context: zmq.Context[Any] = zmq.Context()
+        self._socket = make_socket(self._context, zmq.DEALER)
+        connect(self._socket, address, key)
+        self._seeks = len(each_address(address)) > 1
+        self._patience = REPEAT_INTERVAL
+        """Seconds until the last request is sent again."""
+        self._requests = itertools.count(1)
+        self.release = ""
+        """The release of the daemon that sent the last message; empty for release 0.1.0."""
+        self._printed: set[str] = set()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self._socket.close()
+        self._context.term()
+
+    @property
+    def silence_hint(self) -> str:
+        """Why no daemon answers: no head leads, or it ignores users without the right key. Empty if unknown."""
+        if self._seeks and not security_mechanism(self._address, SEEK_TIME):
+            return " (no head leads: seamark doctor on a head says whether it reaches the database)"
+        if self._key is not None:
+            return f" (with the key {self._key.name}: does seamark keys list on the head still show it?)"
+        if why := no_permission(self._address):
+            return f" ({why})"
+        if security_mechanism(self._address) == "CURVE":
+            return " (it uses keys, and this configuration has none: set security.keys)"
+        return ""
+
+    def send(self, make: Callable[[int], Message]) -> int:
+        """Sends a request without waiting; returns its number.
+
+        Raises:
+            RefusedError: the daemon would drop it, for instance because a text in it is too long.
+        """
+        request = next(self._requests)
+        message = make(request)
+        try:
+            encode(message)
+        except UnsendableError as error:
+            raise RefusedError(str(error)) from None
+        self._send(message)
+        return request
+
+    def _send(self, message: Message) -> None:
+        if self._seeks:
+            # With several heads, the socket takes a message only when it has found the one that leads.
+            self._socket.poll(int(SEEK_TIME * 1_000), zmq.POLLOUT)
+        self._patience = REPEAT_INTERVAL
+        try:
+            self._socket.send_multipart(encode(message), zmq.NOBLOCK)
+        except zmq.Again:
+            # With one head, the queue is full only after thousands of seconds without the daemon.
+            self._patience = 0.0 if self._seeks else REPEAT_INTERVAL
+
+    def receive(self, timeout: float, *others: int | zmq.Socket[Any]) -> Message | None:
+        """The next message; None after ``timeout`` seconds, or when one of the others is readable.
+
+        A message that can't be read is skipped. The command prints each such problem once.
+        """
+        try:
+            return self._read(timeout, *others)
+        except ProtocolError as error:
+            if str(error) not in self._printed:
+                self._printed.add(str(error))
+                click.echo(f"seamark: {error}", err=True)
+            return None
+
+    def _read(self, timeout: float, *others: int | zmq.Socket[Any]) -> Message | None:
+        """Raises ProtocolError for a message that can't be read, unless its type is one of a newer release."""
+        if self._socket not in zmq.select([self._socket, *others], [], [], max(0.0, timeout))[0]:
+            return None
+        received = receive_with_frame(self._socket)
+        if received is None:
+            return None
+        frames, last = received
+        self.release = release_of(last)
+        try:
+            return decode(frames)
+        except ProtocolError as error:
+            if error.reason is Reason.UNKNOWN_TYPE:
+                return None
+            raise
+
+    def ask(self, make: Callable[[int], Message], answer: type[T], timeout: float) -> T:
+        """Sends a request and waits for the answer. It repeats the request, so that a daemon may restart meanwhile.
+
+        Raises:
+            RefusedError: the daemon refused.
+            UnreachableError: no answer within ``timeout`` seconds.
+            ProtocolError: the answer can't be read.
+        """
+        request = self.send(make)
+        now = time.monotonic()
+        deadline = now + timeout
+        repeat_at = now + self._patience
+        notice_at = now + WAIT_NOTICE_AFTER
+        while (now := time.monotonic()) < deadline:
+            if now >= notice_at:
+                notice_at = deadline
+                if why := no_permission(self._address):
+                    raise UnreachableError(f"{self._address}: {why}; seamark run --standalone needs no suite")
+                click.echo(f"waiting for an answer from {self._address}", err=True)
+            if now >= repeat_at:
+                self._send(make(request))
+                now = time.monotonic()
+                repeat_at = now + self._patience
+            message = self._read(min(deadline, repeat_at) - now)
+            if isinstance(message, Refused) and message.request in (request, 0):
+                raise RefusedError(message.reason)
+            if isinstance(message, answer) and getattr(message, "request", None) == request:
+                return message
+        raise UnreachableError(
+            f"no answer from the coordinator at {self._address} within {timeout:g} s{self.silence_hint}. "
+            f"seamark status shows what runs; {how_to_start(self._address)}; seamark run --standalone needs no suite"
+        )
+
+
+def ask_coordinator(config: Path | None, make: Callable[[int], Message], answer: type[T]) -> T:
+    """Sends one request to the suite's coordinator and waits for the answer. A refusal becomes a usage error."""
+    settings = load(config, os.environ, {})
+    try:
+        with DaemonClient(connectable(settings.coordinator.address), settings.key("operator")) as coordinator:
+            return coordinator.ask(make, answer, ANSWER_TIMEOUT)
+    except RefusedError as error:
+        raise click.UsageError(str(error)) from None
+
+
+@contextmanager
+def first_request(max_nodes: int) -> Iterator[None]:
+    """If there is no answer to the first request of a command, adds how to start a suite for several nodes."""
+    try:
+        yield
+    except UnreachableError as error:
+        if max_nodes == 1:
+            raise
+        raise UnreachableError(f"{error}. {SEVERAL_NODES}") from None
+
+
+def how_to_start(address: str) -> str:
+    """How to start the suite whose coordinator or lighthouse has this address."""
+    owner = owner_of(address) if address.startswith("ipc://") else os.geteuid()
+    return "seamark up starts a suite" if owner == os.geteuid() else f"{user_name(owner)} starts it with seamark up"
