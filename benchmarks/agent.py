@@ -27,7 +27,7 @@ from harness.command import BenchmarkRun, json_option, work_directory
 from harness.processes import SystemFailed
 from harness.systems import TRAINING
 from seamark.protocol.messages import CoordinatorStatus
-from seamarkd.remote.status_request import ask_one
+from seamarkd.remote.client import ask_one
 
 WORKERS = (8, 64)
 STARTING = 120.0

@@ -25,7 +25,7 @@ from rich.table import Table
 
 from harness.command import BenchmarkRun, json_option, work_directory
 from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus
-from seamarkd.remote.status_request import ask_one
+from seamarkd.remote.client import ask_one
 
 SETTLED = 1.0
 DEADLINE = 10.0

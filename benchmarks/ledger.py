@@ -48,7 +48,7 @@ from seamarkd.coordinator.shards.ledger import ShardRow, ShardState
 from seamarkd.coordinator.shards.records import ShardChanges
 from seamarkd.coordinator.shards.service import JobShards
 from seamarkd.coordinator.storage.sqlite import Database
-from seamarkd.remote.status_request import ask_one
+from seamarkd.remote.client import ask_one
 
 CLIENTS = (1, 8, 64)
 FSYNCS = 200

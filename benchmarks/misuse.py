@@ -24,7 +24,7 @@ from harness.summary import Summary, duration
 from lighthouses import servers
 from lighthouses.children import Child
 from seamark.protocol.messages import LighthouseStatus
-from seamarkd.remote.status_request import ask_one
+from seamarkd.remote.client import ask_one
 
 JOB, NODES, RANKS, WITNESSES = "bench", 125, 8, 40
 SUBSCRIBERS = 4

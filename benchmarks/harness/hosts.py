@@ -17,7 +17,7 @@ from harness.processes import SystemFailed
 from lighthouses.children import Child, environment
 from seamarkd.cli.show.status import as_data, make_report
 from seamarkd.config.loading import load
-from seamarkd.remote.status_request import ask
+from seamarkd.remote.client import ask
 
 LIGHTHOUSE, EVENTS, COORDINATOR = 29710, 29711, 29712
 BIN = Path(sys.executable).parent

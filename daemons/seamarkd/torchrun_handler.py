@@ -64,7 +64,7 @@ def lighthouse_variables() -> dict[str, str]:
     from seamark.protocol.messages import LighthouseStatus
     from seamarkd.config.addresses import connectable
     from seamarkd.config.loading import load
-    from seamarkd.remote.status_request import ask_one
+    from seamarkd.remote.client import ask_one
 
     settings = load(None, os.environ, {})
     answer = ask_one(settings.lighthouse.address, LighthouseStatus, key=settings.key_for_questions())

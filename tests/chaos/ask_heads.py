@@ -16,7 +16,7 @@ from typing import Any
 from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
-from seamarkd.remote.status_request import ask
+from seamarkd.remote.client import ask
 from seamarkd.views.status import assess
 
 PAUSE = 0.25

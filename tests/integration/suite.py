@@ -22,7 +22,7 @@ from seamarkd.cli.show.status import as_data, make_report
 from seamarkd.cli.suite.supervisor import Program, supervisor_of
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
-from seamarkd.remote.status_request import ask
+from seamarkd.remote.client import ask
 from seamarkd.views.status import assess
 from shared_imports import seamark_command
 

@@ -26,7 +26,7 @@ from seamark.protocol.keys import own
 from seamark.protocol.messages import Beat, LighthouseStatus, Refused, StatusRequest
 from seamark.protocol.sockets import connect, make_socket
 from seamarkd.agent.actions.start_store import candidates
-from seamarkd.remote.status_request import ask_one
+from seamarkd.remote.client import ask_one
 
 pytestmark = pytest.mark.inprocess
 

@@ -27,7 +27,7 @@ from seamark.protocol.messages import (
 )
 from seamark.protocol.sockets import connect, make_socket, new_pair
 from seamarkd.lighthouse import Served, serve
-from seamarkd.remote.status_request import ask_one
+from seamarkd.remote.client import ask_one
 
 pytestmark = pytest.mark.replicas
 

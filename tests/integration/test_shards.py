@@ -20,7 +20,7 @@ from suite import Suite, suite
 
 from seamark.protocol.messages import CoordinatorStatus, MemberStatus
 from seamark.sharded.result_files import records
-from seamarkd.remote.status_request import ask_one
+from seamarkd.remote.client import ask_one
 
 pytestmark = pytest.mark.suite
 

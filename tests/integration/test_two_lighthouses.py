@@ -8,7 +8,7 @@ from suite import free_ports
 import seamark
 from seamark.protocol.messages import LighthouseStatus
 from seamarkd import lighthouse
-from seamarkd.remote.status_request import ask_one
+from seamarkd.remote.client import ask_one
 
 pytestmark = pytest.mark.replicas
 PATIENCE = 20.0

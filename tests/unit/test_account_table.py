@@ -16,9 +16,8 @@ from seamark.protocol.messages import FaultCost, JobTime, ReportRequest
 from seamarkd.common.json_records import to_json
 from seamarkd.coordinator.model.accounting import midnight
 from seamarkd.coordinator.model.accounts import OPEN
-from seamarkd.coordinator.storage import account_pages, account_table
-from seamarkd.coordinator.storage.account_pages import page
-from seamarkd.coordinator.storage.account_table import YEAR
+from seamarkd.coordinator.storage import account_table
+from seamarkd.coordinator.storage.account_table import YEAR, page
 from seamarkd.coordinator.storage.reader import open_read_only
 from seamarkd.coordinator.storage.sqlite import Database
 
@@ -54,7 +53,7 @@ def test_old_records_make_room(open_store: OpenStore, monkeypatch: pytest.Monkey
 
 
 def test_a_report_comes_in_parts_and_begins_at_midnight(open_store: OpenStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(account_pages, "RECORDS", 2)
+    monkeypatch.setattr(account_table, "RECORDS", 2)
     today = midnight(NOW)
     time, fault = JobTime("job", "", "run", today, 4), FaultCost("job", "", "run", NOW, "hang")
     with open_store() as store:

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from seamarkd.cli.suite.boot_unit import quoted, unit_text
 from seamarkd.cli.suite.programs import DOWN_TIMEOUT
+from seamarkd.cli.suite.systemd import quoted, unit_text
 from seamarkd.common.worker_exits import PREEMPTION_GRACE
 
 TEMPLATE = Path(__file__).parents[2] / "conf/systemd/seamark.service"

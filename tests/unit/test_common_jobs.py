@@ -10,7 +10,7 @@ from job_specs import job_spec
 from seamark.protocol.messages import JobStatus, NodeHello, Refused, StopJob, SubmitJob
 from seamarkd.common.effects import Send
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.handlers.common_jobs import LATE, SCRIPT, difference
+from seamarkd.coordinator.handlers.user_requests import LATE, SCRIPT, difference
 from seamarkd.coordinator.model.job import record
 
 

@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from seamarkd.config.settings import SettingsError
 from seamarkd.coordinator.model.effects import Persist
 from seamarkd.coordinator.storage import former_head
+from seamarkd.coordinator.storage.backup_schedule import HeadCopier
 from seamarkd.coordinator.storage.former_head import leave_note, refuse_if_restored
-from seamarkd.coordinator.storage.head_copier import HeadCopier
 from seamarkd.coordinator.storage.head_copies import HeadCopies, copies_in, own_name, write
 from seamarkd.coordinator.storage.sqlite import Database
 

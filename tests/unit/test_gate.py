@@ -39,7 +39,7 @@ from seamark.protocol.messages import (
     Welcome,
 )
 from seamark.protocol.sockets import connect, make_socket, new_pair
-from seamarkd.remote.status_request import ask_one
+from seamarkd.remote.client import ask_one
 
 REVOKED = 400
 QUIET_MS = 300

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from seamarkd.coordinator.model.effects import Persist
 from seamarkd.coordinator.model.job import JobRecord
-from seamarkd.coordinator.storage.head_copier import HeadCopier
+from seamarkd.coordinator.storage.backup_schedule import HeadCopier
 from seamarkd.coordinator.storage.head_copies import copies_in, own_name, write
 from seamarkd.coordinator.storage.sqlite import Database
 
@@ -113,8 +113,8 @@ def test_a_share_that_hangs_delays_neither_the_coordinator_nor_its_end(
 ) -> None:
     """The process that writes is stopped, so that it answers as little as one that waits for the storage."""
     backup = backed_up(database, named("job"))
-    monkeypatch.setattr("seamarkd.coordinator.storage.head_copier.SLOW", 0.1)
-    monkeypatch.setattr("seamarkd.coordinator.storage.head_copier.CLOSE_TIMEOUT", 0.1)
+    monkeypatch.setattr("seamarkd.coordinator.storage.backup_schedule.SLOW", 0.1)
+    monkeypatch.setattr("seamarkd.coordinator.storage.backup_schedule.CLOSE_TIMEOUT", 0.1)
 
     async def scenario() -> None:
         copier = HeadCopier(database.path, str(tmp_path / "share"))

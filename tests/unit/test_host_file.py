@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from seamarkd.cli.suite import installation
-from seamarkd.cli.suite.saved_settings import save
+from seamarkd.cli.suite.installation import save
 from seamarkd.cli.suite.written_files import remove, write
 from seamarkd.config import loading
 from seamarkd.config.host_file import as_toml, host_file

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from coordinator_stores import OpenStore
 from job_specs import job_spec
 from seamark.protocol.messages import StoreAddress
-from seamarkd.coordinator.handlers.job_copy_results import CopyResult
+from seamarkd.coordinator.handlers.lifecycle import CopyResult
 from seamarkd.coordinator.model.effects import Persist
 from seamarkd.coordinator.model.job import JobRecord
 from seamarkd.coordinator.storage.job_copier import JobCopier

@@ -6,7 +6,7 @@ from job_specs import job_spec
 from seamark.protocol.messages import FollowJob, JobStatus, Message, Refused, StopJob, SubmitJob
 from seamarkd.common.effects import Send
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.handlers.job_copy_results import LAST_COPY_TIMEOUT, CopyResult
+from seamarkd.coordinator.handlers.lifecycle import LAST_COPY_TIMEOUT, CopyResult
 from seamarkd.coordinator.model.effects import Effect, LoadPreviousRun
 
 SPEC = job_spec(independent=True)

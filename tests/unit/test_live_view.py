@@ -8,7 +8,7 @@ import pytest
 from rich.console import Console
 from test_status import coordinator, job, lighthouse, member
 
-from seamarkd.cli.show.live_view import Fault, draw_live, share
+from seamarkd.cli.show.status_tables import Fault, draw_live, share
 from seamarkd.views.status import Report, assess
 
 FAULTS = [

@@ -12,8 +12,7 @@ from msgspec.structs import replace
 
 from seamark.protocol.messages import Cause, Failure, Incident, Member, Stamps
 from seamarkd.cli.show.perfetto import trace, write_trace
-from seamarkd.common.one_clock import on_one_clock
-from seamarkd.common.timeline import segments, total
+from seamarkd.common.timeline import on_one_clock, segments, total
 from seamarkd.remote.errors import CommandError
 
 AHEAD = 50_000.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from seamark.failures.repeats import after, may_pass
-from seamarkd.coordinator.model.repeated_failures import RepeatedFailures
+from seamarkd.coordinator.model.restart_limits import RepeatedFailures
 
 
 def raised(what: str = "ValueError: no", line: int = 7, steps: int = 3) -> str:

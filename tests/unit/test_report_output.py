@@ -13,9 +13,8 @@ from click.testing import CliRunner
 from rich.console import Console
 
 from seamark.protocol.messages import FaultCost, JobTime
-from seamarkd.cli.show.report import report
+from seamarkd.cli.show.report import from_this_host, report
 from seamarkd.cli.show.report_output import as_csv, as_json, as_tables
-from seamarkd.cli.show.report_source import from_this_host
 from seamarkd.common.json_records import to_json
 from seamarkd.coordinator.storage.sqlite import Database
 from seamarkd.views.accounts import Accounts, By, as_csv_text, beginning, grouped

@@ -31,7 +31,7 @@ from seamark.replicas.group_store import lighthouse_address
 from seamarkd.config.addresses import check_database, own_part
 from seamarkd.config.loading import load
 from seamarkd.config.settings import SettingsError
-from seamarkd.remote.status_request import ask_one
+from seamarkd.remote.client import ask_one
 from seamarkd.runtime.channel import Channel
 from seamarkd.runtime.leading_head import LeadingHead
 from seamarkd.views.status import Report, _heads

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from seamarkd.coordinator.model.startup_failures import StartupFailures
+from seamarkd.coordinator.model.restart_limits import StartupFailures
 
 RAISED = ["Traceback (most recent call last):", '  File "train.py", line 1, in <module>', "ValueError: no data"]
 OF_RANK_1 = [*(f"[rank1]: {line}" for line in RAISED), "[W1222 ProcessGroup.cpp:1] a warning"]

@@ -13,7 +13,7 @@ from job_specs import job_spec
 from seamarkd.agent.host import state_directory
 from seamarkd.agent.host.state_directory import JobRecord, JobRecords, StateDirectory, keep_for, state_directory_of
 from seamarkd.agent.rules.state import Job, ProcessId
-from seamarkd.common.boot_id import boot_id
+from seamarkd.common.host_clock import boot_id
 from seamarkd.errors import StateError
 
 SPEC = job_spec("a/b")

@@ -15,11 +15,9 @@ from torch.distributed.run import get_args_parser
 from seamark.inprocess import nccl
 from seamarkd.cli.main import cli
 from seamarkd.cli.run.command import run
-from seamarkd.cli.run.common_job import common_name
 from seamarkd.cli.run.shown_ranks import ShownRanks, Streams
-from seamarkd.cli.run.torchrun_options import TorchrunOptions, full_name, given_options, notes
-from seamarkd.cli.run.worker_environment import worker_environment
-from seamarkd.cli.run.workers import on_nodes, on_this_host
+from seamarkd.cli.run.torchrun_options import TorchrunOptions, common_name, full_name, given_options, notes
+from seamarkd.cli.run.workers import on_nodes, on_this_host, worker_environment
 from seamarkd.config.slots import Gpus
 from torchrun_commands import COMMANDS, Command
 

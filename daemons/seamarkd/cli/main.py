@@ -26,13 +26,13 @@ Exit codes:
 """
 
 COMMANDS = {
-    "cancel": "cancel",
+    "cancel": "control",
     "doctor": "checks.doctor",
     "down": "suite.down",
     "drain": "control",
     "events": "show.events",
-    "fail": "fail",
-    "forget": "forget",
+    "fail": "control",
+    "forget": "control",
     "keys": "keys",
     "leave": "suite.leave",
     "logs": "show.logs",

@@ -1,12 +1,15 @@
-"""Converts times between the monotonic clocks of several hosts and boots. Each begins when its host boots."""
+"""The boot of this host, and times on the monotonic clocks of several hosts and boots.
+
+Each clock begins when its host boots. Process ids from another boot are not valid.
+"""
 
 from __future__ import annotations
 
+import os
 import time
+from pathlib import Path
 
 from msgspec import Struct
-
-from seamarkd.common.boot_id import boot_id
 
 
 class HostClock(Struct, frozen=True):
@@ -24,3 +27,11 @@ class HostClock(Struct, frozen=True):
 def this_clock() -> HostClock:
     """The clock that ``time.monotonic`` reads."""
     return HostClock(boot_id(), time.time() - time.monotonic())
+
+
+def boot_id(proc: Path = Path("/proc")) -> str:
+    """A text that changes with each start of the kernel or the container; ``proc`` is the process file system."""
+    kernel = (proc / "sys/kernel/random/boot_id").read_text().strip()
+    first = (proc / "1/stat").read_text().rpartition(")")[2].split()
+    # Field 22 of proc_pid_stat(5): the start time of process 1, in clock ticks.
+    return f"{kernel} {os.readlink(proc / 'self/ns/pid')} {first[19]}"

@@ -62,8 +62,7 @@ from seamark.protocol.messages import (
 from seamarkd.common.effects import Send
 from seamarkd.coordinator.handlers.failures import Failures
 from seamarkd.coordinator.handlers.inventory import Inventory
-from seamarkd.coordinator.handlers.job_copy_results import CopyResults
-from seamarkd.coordinator.handlers.lifecycle import Lifecycle
+from seamarkd.coordinator.handlers.lifecycle import CopyResults, Lifecycle
 from seamarkd.coordinator.handlers.lighthouse_events import LighthouseEvents
 from seamarkd.coordinator.handlers.log_requests import LogRequests
 from seamarkd.coordinator.handlers.node_history import NodeHistory

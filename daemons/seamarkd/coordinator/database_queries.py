@@ -23,7 +23,7 @@ from seamark.protocol.messages import (
 from seamark.shortening import listed
 from seamarkd.coordinator.handlers.shard_requests import select_decisions
 from seamarkd.coordinator.model.job import ENDED
-from seamarkd.coordinator.storage.account_pages import page
+from seamarkd.coordinator.storage.account_table import page
 from seamarkd.coordinator.storage.store import Store
 from seamarkd.errors import DatabaseFileError
 

@@ -48,13 +48,12 @@ from seamark.protocol.messages import (
 from seamark.protocol.releases import takes_new_fields
 from seamark.protocol.sockets import connect, encrypted, make_socket
 from seamark.timers import next_beat
-from seamarkd.common.boot_id import boot_id
 from seamarkd.common.effects import Send
-from seamarkd.common.host_clock import this_clock
+from seamarkd.common.host_clock import boot_id, this_clock
 from seamarkd.coordinator.commit_queue import Change, merge_changes, shorten
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.database_queries import DatabaseQueries, Query
-from seamarkd.coordinator.handlers.job_copy_results import CopyResult
+from seamarkd.coordinator.handlers.lifecycle import CopyResult
 from seamarkd.coordinator.measures import measure
 from seamarkd.coordinator.model.accounts import OPEN
 from seamarkd.coordinator.model.effects import (

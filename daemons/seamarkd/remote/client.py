@@ -6,6 +6,7 @@ import itertools
 import os
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Self, TypeVar
@@ -16,10 +17,11 @@ import zmq
 from seamark.interfaces import each_address
 from seamark.protocol.codec import ProtocolError, Reason, UnsendableError, decode, encode
 from seamark.protocol.keys import Key
-from seamark.protocol.messages import Message, Refused
+from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus, Message, Refused, StatusRequest
 from seamark.protocol.sockets import connect, encrypted, make_socket, receive_with_frame, release_of
-from seamarkd.config.addresses import connectable
+from seamarkd.config.addresses import connectable, on_loopback
 from seamarkd.config.loading import load
+from seamarkd.config.settings import Settings
 from seamarkd.config.shared_suite import no_permission, owner_of
 from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.remote.zmtp_greeting import security_mechanism
@@ -190,3 +192,34 @@ def how_to_start(address: str) -> str:
     """How to start the suite whose coordinator or lighthouse has this address."""
     owner = owner_of(address) if address.startswith("ipc://") else os.geteuid()
     return "seamark up starts a suite" if owner == os.geteuid() else f"{user_name(owner)} starts it with seamark up"
+
+
+ASK_TIMEOUT = 2.0
+Answer = TypeVar("Answer", CoordinatorStatus, LighthouseStatus)
+
+
+def ask(settings: Settings) -> tuple[CoordinatorStatus | str, LighthouseStatus | str]:
+    """The status of both daemons of the suite; in place of a missing answer, the reason."""
+    return ask_both(settings.coordinator.address, settings.lighthouse.address, settings.key_for_questions())
+
+
+def ask_both(
+    coordinator: str, lighthouse: str, key: Key | None
+) -> tuple[CoordinatorStatus | str, LighthouseStatus | str]:
+    """As ``ask``, for the daemons at these addresses."""
+    with ThreadPoolExecutor(2) as pool:
+        first = pool.submit(ask_one, coordinator, CoordinatorStatus, key=key)
+        second = pool.submit(ask_one, lighthouse, LighthouseStatus, key=key)
+        return first.result(), second.result()
+
+
+def ask_one(address: str, answer: type[Answer], timeout: float = ASK_TIMEOUT, key: Key | None = None) -> Answer | str:
+    """The status of the daemon at an address, or the reason why there is none after ``timeout`` seconds."""
+    with DaemonClient(connectable(address), key) as daemon:
+        try:
+            return daemon.ask(StatusRequest, answer, timeout)
+        except UnreachableError:
+            advice = f": {how_to_start(address)}" if on_loopback(connectable(address)) else ""
+            return f"no answer at {address} within {timeout:g} s{daemon.silence_hint or advice}"
+        except (RefusedError, ProtocolError) as error:
+            return f"{address}: {error}"

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from seamark.protocol.messages import Event, Failure, FailureEvent, Incident, QuorumEvent, Snapshot
 from seamarkd.common.event_cursor import EventCursor
-from seamarkd.coordinator.model.fault_costs import is_planned
+from seamarkd.coordinator.model.accounting import is_planned
 
 KEPT = 200
 EXPLAINED = 24

@@ -22,7 +22,7 @@ import msgspec
 from msgspec import Struct, field
 
 from seamarkd.agent.rules.state import Job, ProcessId
-from seamarkd.common.boot_id import boot_id
+from seamarkd.common.host_clock import boot_id
 from seamarkd.common.json_records import from_json, to_json
 from seamarkd.config.directories import private
 from seamarkd.errors import StateError

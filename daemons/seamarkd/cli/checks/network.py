@@ -21,7 +21,7 @@ from seamarkd.config.hostnames import is_loopback, parse_ip, with_brackets, with
 from seamarkd.config.settings import Settings, SettingsError
 from seamarkd.config.shared_suite import no_permission
 from seamarkd.config.validation import WILDCARDS
-from seamarkd.remote.status_request import ask_one
+from seamarkd.remote.client import ask_one
 from seamarkd.remote.zmtp_greeting import security_mechanism
 from seamarkd.views.text import duration
 

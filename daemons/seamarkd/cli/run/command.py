@@ -22,11 +22,11 @@ from seamark.protocol.messages import CpuBinding, FailurePattern, GpuBinding, Jo
 from seamark.runtime_config import RuntimeConfig
 from seamarkd.agent.keeper.preload import PRELOAD
 from seamarkd.cli.options import config_option
-from seamarkd.cli.run.common_job import common_name
 from seamarkd.cli.run.follower import Follower
 from seamarkd.cli.run.nonblocking_output import make_stderr_nonblocking
 from seamarkd.cli.run.shown_ranks import ShownRanks
 from seamarkd.cli.run.torchrun_options import (
+    common_name,
     full_name,
     given_options,
     notes,
@@ -35,8 +35,7 @@ from seamarkd.cli.run.torchrun_options import (
     torchrun_options,
 )
 from seamarkd.cli.run.unfinished_run import unfinished_run
-from seamarkd.cli.run.worker_environment import worker_environment
-from seamarkd.cli.run.workers import Counted, WorkerCount, count_workers
+from seamarkd.cli.run.workers import Counted, WorkerCount, count_workers, worker_environment
 from seamarkd.config.addresses import connectable
 from seamarkd.config.default_suite import never_had_suite
 from seamarkd.config.directories import MAX_JOB_NAME, job_directory, standalone_directory

@@ -24,11 +24,11 @@ from seamarkd.agent.host.log_reading import LogFile, by_rank, log_files
 from seamarkd.agent.host.own_logs import identity_of
 from seamarkd.cli.log_tail import RemoteTail, Tail
 from seamarkd.cli.options import config_option
-from seamarkd.cli.show.other_hosts import OtherHosts
+from seamarkd.cli.show.remote_logs import OtherHosts
 from seamarkd.cli.show.why import incidents_of
 from seamarkd.config.directories import job_directory
 from seamarkd.config.loading import load
-from seamarkd.coordinator.model.fault_costs import is_planned
+from seamarkd.coordinator.model.accounting import is_planned
 from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.views.text import printable_log_line
 

@@ -19,9 +19,8 @@ from msgspec import Struct
 
 from seamark.protocol.keys import Key
 from seamark.protocol.messages import Dataset, Datasets, DatasetsRequest, ShardEntry, ShardsPage, ShardsRequest
-from seamarkd.cli.copied_books import copy_in
 from seamarkd.cli.options import books_option, config_option
-from seamarkd.cli.records import offline_records
+from seamarkd.cli.records import copy_in, offline_records
 from seamarkd.common.json_records import with_all_fields
 from seamarkd.config.addresses import connectable
 from seamarkd.config.directories import job_directory

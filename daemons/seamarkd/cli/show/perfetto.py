@@ -12,8 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from seamark.protocol.messages import Failure, Incident, Stamps
-from seamarkd.common.one_clock import on_one_clock
-from seamarkd.common.timeline import beginning, segments, total
+from seamarkd.common.timeline import beginning, on_one_clock, segments, total
 from seamarkd.coordinator.model.job import first_line
 from seamarkd.remote.errors import CommandError
 

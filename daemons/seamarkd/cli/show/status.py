@@ -21,8 +21,7 @@ from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
 from seamarkd.config.shared_suite import no_permission
 from seamarkd.coordinator.model.job import ENDED
-from seamarkd.remote.client import how_to_start
-from seamarkd.remote.status_request import ask, ask_both
+from seamarkd.remote.client import ask, ask_both, how_to_start
 from seamarkd.standalone_jobs import ADDRESS_FILE, lighthouse_address_of, running_coordinator
 from seamarkd.views.status import NO_SUITE, Report, assess, without_suite
 
@@ -172,8 +171,7 @@ def _watch(settings: Settings, *, verbose: bool, as_json: bool) -> NoReturn:
 def _watch_terminal(settings: Settings, console: Console, *, verbose: bool) -> NoReturn:
     from rich.live import Live
 
-    from seamarkd.cli.show.live_view import draw_live
-    from seamarkd.cli.show.status_tables import draw
+    from seamarkd.cli.show.status_tables import draw, draw_live
     from seamarkd.cli.show.watch import PushedNews
 
     with PushedNews(settings) as news, Live(console=console, auto_refresh=False, vertical_overflow="crop") as live:

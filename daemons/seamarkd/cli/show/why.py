@@ -25,13 +25,12 @@ from seamark.protocol.messages import (
     ShardDecision,
 )
 from seamark.shortening import listed
-from seamarkd.cli.copied_books import copy_in, latest_in
 from seamarkd.cli.options import books_option, config_option
-from seamarkd.cli.records import offline_records
+from seamarkd.cli.records import copy_in, latest_in, offline_records
 from seamarkd.cli.show.perfetto import write_trace
 from seamarkd.cli.show.why_target import Target
 from seamarkd.common.json_records import with_all_fields
-from seamarkd.common.one_clock import on_one_clock
+from seamarkd.common.timeline import on_one_clock
 from seamarkd.config.addresses import connectable
 from seamarkd.config.directories import job_directory, standalone_directory
 from seamarkd.config.loading import load

@@ -48,8 +48,8 @@ from seamarkd.config.shared_suite import no_permission, owner_of
 from seamarkd.config.web_address import page_at, web_endpoint
 from seamarkd.errors import StateError
 from seamarkd.exit_codes import CONFIGURATION, UNREACHABLE
+from seamarkd.remote.client import ask_one
 from seamarkd.remote.errors import CommandError
-from seamarkd.remote.status_request import ask_one
 from seamarkd.remote.zmtp_greeting import security_mechanism
 from seamarkd.views.text import user_name
 

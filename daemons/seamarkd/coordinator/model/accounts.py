@@ -26,8 +26,7 @@ from seamark.protocol.messages import (
 )
 from seamark.shortening import shortened
 from seamarkd.common.json_records import from_json, to_json
-from seamarkd.coordinator.model.accounting import Day, Doing, TimeSheet
-from seamarkd.coordinator.model.fault_costs import described, is_fault, stood_still
+from seamarkd.coordinator.model.accounting import Day, Doing, TimeSheet, described, is_fault, stood_still
 from seamarkd.coordinator.model.job import ENDED, Job
 
 log = logging.getLogger(__name__)

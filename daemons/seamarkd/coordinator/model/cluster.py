@@ -1,19 +1,66 @@
-"""The nodes and jobs that the coordinator knows, the free slots, and how it sends messages to nodes.
+"""The nodes and jobs that the coordinator knows, the free slots, the counts for its metrics, and its messages to nodes.
 
-All parts of the coordinator share this. It makes no decision about a job: see ``lifecycle.py`` and ``failures.py``.
+All handlers share this. It makes no decision about a job: see ``handlers/lifecycle.py`` and ``handlers/failures.py``.
 """
 
 from __future__ import annotations
 
+from typing import get_args, get_type_hints
+
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from seamark.protocol.messages import GpuUse, Message, NodeGpus, Roster, StopWorkers
+from seamark.protocol.messages import Cause, Failure, GpuUse, Incident, Message, NodeGpus, Roster, StopWorkers
 from seamarkd.common.effects import Send
-from seamarkd.coordinator.model.counts import Counts
+from seamarkd.common.timeline import on_one_clock, segments, total
+from seamarkd.coordinator.model.accounting import is_fault, is_planned
 from seamarkd.coordinator.model.effects import Effect, NotifyFollowers, ToLighthouse
 from seamarkd.coordinator.model.job import ENDED, Job, slots_by_node
 from seamarkd.coordinator.model.links import Link
+from seamarkd.coordinator.model.node_states import NO_FAULTS
+from seamarkd.metrics.reading import Histogram
+
+FAULTS = tuple(kind for kind in get_args(get_type_hints(Cause)["kind"]) if kind not in NO_FAULTS)
+"""The causes of faults."""
+ENDINGS = ("SUCCEEDED", "FAILED", "ABORTED", "CANCELLED")
+RECOVERY_LIMITS = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)
+COMMIT_LIMITS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0)
+
+
+class Counts:
+    """All numbers begin with 0, so that Prometheus sees the first rise."""
+
+    def __init__(self) -> None:
+        self.faults = dict.fromkeys(FAULTS, 0)
+        self.function_restarts = 0
+        self.process_restarts = 0
+        self.endings = dict.fromkeys(ENDINGS, 0)
+        self.recoveries = Histogram(RECOVERY_LIMITS)
+        self.commits = Histogram(COMMIT_LIMITS)
+        self.failed_commits = 0
+
+    def failed(self, incident: Incident, failure: Failure) -> None:
+        """Counts a new failure of an incident, if it is a fault.
+
+        The ranks of a lost node are one fault. Errors that only say that a peer is gone are none, and neither are
+        ranks that leave a node which drains.
+        """
+        cause = failure.cause
+        if cause.kind not in self.faults or cause.communication or is_planned(failure):
+            return
+        if cause.kind == "node" and sum(_same_node(failure, one) for one in incident.failures) > 1:
+            return
+        self.faults[cause.kind] += 1
+
+    def recovered(self, incident: Incident) -> None:
+        """Counts the time of a fault after which all ranks compute again."""
+        if is_fault(incident):
+            self.recoveries.add(total(segments(on_one_clock(incident))))
+
+
+def _same_node(failure: Failure, other: Failure) -> bool:
+    return other.cause.kind == "node" and other.node == failure.node
+
 
 NODE_SILENT = 10.0
 """Seconds without a beat after which a node gets no new work, and the end of a job does not wait for it."""

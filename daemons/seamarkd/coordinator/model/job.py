@@ -25,10 +25,8 @@ from seamark.protocol.messages import (
 from seamarkd.common.host_clock import HostClock
 from seamarkd.coordinator.model.incidents import IncidentLog
 from seamarkd.coordinator.model.policy import JobHealth
-from seamarkd.coordinator.model.repeated_failures import RepeatedFailures
-from seamarkd.coordinator.model.restart_limits import RestartBudget
+from seamarkd.coordinator.model.restart_limits import RepeatedFailures, RestartBudget, StartupFailures
 from seamarkd.coordinator.model.saves import Disks, Incomplete, newest_saved, unsaved
-from seamarkd.coordinator.model.startup_failures import StartupFailures
 from seamarkd.coordinator.shards.service import JobShards
 
 State = Literal[

@@ -1,21 +1,123 @@
-"""Backs up the coordinator's SQLite file regularly, and copies the backups to another disk."""
+"""Backs up the coordinator's SQLite file regularly, and copies the backups to the directory ``coordinator.copies``.
+
+The coordinator never waits for that directory. If copies fail, its status says since when there is no new one.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+import os
+import sys
 import time
+from asyncio.subprocess import DEVNULL, PIPE, Process
 from collections.abc import Callable
 from concurrent.futures import Executor
+from pathlib import Path
 from typing import TYPE_CHECKING
 
-from seamarkd.coordinator.storage.head_copier import HeadCopier
+from seamarkd.coordinator.storage.head_copies import NAME_FILE, own_name
 from seamarkd.errors import DatabaseFileError
+
+log = logging.getLogger(__name__)
+
+SLOW = 30.0
+"""Seconds after which a copy that is still being written counts as failed. It may still succeed."""
+CLOSE_TIMEOUT = 3.0
+"""Seconds that the end of the coordinator waits for the last copy."""
+KILL_TIMEOUT = 0.5
+
+
+class HeadCopier:
+    """Copies the newest backup of the database whenever there is a new one.
+
+    Args:
+        database: the path of the database.
+        directory: where the copies go.
+
+    Attributes:
+        trouble: since when no copy was made, and why; empty if the last one succeeded.
+        process: the process that writes a copy now, or has written the last one.
+    """
+
+    def __init__(self, database: Path, directory: str) -> None:
+        self.trouble = ""
+        self.process: Process | None = None
+        self._name_file = database.with_suffix(NAME_FILE)
+        self._directory = directory
+        self._copied: tuple[int, int] | None = None
+        """Inode and time of the backup that was copied last."""
+        self._last = time.time()
+        """When the last copy was complete; at first the start of this coordinator."""
+        self._task: asyncio.Task[None] | None = None
+
+    def update(self, backup: Path) -> None:
+        """Copies this backup in the background, if it is a new one and no earlier copy is still being written."""
+        if self._task is None or self._task.done():
+            self._task = asyncio.get_running_loop().create_task(self._copy(backup))
+
+    async def close(self, backup: Path) -> None:
+        """Makes the last copy. One that takes too long is given up."""
+        deadline = time.monotonic() + CLOSE_TIMEOUT
+        if self._task is not None:
+            await asyncio.wait([self._task], timeout=CLOSE_TIMEOUT)
+        self.update(backup)
+        assert self._task is not None
+        _, late = await asyncio.wait([self._task], timeout=max(0.0, deadline - time.monotonic()))
+        if late:
+            log.error("the last copy of the database to %s was not finished", self._directory)
+            self._task.cancel()
+            await asyncio.wait(late)
+        if self.process is not None and self.process.returncode is None:
+            with contextlib.suppress(ProcessLookupError):
+                self.process.kill()
+            # The kernel may not end a process that waits for a network share.
+            ended = asyncio.ensure_future(self.process.wait())
+            await asyncio.wait([ended], timeout=KILL_TIMEOUT)
+            ended.cancel()
+
+    async def _copy(self, backup: Path) -> None:
+        try:
+            name = own_name(self._name_file)
+            os.utime(self._name_file)  # a sign of life (former_head.py)
+            found = backup.stat()
+            if self._copied == (found.st_ino, found.st_mtime_ns):
+                return
+            command = (sys.executable, "-P", "-m", "seamarkd.coordinator.storage.head_copies")
+            arguments = (str(backup), self._directory, name)
+            self.process = await asyncio.create_subprocess_exec(
+                *command, *arguments, stdin=DEVNULL, stdout=DEVNULL, stderr=PIPE
+            )
+            writing = asyncio.ensure_future(self.process.communicate())
+            try:
+                if not (await asyncio.wait([writing], timeout=SLOW))[0]:
+                    self._failed(f"the storage has not answered for {SLOW:g} s")
+                _, said = await writing
+            finally:
+                writing.cancel()
+        except OSError as error:
+            self._failed(str(error))
+            return
+        if self.process.returncode:
+            lines = said.decode(errors="replace").strip().splitlines()
+            self._failed(lines[-1] if lines else f"exit code {self.process.returncode}")
+            return
+        self._copied, self._last = (found.st_ino, found.st_mtime_ns), time.time()
+        if self.trouble:
+            self.trouble = ""
+            log.info("the database is copied to %s again", self._directory)
+
+    def _failed(self, why: str) -> None:
+        since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(self._last))
+        before, self.trouble = self.trouble, f"no copy of the database in {self._directory} since {since}: {why}"
+        if not before:
+            log.error("%s; the jobs go on, and copies are tried again", self.trouble)
+
 
 if TYPE_CHECKING:
     from seamarkd.coordinator.storage.sqlite import Database
 
-log = logging.getLogger(__name__)
 
 FIRST_BACKUP = 1.0
 """Seconds after the start, so that the first jobs don't wait for it."""

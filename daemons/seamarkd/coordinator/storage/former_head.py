@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from seamarkd.config.settings import SettingsError
-from seamarkd.coordinator.storage.head_copier import KILL_TIMEOUT
+from seamarkd.coordinator.storage.backup_schedule import KILL_TIMEOUT
 from seamarkd.coordinator.storage.head_copies import NAME, NAME_FILE, copies_in, known_name
 
 log = logging.getLogger(__name__)

@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from seamarkd.coordinator.handlers.job_copy_results import CopyResult
+from seamarkd.coordinator.handlers.lifecycle import CopyResult
 from seamarkd.coordinator.model.job import ENDED, JobRecord
 from seamarkd.coordinator.storage.job_copies import copy_path, record_in, remove_incomplete, store
 from seamarkd.coordinator.storage.store import Store
