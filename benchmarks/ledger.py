@@ -122,7 +122,7 @@ def database_of(store: str) -> Iterator[str | None]:
         yield ""
         return
     sys.path.append(str(HERE.parent / "tests"))
-    from postgres_server import postgres_server, programs
+    from support.postgres_server import postgres_server, programs
 
     if programs() is None:
         yield None

@@ -22,7 +22,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # The agents of a test share one machine. Threads of OpenMP would spin while they wait for each other.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-pytest_plugins = ("postgres_server", "coordinator_stores", "one_rank")
+pytest_plugins = ("support.postgres_server", "support.coordinator_stores", "support.one_rank")
 
 # scripts/test-gpu.sh runs these.
 collect_ignore = ["gpu"]

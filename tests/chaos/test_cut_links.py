@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from standalone import TORCH
-from test_lost_hosts import hosts_of
 
 from harness.hosts import Hosts
+from support.standalone import TORCH
+from support.training_hosts import hosts_of
 
 pytestmark = pytest.mark.chaos
 

@@ -6,9 +6,9 @@ import signal
 from pathlib import Path
 
 import pytest
-from test_lost_hosts import hosts_of
 
 from harness.hosts import Hosts
+from support.training_hosts import hosts_of
 
 pytestmark = [pytest.mark.chaos, pytest.mark.proof]
 

@@ -18,11 +18,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from heads import HOSTS, Heads, Job, Watch, heads
-from machines import can_have_machines, wait
 
 from harness.network import Network, NoNamespaces
-from postgres_server import MISSING, programs
+from support.heads import HOSTS, Heads, Job, Watch, heads
+from support.machines import can_have_machines, wait
+from support.postgres_server import MISSING, programs
 
 pytestmark = [pytest.mark.chaos, pytest.mark.proof]
 

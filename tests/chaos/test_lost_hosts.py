@@ -6,33 +6,27 @@ import json
 import os
 import shutil
 import signal
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
-from standalone import TORCH, descendants_of, wait_for
 
 from harness.hosts import Hosts
-from harness.network import Network, NoNamespaces
 from shared_imports import python_option
+from support.checkout import PROGRAMS
+from support.standalone import TORCH
+from support.training_hosts import hosts_of
 
 pytestmark = pytest.mark.chaos
 
-TOGETHER = Path(__file__).parents[1] / "integration" / "together.py"
+TOGETHER = PROGRAMS / "together.py"
 
 
-@contextmanager
-def hosts_of(home: Path, nodes: int, agents: int | None = None) -> Iterator[Hosts]:
-    """A head and so many nodes, of which the first have an agent."""
-    try:
-        joined = Network(nodes + 1)
-    except (NoNamespaces, OSError) as error:
-        pytest.skip(f"needs root, network namespaces and TUN devices: {error}")
-    with joined, Hosts(home, joined, slots=1, agents=agents) as made:
-        yield made
-    wait_for("processes of the hosts to end", lambda: not descendants_of(str(home)), 20.0)
+@pytest.fixture
+def home(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "tun0")
+    return tmp_path_factory.mktemp("s")
 
 
 class Job:
@@ -75,12 +69,6 @@ class Job:
         (self.hosts.home / "finish").touch()
         output = self.hosts.home / "run" / "output"
         self.hosts.wait("the end", lambda: "all 2 ranks completed" in output.read_text())
-
-
-@pytest.fixture
-def home(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "tun0")
-    return tmp_path_factory.mktemp("s")
 
 
 def test_replace_moves_the_ranks_of_a_lost_host_and_takes_in_who_comes_back(home: Path) -> None:

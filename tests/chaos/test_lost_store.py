@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from standalone import TORCH, descendants_of, wait_for
 
 from harness.hosts import Hosts
 from harness.network import Network, NoNamespaces
 from shared_imports import python_option
+from support.standalone import TORCH, descendants_of, wait_for
 
 pytestmark = pytest.mark.chaos
 

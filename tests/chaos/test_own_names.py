@@ -14,7 +14,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from standalone import descendants_of, wait_for
+
+from support.standalone import descendants_of, wait_for
 
 pytestmark = pytest.mark.chaos
 

@@ -10,30 +10,29 @@ import os
 import random
 import re
 import time
-from pathlib import Path
 
 import pytest
-from machines import Machine, Machines, can_have_machines, wait
-from standalone import TORCH
 
 from harness.network import Network, NoNamespaces
 from seamark.sharded.result_files import records
+from support.checkout import PROGRAMS, ROOT
+from support.machines import Machine, Machines, can_have_machines, wait
+from support.standalone import TORCH
 
 pytestmark = pytest.mark.chaos
 
 CUTS = int(os.environ.get("SEAMARK_POWER_CUTS", "1"))
 SEED = int(os.environ.get("SEAMARK_SEED", "0"))
-HERE = Path(__file__).parent
-EXAMPLES = HERE.parents[1] / "examples"
+EXAMPLES = ROOT / "examples"
 RECOVERY = 60.0
 """Seconds from the boot until the job goes on, beside the time that all of it takes."""
 WRAPPED = (str(EXAMPLES / "train_bytes.py"), "--steps", "30", "--checkpoint-every", "5")
 SHARDS = (str(EXAMPLES / "infer_shards.py"), "--limit", "200", "--pause", "0.02")
 KINDS: dict[str, tuple[str, ...]] = {
     # What the first power cut hits, the only one in CI.
-    "small": (*TORCH, str(HERE / "train_plain.py"), "100", "wrapped"),
+    "small": (*TORCH, str(PROGRAMS / "train_plain.py"), "100", "wrapped"),
     "replace": WRAPPED,
-    "any-failed": (*TORCH, "--restart-policy", "any-failed", str(HERE / "train_plain.py"), "100"),
+    "any-failed": (*TORCH, "--restart-policy", "any-failed", str(PROGRAMS / "train_plain.py"), "100"),
     "min-healthy": ("--restart-policy", "min-healthy", *WRAPPED),
     "shards": ("--preload", "none", "--independent", *SHARDS),
 }

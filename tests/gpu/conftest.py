@@ -7,8 +7,9 @@ from pathlib import Path
 
 import gpu_report
 import pytest
-import standalone
 import torch
+
+from support import standalone
 
 
 def pytest_configure(config: pytest.Config) -> None:

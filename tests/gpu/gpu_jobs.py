@@ -8,7 +8,7 @@ import textwrap
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from standalone import standalone
+from support.standalone import standalone
 
 PRELUDE = """
 import json, os, signal, sys, threading, time

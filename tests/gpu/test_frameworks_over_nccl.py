@@ -5,7 +5,15 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from framework_examples import ANY_FAILED, EXAMPLES, NO_CHANCE, old_accelerate_loop, trained, unported_accelerate
+
+from support.framework_examples import (
+    ANY_FAILED,
+    EXAMPLES,
+    NO_CHANCE,
+    old_accelerate_loop,
+    trained,
+    unported_accelerate,
+)
 
 pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(400)]
 

@@ -12,7 +12,9 @@ from pathlib import Path
 import pytest
 from gpu_jobs import PRELUDE, printed, run_job
 from gpu_report import SIMULATED
-from standalone import HERE, standalone, wait_for
+
+from support.checkout import ROOT
+from support.standalone import standalone, wait_for
 
 pytestmark = pytest.mark.gpus(2)
 
@@ -228,7 +230,7 @@ def test_gpu_memory_does_not_grow_with_restarts(model: str, home: Path) -> None:
 @pytest.mark.gpus(4)
 @pytest.mark.timeout(400)
 def test_the_example_trains_on_gpus_through_a_kill(home: Path) -> None:
-    example, last_lines = HERE.parents[1] / "examples/train_bytes.py", []
+    example, last_lines = ROOT / "examples/train_bytes.py", []
     for name in ("quiet", "killed"):
         place = home / name
         arguments = ("--steps", "15", "--checkpoint-dir", str(place / "ckpt"))

@@ -6,9 +6,10 @@ import re
 from pathlib import Path
 
 from gpu_jobs import printed
-from standalone import HERE, standalone
 
 from seamark.inprocess import nccl
+from support.checkout import PROGRAMS
+from support.standalone import standalone
 
 STEPS = ("--ddp", "--steps", "60", "--every", "10", "--pause", "0.02", "--device", "cuda")
 TWO = ("--nproc-per-node", "2", "--env", "CUBLAS_WORKSPACE_CONFIG=:4096:8")
@@ -77,7 +78,7 @@ def test_live_state_outlives_faults_at_any_moment(home: Path) -> None:
     for name, faults in (("quiet", ()), ("faults", ("--faults", "10"))):
         arguments = (str(home / name / "out"), "--device", "cuda", *faults)
         options = ("--nproc-per-node", "4", "--max-restarts", "100", "--env", "CUBLAS_WORKSPACE_CONFIG=:4096:8")
-        with standalone(home / name, *options, script=HERE / "train_live.py", arguments=arguments) as run:
+        with standalone(home / name, *options, script=PROGRAMS / "train_live.py", arguments=arguments) as run:
             assert run.finish(300.0) == 0, run.text() + run.logs()
             digests.append(run.digests())
     assert digests[0] == digests[1]

@@ -11,7 +11,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from standalone import HERE, Run, standalone, wait_for
+
+from support.checkout import PROGRAMS
+from support.standalone import Run, standalone, wait_for
 
 FAULTS = int(os.environ.get("SEAMARK_FAULTS", "12"))
 SEED = int(os.environ.get("SEAMARK_SEED", "0"))
@@ -76,7 +78,7 @@ def test_with_live_state(kind: tuple[str, ...], home: Path) -> None:
     digests = []
     for name, faults in (("quiet", ()), ("faults", ("--faults", str(FAULTS), "--seed", str(SEED)))):
         arguments = (str(home / name / "out"), *OVER_NCCL, "--steps", str(max(36, 3 * FAULTS)), *kind, *faults)
-        with standalone(home / name, *OPTIONS, script=HERE / "train_live.py", arguments=arguments) as run:
+        with standalone(home / name, *OPTIONS, script=PROGRAMS / "train_live.py", arguments=arguments) as run:
             assert run.finish(PATIENCE) == 0, run.text() + run.logs()
             digests.append(run.digests())
     assert digests[0] == digests[1]

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
-from replica_training import train_through_kills
-from standalone import wait_for
 
 from seamark.replicas.gpu import finish_kernels
 from seamark.torchft import ProcessGroupNCCL
+from support.replica_training import train_through_kills
+from support.standalone import wait_for
 
 KILLS = int(os.environ.get("SEAMARK_REPLICA_KILLS", "1"))
 

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from standalone import TORCH, standalone, torchrun
+
+from support.standalone import TORCH, standalone, torchrun
 
 SIMULATOR = Path(__file__).with_name("simulator")
 

@@ -4,10 +4,22 @@ from __future__ import annotations
 
 import fcntl
 import os
+import shutil
+import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from standalone import PACE, standalone
+
+from support.standalone import PACE, standalone
+
+
+@pytest.fixture
+def directory() -> Iterator[Path]:
+    """For a keeper and its socket, whose path has 107 bytes at most."""
+    path = Path(tempfile.mkdtemp(prefix="keeper-"))
+    yield path
+    shutil.rmtree(path)
 
 
 @pytest.fixture

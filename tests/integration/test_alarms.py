@@ -7,7 +7,8 @@ import re
 from pathlib import Path
 
 import pytest
-from standalone import DEADLINE, TORCH, standalone
+
+from support.standalone import DEADLINE, TORCH, standalone
 
 pytestmark = pytest.mark.inprocess
 

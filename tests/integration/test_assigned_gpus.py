@@ -8,9 +8,10 @@ from pathlib import Path
 
 import psutil
 import pytest
-from releases import Mixed, install
-from standalone import Run, wait_for
-from suite import Suite, suite
+
+from support.releases import Mixed, install
+from support.standalone import Run, wait_for
+from support.suite import Suite, suite
 
 pytestmark = pytest.mark.suite
 

@@ -16,8 +16,6 @@ from typing import Any
 import psutil
 import pytest
 import zmq
-from keyring import keyring
-from standalone import wait_for
 
 from seamark.environment import STORE_OFFSET
 from seamark.monitor.launch import LIGHTHOUSE_OFFSET
@@ -27,6 +25,8 @@ from seamark.protocol.messages import Beat, LighthouseStatus, Refused, StatusReq
 from seamark.protocol.sockets import connect, make_socket
 from seamarkd.agent.actions.start_store import candidates
 from seamarkd.remote.client import ask_one
+from support.keyring import keyring
+from support.standalone import wait_for
 
 pytestmark = pytest.mark.inprocess
 

@@ -10,9 +10,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from standalone import TORCH, Standalone, standalone, wait_for
 
 from shared_imports import seamark_command
+from support.standalone import TORCH, Standalone, standalone, wait_for
 
 pytestmark = pytest.mark.integration
 

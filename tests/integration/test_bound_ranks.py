@@ -7,9 +7,9 @@ import os
 from pathlib import Path
 
 import pytest
-from standalone import standalone
 
 from seamarkd.agent.host.binding import cpu_sets, read_topology
+from support.standalone import standalone
 
 pytestmark = pytest.mark.integration
 

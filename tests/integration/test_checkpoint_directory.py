@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from standalone import TORCH, Standalone, standalone, wait_for
 
 from seamark import checkpoints
+from support.standalone import TORCH, Standalone, standalone, wait_for
 
 pytestmark = pytest.mark.integration
 

@@ -8,8 +8,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from containers import USER, Container, children
-from standalone import TORCH, wait_for
+
+from support.containers import USER, Container, children
+from support.standalone import TORCH, wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to make containers")]
 

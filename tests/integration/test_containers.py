@@ -6,8 +6,9 @@ import os
 import sys
 
 import pytest
-from standalone import wait_for
-from users import host
+
+from support.standalone import wait_for
+from support.users import host
 
 pytestmark = [
     pytest.mark.suite,

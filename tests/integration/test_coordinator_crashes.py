@@ -14,14 +14,15 @@ from typing import Any
 
 import psycopg
 import pytest
-from lease_many import failures
-from standalone import Run, wait_for
-from suite import Suite, suite
 
+from programs.lease_many import failures
 from seamark.protocol.messages import ShardDecision
 from seamarkd.coordinator.shards.ledger import ShardRow, ShardState
 from seamarkd.coordinator.storage.postgres.database import PostgresDatabase
 from seamarkd.coordinator.storage.reader import DatabaseReader, open_read_only
+from support.checkout import PROGRAMS
+from support.standalone import Run, wait_for
+from support.suite import Suite, suite
 
 pytestmark = pytest.mark.suite
 
@@ -29,7 +30,7 @@ KILLS = int(os.environ.get("SEAMARK_LEDGER_KILLS", "20"))
 """The proof is 100: ``SEAMARK_LEDGER_KILLS=100 scripts/test.sh --timeout 3600 -k acknowledged_completion``."""
 SEED = int(os.environ.get("SEAMARK_SEED", "0"))
 PER_KILL = 20
-SCRIPT = Path(__file__).with_name("lease_many.py")
+SCRIPT = PROGRAMS / "lease_many.py"
 RANKS = 4
 
 

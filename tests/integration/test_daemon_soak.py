@@ -18,12 +18,12 @@ from pathlib import Path
 
 import psutil
 import pytest
-from census import Census, lives, no_rank_twice
-from standalone import DEADLINE, Run, standalone, wait_for
-from suite import Suite, suite, watches
 
 from harness import results
 from seamarkd.common.worker_exits import NOT_STARTED, UNKNOWN_STATUS
+from support.census import Census, lives, no_rank_twice
+from support.standalone import DEADLINE, Run, standalone, wait_for
+from support.suite import Suite, suite, watches
 
 pytestmark = [pytest.mark.suite, pytest.mark.usefixtures("own_keepers")]
 

@@ -7,8 +7,9 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from standalone import Run, standalone
-from suite import suite
+
+from support.standalone import Run, standalone
+from support.suite import suite
 
 SCRIPT = """
 import json, os, pathlib, random, signal, sys

@@ -7,7 +7,8 @@ import sys
 from collections.abc import Iterator
 
 import pytest
-from suite import Suite, suite
+
+from support.suite import Suite, suite
 
 pytestmark = pytest.mark.suite
 

@@ -16,10 +16,10 @@ from typing import Any
 
 import psutil
 import pytest
-from standalone import TORCH, Run, wait_for
-from suite import Suite, suite
 
 from seamark.system_calls import pidfd_open
+from support.standalone import TORCH, Run, wait_for
+from support.suite import Suite, suite
 
 pytestmark = pytest.mark.suite
 

@@ -6,7 +6,8 @@ import re
 from pathlib import Path
 
 import pytest
-from standalone import TORCH, standalone
+
+from support.standalone import TORCH, standalone
 
 pytestmark = pytest.mark.inprocess
 

@@ -7,7 +7,16 @@ import textwrap
 from pathlib import Path
 
 import pytest
-from framework_examples import ANY_FAILED, EXAMPLES, NO_CHANCE, PAGE, old_accelerate_loop, trained, unported_accelerate
+
+from support.framework_examples import (
+    ANY_FAILED,
+    EXAMPLES,
+    NO_CHANCE,
+    PAGE,
+    old_accelerate_loop,
+    trained,
+    unported_accelerate,
+)
 
 pytestmark = pytest.mark.inprocess
 

@@ -16,10 +16,10 @@ from datetime import datetime, timedelta
 from pathlib import Path
 
 import pytest
-from standalone import Run, wait_for
-from suite import Suite, suite
 
 from shared_imports import seamark_command
+from support.standalone import Run, wait_for
+from support.suite import Suite, suite
 
 pytestmark = pytest.mark.suite
 

@@ -14,15 +14,17 @@ from typing import Any
 
 import psutil
 import pytest
-from standalone import EVERY, STEPS, Run, wait_for
-from suite import Suite, small_disk, suite
+
+from support.checkout import PROGRAMS
+from support.standalone import EVERY, STEPS, Run, wait_for
+from support.suite import Suite, small_disk, suite
 
 pytestmark = pytest.mark.suite
 
 SIZE = "12m"
 """Room for the database, its write-ahead log and the ballast."""
 SHARDS = 400
-LEASE_MANY = Path(__file__).with_name("lease_many.py")
+LEASE_MANY = PROGRAMS / "lease_many.py"
 
 
 def fill(path: Path) -> None:

@@ -7,11 +7,11 @@ import shutil
 from pathlib import Path
 
 import pytest
-from standalone import wait_for
-from suite import small_disk, suite
 
 from seamarkd.agent.host.full_disk import is_written
 from seamarkd.common.worker_exits import LOG_DISK_FULL
+from support.standalone import wait_for
+from support.suite import small_disk, suite
 
 pytestmark = pytest.mark.suite
 

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import psutil
 import pytest
-from standalone import TORCH, descendants_of, wait_for
 
 from shared_imports import python_option
+from support.standalone import TORCH, descendants_of, wait_for
 
 pytestmark = pytest.mark.suite
 

@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from standalone import TORCH, standalone
+
+from support.standalone import TORCH, standalone
 
 pytestmark = pytest.mark.inprocess
 

@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import train_faults
-from standalone import standalone
+
+from programs import train_faults
+from support.standalone import standalone
 
 pytestmark = [pytest.mark.inprocess, pytest.mark.proof]
 

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from standalone import Standalone, standalone, wait_for
 
 from shared_imports import seamark_command
+from support.standalone import Standalone, standalone, wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("own_keepers")]
 

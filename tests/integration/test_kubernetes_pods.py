@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from containers import CHECKOUT
-from pods import Pod, make_keys, manifest
-from standalone import TORCH, wait_for
 
 from harness.network import Network, NoNamespaces
+from support.checkout import ROOT
+from support.pods import Pod, make_keys, manifest
+from support.standalone import TORCH, wait_for
 
 pytestmark = [pytest.mark.suite, pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to make containers")]
 
@@ -151,7 +151,7 @@ def test_the_pods_train_save_and_come_back(cluster: Cluster) -> None:
 
 
 def test_replica_groups_in_pods_find_each_other(cluster: Cluster) -> None:
-    script = str(CHECKOUT / "examples/train_replicas.py")
+    script = str(ROOT / "examples/train_replicas.py")
 
     def train(name: str) -> str:
         options = ("--name", name, *TORCH, script, "--replica-id", name, "--steps", "5")

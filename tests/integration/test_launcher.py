@@ -11,7 +11,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from standalone import standalone, wait_for
+
+from support.standalone import standalone, wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("own_keepers")]
 

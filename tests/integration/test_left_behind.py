@@ -8,12 +8,10 @@ import signal
 from pathlib import Path
 
 import pytest
-from standalone import TORCH, standalone
-from test_keeper import FORCE_EXEC, Session, directory, keeper, play, running, until
 
 from seamarkd.agent.actions.keeper_answers import ProcessInfo
-
-__all__ = ["directory"]  # a fixture
+from support.keepers import FORCE_EXEC, Session, keeper, play, running, until
+from support.standalone import TORCH, standalone
 
 pytestmark = pytest.mark.integration
 

@@ -12,11 +12,8 @@ from typing import Any
 
 import pytest
 import zmq
-from raw_replicas import RawReplica, members
-from standalone import wait_for
 
 import seamarkd.lighthouse
-from job_specs import job_spec
 from lighthouses.witness import address_without_answer
 from seamark.protocol.codec import decode, encode
 from seamark.protocol.messages import (
@@ -35,6 +32,9 @@ from seamark.protocol.messages import (
 )
 from seamark.protocol.sockets import make_socket
 from seamarkd.lighthouse.shell import LighthouseShell
+from support.job_specs import job_spec
+from support.raw_replicas import RawReplica, members
+from support.standalone import wait_for
 
 pytestmark = pytest.mark.replicas
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from standalone import standalone
 
 from shared_imports import MODULES
+from support.standalone import standalone
 
 pytestmark = pytest.mark.inprocess
 

@@ -14,11 +14,8 @@ from typing import TypeVar
 
 import pytest
 import zmq
-from standalone import wait_for
-from suite import free_ports
 
 import seamark
-from job_specs import job_spec
 from seamark.listening import Delivery
 from seamark.listening.connection import REPEAT_INTERVAL, topics
 from seamark.listening.inbox import ListenerClosedError
@@ -48,6 +45,9 @@ from seamarkd import lighthouse
 from seamarkd.lighthouse import Served
 from seamarkd.lighthouse import shell as lighthouse_shell
 from seamarkd.lighthouse.events import EventLog
+from support.job_specs import job_spec
+from support.standalone import wait_for
+from support.suite import free_ports
 
 pytestmark = pytest.mark.replicas
 

@@ -10,10 +10,11 @@ from pathlib import Path
 
 import psutil
 import pytest
-from standalone import HERE, Run, standalone, wait_for
-from suite import Suite, suite
 
 from seamark.checkpointing.files import names_in, steps
+from support.checkout import PROGRAMS
+from support.standalone import Run, standalone, wait_for
+from support.suite import Suite, suite
 
 pytestmark = pytest.mark.inprocess
 
@@ -27,7 +28,7 @@ def trained(home: Path, *arguments: str) -> tuple[set[str], list[int]]:
     """The digests of all ranks' results, and the steps that rank 0 has committed, in order."""
     options = ("--nproc-per-node", "4", "--max-restarts", "1000")
     arguments = (str(home / "out"), "--steps", str(STEPS), *arguments)
-    with standalone(home, *options, script=HERE / "train_live.py", arguments=arguments) as run:
+    with standalone(home, *options, script=PROGRAMS / "train_live.py", arguments=arguments) as run:
         assert run.finish(max(150.0, 10.0 * FAULTS)) == 0, run.text() + run.logs()
         return run.digests(), [one["step"] for one in run.reports(0) if one["event"] == "step"]
 
@@ -58,7 +59,7 @@ def test_a_sharded_model_outlives_even_the_loss_of_all_ranks(tmp_path: Path) -> 
 
 def test_a_job_that_is_told_to_end_saves_its_last_step(tmp_path: Path) -> None:
     arguments = (str(tmp_path / "out"), "--steps", "100000000")
-    with standalone(tmp_path, "--nproc-per-node", "2", script=HERE / "train_live.py", arguments=arguments) as run:
+    with standalone(tmp_path, "--nproc-per-node", "2", script=PROGRAMS / "train_live.py", arguments=arguments) as run:
         wait_for("step 15", lambda: (run.latest(0, "step") or {"step": 0})["step"] >= 15)
         run.process.send_signal(signal.SIGTERM)
         assert run.finish() == 143, run.text() + run.logs()
@@ -74,7 +75,7 @@ def test_a_model_continues_with_another_number_of_shards(tmp_path: Path) -> None
         home = tmp_path / f"{ranks}-{replicas}"
         arguments = (str(tmp_path / "out"), "--shards", "--replicas", str(replicas), "--steps", "20")
         options = ("--nproc-per-node", str(ranks))
-        with standalone(home, *options, script=HERE / "train_live.py", arguments=arguments) as run:
+        with standalone(home, *options, script=PROGRAMS / "train_live.py", arguments=arguments) as run:
             assert run.finish() == 0, run.text() + run.logs()
         lines = [json.loads(line) for line in (tmp_path / "out" / "rank_0.jsonl").read_text().splitlines()]
         digests.append(lines[-2]["sha256"])
@@ -92,7 +93,7 @@ def test_lost_hosts_take_their_memory_with_them(tmp_path: Path) -> None:
             length = ("--steps", "60", "--hold", *map(str, holds))
             arguments = (str(home / "out"), "--shards", "--replicas", "1", *length)
             options = ("--nnodes", "2", "--nproc-per-node", "2")
-            run = made.run(home, *options, name=name, script=HERE / "train_live.py", arguments=arguments)
+            run = made.run(home, *options, name=name, script=PROGRAMS / "train_live.py", arguments=arguments)
             try:
                 for step, ranks in zip(holds, ([2, 3], [0, 1, 2, 3]), strict=False):
                     lose(made, run, step, ranks)

@@ -6,7 +6,8 @@ import json
 from pathlib import Path
 
 import pytest
-from standalone import standalone
+
+from support.standalone import standalone
 
 pytestmark = pytest.mark.inprocess
 

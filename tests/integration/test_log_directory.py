@@ -8,10 +8,10 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from standalone import Run, standalone
-from suite import suite
 
 from shared_imports import seamark_command
+from support.standalone import Run, standalone
+from support.suite import suite
 
 GENERATIONS = 5
 """One more than are kept."""

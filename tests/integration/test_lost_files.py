@@ -10,15 +10,13 @@ import sys
 from pathlib import Path
 
 import pytest
-from test_keeper import FORCE_EXEC, Session, directory, play, running, until
-from test_keeper import environment as plain_environment
 
 from seamarkd.agent.actions.connect_keeper import start_keeper
 from seamarkd.agent.host import leftovers
 from seamarkd.agent.host.processes import end_processes
 from seamarkd.agent.rules.state import ProcessId
-
-__all__ = ["directory"]  # a fixture
+from support.keepers import FORCE_EXEC, Session, play, running, until
+from support.keepers import environment as plain_environment
 
 pytestmark = pytest.mark.integration
 

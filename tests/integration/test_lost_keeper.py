@@ -12,12 +12,12 @@ from pathlib import Path
 
 import psutil
 import pytest
-from standalone import Run, wait_for
-from suite import Suite, suite, watches
 
-from job_specs import job_spec
 from seamarkd.agent.host.state_directory import JobRecord, JobRecords
 from seamarkd.agent.rules.state import Job
+from support.job_specs import job_spec
+from support.standalone import Run, wait_for
+from support.suite import Suite, suite, watches
 
 pytestmark = [pytest.mark.suite, pytest.mark.usefixtures("own_keepers")]
 

@@ -11,8 +11,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from standalone import wait_for
-from suite import Suite, suite
+
+from support.standalone import wait_for
+from support.suite import Suite, suite
 
 pytestmark = pytest.mark.suite
 

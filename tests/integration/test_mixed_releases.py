@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from releases import DAEMONS, Mixed, install, mixed
-from standalone import Run, wait_for
 
 import seamark
 from seamark.sharded.result_files import records
+from support.releases import DAEMONS, Mixed, install, mixed
+from support.standalone import Run, wait_for
 
 pytestmark = pytest.mark.suite
 

@@ -8,11 +8,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from standalone import standalone, wait_for
-from suite import suite
 
 from seamarkd.coordinator.model.notes import LONGEST_NOTE, MORE, MOST_NOTES
 from seamarkd.exit_codes import ABORTED, TERMINATED
+from support.standalone import standalone, wait_for
+from support.suite import suite
 
 TWO_RANKS = ("--nproc-per-node", "2", "--preload", "none")
 

@@ -7,7 +7,8 @@ import os
 from collections.abc import Iterator
 
 import pytest
-from users import Host, host
+
+from support.users import Host, host
 
 pytestmark = [
     pytest.mark.suite,

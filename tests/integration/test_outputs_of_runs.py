@@ -11,14 +11,14 @@ import sys
 from pathlib import Path
 
 import pytest
-from standalone import TORCH, Standalone, standalone, wait_for
 
 import seamark
 from seamark.sharded.result_files import records
+from support.checkout import ROOT
+from support.standalone import TORCH, Standalone, standalone, wait_for
 
 pytestmark = [pytest.mark.integration]
 
-ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples" / "infer_shards.py"
 
 

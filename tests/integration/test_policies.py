@@ -13,12 +13,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from standalone import TORCH, Run, wait_for
-from suite import Suite, suite
+
+from support.checkout import PROGRAMS
+from support.standalone import TORCH, Run, wait_for
+from support.suite import Suite, suite
 
 pytestmark = pytest.mark.suite
 
-TOGETHER = Path(__file__).with_name("together.py")
+TOGETHER = PROGRAMS / "together.py"
 
 
 @pytest.fixture(scope="module")

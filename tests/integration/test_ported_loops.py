@@ -14,9 +14,10 @@ from pathlib import Path
 
 import psutil
 import pytest
-from standalone import HERE, TORCH, standalone, wait_for
 
 import seamarkd.lighthouse
+from support.checkout import PROGRAMS
+from support.standalone import TORCH, standalone, wait_for
 
 pytestmark = pytest.mark.replicas
 
@@ -45,7 +46,7 @@ class Forks:
     """A process that forks scripts."""
 
     def __init__(self) -> None:
-        command = [sys.executable, str(HERE / "forked_scripts.py")]
+        command = [sys.executable, str(PROGRAMS / "forked_scripts.py")]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         self._forks: list[psutil.Process] = []
 
@@ -83,7 +84,7 @@ def committed(output: Path) -> dict[int, tuple[int, str]]:
 @pytest.mark.parametrize("name", ["ported_ddp", "ported_diloco"])
 def test_a_loop_for_torchft_outlives_a_kill(name: str, forks: Forks, tmp_path: Path) -> None:
     script, last = tmp_path / f"{name}.py", tmp_path / "last"
-    script.write_text((HERE / script.name).read_text().replace("from torchft", "from seamark.torchft"))
+    script.write_text((PROGRAMS / script.name).read_text().replace("from torchft", "from seamark.torchft"))
 
     with seamarkd.lighthouse.serve() as lighthouse:
 
@@ -117,7 +118,7 @@ def test_a_loop_for_torchft_outlives_a_kill(name: str, forks: Forks, tmp_path: P
 
 def test_groups_that_seamark_run_starts_meet_at_the_lighthouse_of_torchft(tmp_path: Path) -> None:
     script, last = tmp_path / "ported_ddp.py", tmp_path / "last"
-    script.write_text((HERE / script.name).read_text().replace("from torchft", "from seamark.torchft"))
+    script.write_text((PROGRAMS / script.name).read_text().replace("from torchft", "from seamark.torchft"))
     with seamarkd.lighthouse.serve() as lighthouse, ExitStack() as runs:
         torchft = f"TORCHFT_LIGHTHOUSE={lighthouse.address.replace('tcp', 'http')}"
         groups = [
@@ -144,7 +145,7 @@ def test_groups_that_seamark_run_starts_meet_at_the_lighthouse_of_torchft(tmp_pa
 def test_a_script_for_the_wrapper_of_nvrx_outlives_a_kill(tmp_path: Path) -> None:
     script = tmp_path / "ported_nvrx.py"
     imports = ("import nvidia_resiliency_ext.inprocess as", "import seamark.inprocess as")
-    script.write_text((HERE / script.name).read_text().replace(*imports))
+    script.write_text((PROGRAMS / script.name).read_text().replace(*imports))
     begins = re.compile(r"rank (\d) begins at step (\d+), pid (\d+)")
     with standalone(
         tmp_path / "home", "--nproc-per-node", "2", *TORCH, script=script, arguments=(str(tmp_path),)

@@ -14,12 +14,8 @@ from contextlib import AbstractContextManager, closing
 
 import psycopg
 import pytest
-from cut_connections import Cut, Proxy, proxy_to
 from msgspec.structs import replace
 
-from coordinator_stores import lead
-from job_specs import job_spec
-from postgres_server import PostgresServer, postgres_server
 from seamark.protocol.messages import Dataset, StoreAddress
 from seamarkd.coordinator.model.effects import Persist
 from seamarkd.coordinator.model.job import JobRecord
@@ -28,6 +24,10 @@ from seamarkd.coordinator.shards.records import ShardChanges
 from seamarkd.coordinator.storage.postgres.connection import LEADS, PostgresConnection
 from seamarkd.coordinator.storage.postgres.database import PostgresDatabase
 from seamarkd.errors import DatabaseFileError, LostConnectionError, LostLeadershipError
+from support.coordinator_stores import lead
+from support.cut_connections import Cut, Proxy, proxy_to
+from support.job_specs import job_spec
+from support.postgres_server import PostgresServer, postgres_server
 
 KILLS = int(os.environ.get("SEAMARK_DATABASE_KILLS", "3"))
 """The proof is 100: ``SEAMARK_DATABASE_KILLS=100 scripts/test.sh --timeout 3600 -k server_is_killed``."""

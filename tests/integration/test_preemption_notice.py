@@ -9,8 +9,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
-from standalone import wait_for
-from suite import Suite, suite
+
+from support.standalone import wait_for
+from support.suite import Suite, suite
 
 pytestmark = pytest.mark.suite
 

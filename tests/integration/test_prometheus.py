@@ -10,15 +10,15 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from mock_nodes import node_name
-from standalone import wait_for
-from suite import Suite, free_ports, suite
-from test_sizes import mock_nodes
 
-from job_specs import job_spec
-from prometheus_server import Prometheus, program, prometheus
+from programs.mock_nodes import node_name
 from seamark.protocol.messages import JobStatus, SubmitJob
 from seamarkd.remote.client import DaemonClient
+from support.job_specs import job_spec
+from support.many_nodes import mock_nodes
+from support.prometheus_server import Prometheus, program, prometheus
+from support.standalone import wait_for
+from support.suite import Suite, free_ports, suite
 
 pytestmark = pytest.mark.suite
 

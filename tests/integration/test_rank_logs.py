@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from standalone import wait_for
-from suite import Suite, suite
 
 from shared_imports import seamark_command
+from support.standalone import wait_for
+from support.suite import Suite, suite
 
 pytestmark = pytest.mark.suite
 

@@ -8,8 +8,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from booting_hosts import BootingHosts, booting_hosts
-from standalone import descendants_of, wait_for
+
+from support.booting_hosts import BootingHosts, booting_hosts
+from support.standalone import descendants_of, wait_for
 
 pytestmark = [pytest.mark.chaos, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 

@@ -12,9 +12,6 @@ import pytest
 import zmq
 from msgspec import convert, inspect
 from msgspec.structs import fields
-from standalone import EVERY, wait_for
-from suite import Suite, suite
-from test_suite_with_keys import Peer, counts, not_allowed
 
 from seamark.protocol.codec import decode, encode
 from seamark.protocol.keys import Key, own
@@ -30,6 +27,9 @@ from seamark.protocol.messages import (
 )
 from seamark.protocol.messages import Beat as NodeBeat
 from seamark.protocol.sockets import make_socket, new_pair
+from support.keyed_peers import Peer, counts, not_allowed
+from support.standalone import EVERY, wait_for
+from support.suite import Suite, suite
 
 pytestmark = pytest.mark.suite
 

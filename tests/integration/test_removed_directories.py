@@ -10,9 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from census import Census, lives, no_rank_twice
-from standalone import EVERY, STEPS, Run, wait_for
-from suite import Suite, suite
+
+from support.census import Census, lives, no_rank_twice
+from support.standalone import EVERY, STEPS, Run, wait_for
+from support.suite import Suite, suite
 
 pytestmark = [pytest.mark.suite, pytest.mark.usefixtures("own_keepers")]
 

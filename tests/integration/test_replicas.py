@@ -16,14 +16,14 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from replica_training import train_through_kills
-from standalone import wait_for
 
 import seamark
 import seamarkd.lighthouse
 from seamark.manager import Manager, Quorum, QuorumTimeout
 from seamark.protocol.codec import decode, encode
 from seamark.protocol.messages import REPLICAS, Acknowledged, InjectFailure, LighthouseStatus, Message, StatusRequest
+from support.replica_training import train_through_kills
+from support.standalone import wait_for
 
 pytestmark = pytest.mark.replicas
 

@@ -11,8 +11,6 @@ import msgpack
 import pytest
 import torch
 import zmq
-from keyring import keyring
-from standalone import wait_for
 
 import seamark
 from seamark.protocol.codec import decode, encode
@@ -28,6 +26,8 @@ from seamark.protocol.messages import (
 from seamark.protocol.sockets import connect, make_socket, new_pair
 from seamarkd.lighthouse import Served, serve
 from seamarkd.remote.client import ask_one
+from support.keyring import keyring
+from support.standalone import wait_for
 
 pytestmark = pytest.mark.replicas
 

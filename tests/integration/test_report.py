@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from standalone import Run, wait_for
-from suite import Suite, suite
 
 from seamarkd.views.accounts import CLASSES
+from support.standalone import Run, wait_for
+from support.suite import Suite, suite
 
 pytestmark = pytest.mark.suite
 

@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from standalone import EVERY, PACE, STEPS, TORCH, Standalone, standalone, wait_for
+
+from support.standalone import EVERY, PACE, STEPS, TORCH, Standalone, standalone, wait_for
 
 pytestmark = pytest.mark.integration
 

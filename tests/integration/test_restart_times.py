@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from standalone import TORCH, standalone
+
+from support.standalone import TORCH, standalone
 
 pytestmark = pytest.mark.inprocess
 

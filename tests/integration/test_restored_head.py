@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from standalone import Run, wait_for
-from suite import Suite
 
 from seamarkd.coordinator.handlers.adoption import ENDED_UNSEEN
+from support.standalone import Run, wait_for
+from support.suite import Suite
 
 pytestmark = pytest.mark.suite
 

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import psutil
 import pytest
-from standalone import Run, Standalone, standalone, wait_for
 
 from seamarkd.coordinator.storage.reader import open_read_only
+from support.standalone import Run, Standalone, standalone, wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("own_keepers")]
 

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import psutil
 import pytest
-from standalone import TORCH, Run, standalone, wait_for
-from suite import Suite, suite
 
 from seamark.protocol.keys import read
+from support.standalone import TORCH, Run, standalone, wait_for
+from support.suite import Suite, suite
 
 pytestmark = pytest.mark.suite
 

@@ -8,11 +8,13 @@ from typing import Any
 
 import psutil
 import pytest
-from standalone import TORCH, Standalone, standalone, wait_for
+
+from support.checkout import PROGRAMS
+from support.standalone import TORCH, Standalone, standalone, wait_for
 
 pytestmark = [pytest.mark.integration]
 
-SCRIPT = Path(__file__).parent / "train_shards.py"
+SCRIPT = PROGRAMS / "train_shards.py"
 TWO = (*TORCH, "--nproc-per-node", "2")
 
 

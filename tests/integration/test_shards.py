@@ -15,12 +15,12 @@ from typing import Any
 
 import psutil
 import pytest
-from standalone import TORCH, Run, wait_for
-from suite import Suite, suite
 
 from seamark.protocol.messages import CoordinatorStatus, MemberStatus
 from seamark.sharded.result_files import records
 from seamarkd.remote.client import ask_one
+from support.standalone import TORCH, Run, wait_for
+from support.suite import Suite, suite
 
 pytestmark = pytest.mark.suite
 

@@ -11,8 +11,9 @@ from collections.abc import Iterator
 from functools import partial
 
 import pytest
-from standalone import wait_for
-from users import Host, host
+
+from support.standalone import wait_for
+from support.users import Host, host
 
 pytestmark = [
     pytest.mark.suite,

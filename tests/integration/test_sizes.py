@@ -19,11 +19,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from mock_nodes import node_name
-from standalone import wait_for
-from suite import Suite
 
-from job_specs import job_spec
+from programs.mock_nodes import node_name
 from seamark.checkpointing.marks import Marker
 from seamark.protocol.messages import Cause, Failure, Incident, JobStatus, StoreAddress, SubmitJob
 from seamarkd.coordinator.handlers.user_requests import ENDED_KEPT
@@ -31,6 +28,10 @@ from seamarkd.coordinator.model.effects import Persist
 from seamarkd.coordinator.model.job import JobRecord
 from seamarkd.coordinator.storage.sqlite import Database
 from seamarkd.remote.client import DaemonClient
+from support.job_specs import job_spec
+from support.many_nodes import mock_nodes
+from support.standalone import wait_for
+from support.suite import Suite
 
 pytestmark = pytest.mark.integration
 
@@ -109,25 +110,6 @@ def incident(error: str) -> Incident:
 def peak_memory(pid: int) -> int:
     status = Path(f"/proc/{pid}/status").read_text()
     return int(next(line for line in status.splitlines() if line.startswith("VmHWM")).split()[1]) << 10
-
-
-@contextmanager
-def mock_nodes(made: Suite, count: int, each: int = 4) -> Iterator[None]:
-    """Nodes with long names, each with 8 slots and ranks that run in name only.
-
-    The lighthouse gets each so many of their heartbeats.
-    """
-    program = Path(__file__).with_name("mock_nodes.py")
-    command = [sys.executable, str(program), str(count), str(each)]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as nodes:
-        assert nodes.stdin is not None
-        assert nodes.stdout is not None
-        for daemon in ("LIGHTHOUSE", "COORDINATOR"):
-            nodes.stdin.write(made.env[f"SEAMARK_{daemon}_ADDRESS"] + "\n")
-        nodes.stdin.flush()
-        assert nodes.stdout.readline() == "ready\n"
-        yield
-        nodes.stdin.close()
 
 
 @pytest.mark.proof

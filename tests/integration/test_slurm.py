@@ -17,14 +17,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from slurm import KILL_WAIT, Cluster, cluster, why_no_cgroups, why_not
-from standalone import HERE, wait_for
+
+from support.checkout import PROGRAMS, ROOT
+from support.slurm import KILL_WAIT, Cluster, cluster, why_no_cgroups, why_not
+from support.standalone import wait_for
 
 pytestmark = [pytest.mark.inprocess, pytest.mark.skipif(bool(why_not()), reason=f"no Slurm: {why_not()}")]
 
 FLAGS = ("--nodes=2", "--ntasks=4", "--kill-on-bad-exit=0", "--wait=0")
 """As docs/slurm.md has them."""
-EXAMPLES = HERE.parents[1] / "examples"
+EXAMPLES = ROOT / "examples"
 
 
 @pytest.fixture(scope="module")
@@ -49,7 +51,7 @@ class Step:
         self.slurm = slurm
         self.home = home
         self.script = home / "train.py"
-        shutil.copy(HERE / "train_monitored.py", self.script)
+        shutil.copy(PROGRAMS / "train_monitored.py", self.script)
         command = ("srun", *FLAGS, *flags, sys.executable, str(self.script))
         self.process = slurm.start(*command, output=home / "output")
         self.job = wait_for("the job", slurm.running)
@@ -217,7 +219,7 @@ def test_the_example_saves_when_it_is_asked_and_begins_anew(
     request: pytest.FixtureRequest, tmp_path: Path, kind: str
 ) -> None:
     slurm: Cluster = request.getfixturevalue(kind)
-    shutil.copy(HERE / "train_monitored.py", tmp_path / "train.py")
+    shutil.copy(PROGRAMS / "train_monitored.py", tmp_path / "train.py")
     job = Job(slurm, tmp_path, ("--ntasks-per-node=2", "slurm.sbatch"), "train.py")
 
     def all_said(what: str, generation: str) -> bool:
@@ -333,7 +335,7 @@ def test_a_mistyped_option_ends_the_allocation(
 
 def suite(slurm: Cluster, home: Path, *options: str, flags: tuple[str, ...] = (), **more: str) -> Job:
     """Two ranks on each node, whose script sums until it is told to finish."""
-    shutil.copy(HERE / "together.py", home / "train.py")
+    shutil.copy(PROGRAMS / "together.py", home / "train.py")
     arguments = ("--nproc-per-node", "2", "--log-dir", str(home / "logs"), *flags, "train.py", "wrapped")
     return Job(slurm, home, (*options, *SUITE), *arguments, **more)
 
@@ -442,7 +444,7 @@ PRINTED = re.findall(r"^sbatch .*", (EXAMPLES.parent / "docs/slurm.md").read_tex
 @pytest.mark.parametrize("command", PRINTED, ids=["alone", "suite"])
 def test_what_the_guide_prints(slurm: Cluster, tmp_path: Path, command: str) -> None:
     """Typed as it stands, for one script."""
-    shutil.copy(HERE / "train_monitored.py", tmp_path / "train.py")
+    shutil.copy(PROGRAMS / "train_monitored.py", tmp_path / "train.py")
     (tmp_path / "examples").symlink_to(EXAMPLES)
     path = f"{Path(sys.executable).parent}:{slurm.env['PATH']}"
     subprocess.run(shlex.split(command), cwd=tmp_path, env=slurm.env | {"PATH": path}, check=True)

@@ -6,11 +6,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from slurm import cluster, why_not
-from standalone import wait_for
-from suite import free_ports
 
 from seamarkd.coordinator.storage.reader import open_read_only
+from support.slurm import cluster, why_not
+from support.standalone import wait_for
+from support.suite import free_ports
 
 pytestmark = [pytest.mark.inprocess, pytest.mark.skipif(bool(why_not()), reason=f"no Slurm: {why_not()}")]
 

@@ -12,7 +12,8 @@ import time
 from pathlib import Path
 
 import pytest
-from standalone import DEADLINE, Standalone, standalone, wait_for
+
+from support.standalone import DEADLINE, Standalone, standalone, wait_for
 
 pytestmark = pytest.mark.inprocess
 

@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from releases import install, mixed
-from standalone import Run, standalone
+
+from support.releases import install, mixed
+from support.standalone import Run, standalone
 
 SCRIPT = """
 import os, pathlib, signal, sys

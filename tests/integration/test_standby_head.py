@@ -8,10 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from standalone import Run, wait_for
-from suite import Suite, free_ports
 
-from postgres_server import MISSING, postgres_server, programs
+from support.postgres_server import MISSING, postgres_server, programs
+from support.standalone import Run, wait_for
+from support.suite import Suite, free_ports
 
 pytestmark = pytest.mark.suite
 

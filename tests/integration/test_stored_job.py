@@ -10,11 +10,11 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from releases import RELEASED
-from standalone import wait_for
-from suite import Suite
 
 from seamarkd.coordinator.model.job import ENDED
+from support.releases import RELEASED
+from support.standalone import wait_for
+from support.suite import Suite
 
 pytestmark = pytest.mark.suite
 

@@ -12,11 +12,11 @@ from collections.abc import Iterator
 
 import psutil
 import pytest
-from standalone import EVERY, STEPS, wait_for
-from suite import Suite, small_disk, suite
 
 from seamark.protocol.messages import LighthouseStatus, StatusRequest
 from seamarkd.remote.client import DaemonClient
+from support.standalone import EVERY, STEPS, wait_for
+from support.suite import Suite, small_disk, suite
 
 pytestmark = pytest.mark.suite
 

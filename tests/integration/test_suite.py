@@ -15,8 +15,9 @@ from typing import Any
 
 import psutil
 import pytest
-from standalone import DEADLINE, EVERY, TORCH, Run, standalone, wait_for
-from suite import Suite, suite
+
+from support.standalone import DEADLINE, EVERY, TORCH, Run, standalone, wait_for
+from support.suite import Suite, suite
 
 pytestmark = pytest.mark.suite
 

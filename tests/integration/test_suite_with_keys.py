@@ -10,14 +10,10 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
 
 import pytest
-import zmq
-from standalone import EVERY, descendants_of, wait_for
-from suite import Suite, suite
 
-from seamark.protocol.codec import decode, encode
+from seamark.protocol.codec import decode
 from seamark.protocol.keys import Key, own, write
 from seamark.protocol.messages import (
     Beat,
@@ -25,13 +21,14 @@ from seamark.protocol.messages import (
     DrainNode,
     EventBeat,
     InjectFailure,
-    Message,
     NodeHello,
-    Refused,
     StopJob,
 )
-from seamark.protocol.sockets import connect, make_socket, new_pair
+from seamark.protocol.sockets import new_pair
 from seamarkd.views.status import REFUSALS
+from support.keyed_peers import Peer, counts, not_allowed
+from support.standalone import EVERY, descendants_of, wait_for
+from support.suite import Suite, suite
 
 pytestmark = pytest.mark.suite
 
@@ -44,59 +41,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Suite]:
     with suite(tmp_path_factory.mktemp("k"), keys=True) as made:
         made.wait_healthy()
         yield made
-
-
-class Peer:
-    """Somebody with a key, who talks to the suite's daemons on standing connections."""
-
-    def __init__(self, cluster: Suite, key: Key) -> None:
-        self._context: zmq.Context[Any] = zmq.Context()
-        self.sockets = {}
-        for daemon, kind in (("LIGHTHOUSE_ADDRESS", zmq.DEALER), ("COORDINATOR_ADDRESS", zmq.DEALER)):
-            self.sockets[daemon.split("_")[0].lower()] = self._connected(kind, cluster.env[f"SEAMARK_{daemon}"], key)
-        self.events = self._connected(zmq.SUB, cluster.env["SEAMARK_LIGHTHOUSE_EVENTS"], key)
-        self.events.subscribe(b"")
-
-    def _connected(self, kind: int, address: str, key: Key) -> zmq.Socket[Any]:
-        socket = make_socket(self._context, kind)
-        connect(socket, address, key)
-        return socket
-
-    def tell(self, daemon: str, message: Message) -> None:
-        self.sockets[daemon].send_multipart(encode(message))
-
-    def ask(self, daemon: str, message: Message) -> Message:
-        """The answer to this message, whatever came before."""
-        socket = self.sockets[daemon]
-        while socket.poll(0):
-            socket.recv_multipart()
-        self.tell(daemon, message)
-        assert socket.poll(20_000), f"no answer to {message}"
-        return decode(socket.recv_multipart())
-
-    def heard(self) -> bool:
-        """Whether any daemon has said anything."""
-        return any(socket.poll(0) for socket in (*self.sockets.values(), self.events))
-
-    def __enter__(self) -> Peer:
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self._context.destroy(linger=0)
-
-
-def not_allowed(answer: Message) -> str:
-    """The sentence of a refusal."""
-    assert isinstance(answer, Refused), answer
-    assert answer.code == "NOT_ALLOWED"
-    return answer.reason
-
-
-def counts(cluster: Suite) -> dict[str, dict[str, int]]:
-    """What has been refused so far, by who refused it."""
-    status = cluster.status()
-    found = {daemon: dict(status[daemon]["dropped"]) for daemon in ("lighthouse", "coordinator")}
-    return found | {node["node"]: node["refused"] for node in status["coordinator"]["nodes"]}
 
 
 def logged_once(cluster: Suite, daemon: str, pattern: str) -> None:

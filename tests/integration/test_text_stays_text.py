@@ -10,10 +10,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from suite import Suite, suite
 
 from seamarkd.views.text import printable_json
 from shared_imports import seamark_command
+from support.suite import Suite, suite
 
 pytestmark = [pytest.mark.suite]
 

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from standalone import wait_for
 from torch import nn
 
 import seamarkd.lighthouse
 from seamark import torchft
 from seamark.torchft.checkpointing.http_transport import HTTPTransport
 from seamark.torchft.manager import WorldSizeMode
+from support.standalone import wait_for
 
 pytestmark = pytest.mark.replicas
 

@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from standalone import wait_for
-from suite import Suite, free_ports, suite
 
 from shared_imports import seamark_command
-from torchrun_commands import COMMANDS, Command
+from support.standalone import wait_for
+from support.suite import Suite, free_ports, suite
+from support.torchrun_commands import COMMANDS, Command
 
 pytestmark = [pytest.mark.suite]
 

@@ -9,7 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from suite import suite
+
+from support.suite import suite
 
 pytestmark = [pytest.mark.suite, pytest.mark.proof]
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from suite import free_ports
 
 import seamark
 from seamark.protocol.messages import LighthouseStatus
 from seamarkd import lighthouse
 from seamarkd.remote.client import ask_one
+from support.suite import free_ports
 
 pytestmark = pytest.mark.replicas
 PATIENCE = 20.0

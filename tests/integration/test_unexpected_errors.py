@@ -7,8 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from standalone import standalone, wait_for
-from suite import Suite, suite
+
+from support.standalone import standalone, wait_for
+from support.suite import Suite, suite
 
 pytestmark = pytest.mark.suite
 

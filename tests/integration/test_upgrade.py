@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from standalone import TRAINING, Run, wait_for
+
+from support.standalone import TRAINING, Run, wait_for
 
 pytestmark = [
     pytest.mark.suite,

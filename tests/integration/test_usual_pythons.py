@@ -9,8 +9,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from standalone import PACE, standalone
-from suite import Suite, suite
+
+from support.standalone import PACE, standalone
+from support.suite import Suite, suite
 
 pytestmark = pytest.mark.integration
 

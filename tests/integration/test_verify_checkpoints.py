@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from verifying import check
 
 from shared_imports import MODULES
+from support.verifying import check
 
 pytestmark = pytest.mark.inprocess
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 import torch
-from standalone import wait_for
-from verifying import TRAININGS, verify, verifying
 
 from seamark.verifying.guard import has_landlock
+from support.standalone import wait_for
+from support.verifying import TRAININGS, verify, verifying
 
 pytestmark = pytest.mark.inprocess
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from verifying import check
+
+from support.verifying import check
 
 pytestmark = pytest.mark.inprocess
 

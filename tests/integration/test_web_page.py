@@ -17,17 +17,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from browser import CHROMIUM, Browser, browser
-from mock_nodes import node_name
-from standalone import wait_for
-from suite import Suite, free_ports, suite
-from test_sizes import mock_nodes
 
-from job_specs import job_spec
+from programs.mock_nodes import node_name
 from seamark.protocol.messages import JobStatus, SubmitJob
 from seamarkd.cli.suite.programs import accepts_connections
 from seamarkd.remote.client import DaemonClient
 from seamarkd.web.live import MOST
+from support.browser import CHROMIUM, Browser, browser
+from support.job_specs import job_spec
+from support.many_nodes import mock_nodes
+from support.standalone import wait_for
+from support.suite import Suite, free_ports, suite
 
 pytestmark = [
     pytest.mark.suite,

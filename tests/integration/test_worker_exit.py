@@ -8,8 +8,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from standalone import TORCH, standalone, until
-from test_keeper import FORCE_EXEC, directory, keeper, play, running  # noqa: F401 (a fixture)
+
+from support.keepers import FORCE_EXEC, keeper, play, running
+from support.standalone import TORCH, standalone, until
 
 pytestmark = pytest.mark.integration
 
@@ -33,7 +34,7 @@ def script(home: Path, source: str) -> Path:
 
 
 @pytest.mark.parametrize("env", [{}, FORCE_EXEC], ids=["forked", "execed"])
-def test_objects_that_only_a_preloaded_module_holds_are_freed(directory: Path, env: dict[str, str]) -> None:  # noqa: F811
+def test_objects_that_only_a_preloaded_module_holds_are_freed(directory: Path, env: dict[str, str]) -> None:
     async def scenario() -> None:
         async with keeper(directory, preload=["json"]) as session:
             path = session.script(
@@ -52,7 +53,7 @@ def test_objects_that_only_a_preloaded_module_holds_are_freed(directory: Path, e
     play(scenario())
 
 
-def test_exit_codes_are_those_of_python(directory: Path) -> None:  # noqa: F811
+def test_exit_codes_are_those_of_python(directory: Path) -> None:
     endings = [
         *(f"sys.exit({code})" for code in ("", "256", "-1", "True", "'text'", "0.0")),
         "raise KeyboardInterrupt",
@@ -73,7 +74,7 @@ def test_exit_codes_are_those_of_python(directory: Path) -> None:  # noqa: F811
 
 @pytest.mark.parametrize("held", ["", "open('out', 'a')", "socket.create_server(('127.0.0.1', int(sys.argv[1])))"])
 def test_a_failure_is_reported_first_and_the_next_worker_waits_only_for_what_is_held(
-    directory: Path,  # noqa: F811
+    directory: Path,
     held: str,
 ) -> None:
     with socket.socket() as probe:
@@ -99,7 +100,7 @@ def test_a_failure_is_reported_first_and_the_next_worker_waits_only_for_what_is_
     play(scenario())
 
 
-def test_a_stop_lets_the_destructors_end(directory: Path) -> None:  # noqa: F811
+def test_a_stop_lets_the_destructors_end(directory: Path) -> None:
     async def scenario() -> None:
         async with keeper(directory) as session:
             await session.start("ends", session.script(SLOW))
@@ -112,7 +113,7 @@ def test_a_stop_lets_the_destructors_end(directory: Path) -> None:  # noqa: F811
     play(scenario())
 
 
-def test_threads_exit_functions_and_destructors_that_work_have_no_deadline(directory: Path) -> None:  # noqa: F811
+def test_threads_exit_functions_and_destructors_that_work_have_no_deadline(directory: Path) -> None:
     async def scenario() -> None:
         (directory / "uploads.py").write_text("import atexit, time; atexit.register(time.sleep, 0.7)")
         env = {"PYTHONPATH": str(directory), "SEAMARK_EXIT_TIMEOUT": "0.3"}
@@ -135,7 +136,7 @@ def test_threads_exit_functions_and_destructors_that_work_have_no_deadline(direc
     play(scenario())
 
 
-def test_workers_do_not_share_a_compressed_file_of_a_preloaded_module(directory: Path) -> None:  # noqa: F811
+def test_workers_do_not_share_a_compressed_file_of_a_preloaded_module(directory: Path) -> None:
     async def scenario() -> None:
         (directory / "journal.py").write_text("import gzip; file = gzip.open('journal.gz', 'at')")
         async with keeper(directory, preload=["journal"], env={"PYTHONPATH": str(directory)}) as session:

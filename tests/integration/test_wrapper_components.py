@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from standalone import TORCH, Run, standalone, wait_for
-from suite import suite
+
+from support.standalone import TORCH, Run, standalone, wait_for
+from support.suite import suite
 
 pytestmark = pytest.mark.inprocess
 

@@ -17,10 +17,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from power_cut import Create, Event, Note, Rename, Sync, SyncDirectory, Write, image
-from recorder import Recorder, library, recording
+from worlds.power_cut import Create, Event, Note, Rename, Sync, SyncDirectory, Write, image
+from worlds.recorder import Recorder, library, recording
 
-from job_specs import job_spec
 from seamark.protocol.messages import Dataset, Incident, ShardAnswer, ShardDecision, StoreAddress
 from seamarkd.coordinator.model.effects import Persist
 from seamarkd.coordinator.model.job import JobRecord
@@ -29,6 +28,7 @@ from seamarkd.coordinator.shards.records import SavedAnswer, ShardChanges
 from seamarkd.coordinator.storage import backups
 from seamarkd.coordinator.storage.sqlite import Database
 from seamarkd.errors import StateError
+from support.job_specs import job_spec
 
 pytestmark = pytest.mark.skipif(library() is None, reason="the functions of this Python's SQLite can't be reached")
 

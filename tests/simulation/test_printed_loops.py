@@ -8,7 +8,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from loop_world import LoopWorld, printed
+from worlds.loop_world import LoopWorld, printed
 
 SEEDS = int(os.environ.get("SEAMARK_SEEDS", "100"))
 FIRST = int(os.environ.get("SEAMARK_SEED", "0"))

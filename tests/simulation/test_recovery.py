@@ -10,7 +10,7 @@ import os
 import random
 
 import pytest
-from cluster import JOB, Cluster
+from worlds.cluster import JOB, Cluster
 
 from seamark.protocol.messages import Complete, Join
 from seamarkd.common.effects import Effect

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from replica_world import HEARTBEAT_TIMEOUT, Replicas
+from worlds.replica_world import HEARTBEAT_TIMEOUT, Replicas
 
 from seamark.protocol.messages import ReplicaBeat, Snapshot
 from seamark.replicas.plan import compute_plan
@@ -130,7 +130,7 @@ def test_the_model_finds_a_quorum_id_for_two_lists(monkeypatch: pytest.MonkeyPat
 def test_the_model_finds_two_states_at_one_step(monkeypatch: pytest.MonkeyPatch) -> None:
     """A plan that knows a state by its step alone, as torchft's."""
     monkeypatch.setattr(
-        "replica_world.compute_plan",
+        "worlds.replica_world.compute_plan",
         lambda quorum_id, replicas, **fields: compute_plan(
             quorum_id, [replace(one, committed_in=0) for one in replicas], **fields
         ),

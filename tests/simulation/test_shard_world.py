@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 import pytest
-from shard_world import World
+from worlds.shard_world import World
 
 SEEDS = int(os.environ.get("SEAMARK_SEEDS", "100"))
 FIRST = int(os.environ.get("SEAMARK_SEED", "0"))

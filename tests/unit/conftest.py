@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from shard_door import INCARNATION, Door
 
 from seamark import sharding
 from seamark.sharded.leases import open_shards
+from support.shard_socket import INCARNATION, Door
 
 
 @pytest.fixture

@@ -1,0 +1,84 @@
+"""Runs the examples of docs/frameworks.md, for the tests on processors and for those on GPUs."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from pathlib import Path
+
+from shared_imports import MODULES
+from support.checkout import PROGRAMS, ROOT
+from support.standalone import standalone, torchrun
+
+STEPS = {"transformers": 30, "Lightning": 32, "Accelerate": 30}
+EXAMPLES = tuple(STEPS)
+TWO_RANKS = ("--nproc-per-node", "2", "--preload", MODULES["frameworks"])
+"""Importing the frameworks takes seconds, so the keeper does it."""
+ANY_FAILED = ("--restart-policy", "any-failed")
+NO_CHANCE = {"Dropout(0.1)": "Dropout(0.0)", "shuffle=True": "shuffle=False"}
+"""Live state sets the random numbers of each step. Only a loop that draws none has the bits of the unported script."""
+PAGE = ROOT / "docs/frameworks.md"
+
+OLD_ACCELERATE_LOOP = """
+import sys
+import seamark, torch
+from accelerate import Accelerator
+
+def build():
+    model = torch.nn.Linear(8, 1)
+    objects = {"model": model, "optimizer": torch.optim.SGD(model.parameters(), lr=0.01)}
+    if "schedule" in sys.argv:
+        objects["schedule"] = torch.optim.lr_scheduler.LinearLR(objects["optimizer"], 1.0, 0.0, 10)
+    return objects
+
+@seamark.Wrapper()
+def main(call: seamark.CallWrapper) -> None:
+    accelerator = Accelerator(cpu="cpu" in sys.argv, mixed_precision="fp16" if "fp16" in sys.argv else "no")
+    live = call.live(build, sys.argv[1], every=1)
+    model = accelerator.prepare(live.model)
+    schedules = [live.schedule.step] if "schedule" in sys.argv else []
+    for step in live.steps(5):
+        accelerator.backward(model(torch.randn(4, 8, device=accelerator.device)).square().mean())
+        live.commit(live.optimizer.step, *schedules, live.optimizer.zero_grad)
+
+main()
+"""
+
+
+def trained(
+    home: Path,
+    *examples: str,
+    options: tuple[str, ...] = (),
+    repeated: int = 5,
+    changes: Mapping[str, str] | None = None,
+) -> dict[str, set[str]]:
+    """By example, the digests of the parameters on all ranks. ``changes`` replaces texts in the examples."""
+    arguments = (str(home / "out"), *examples, *(["--unwrapped"] if options == ANY_FAILED else []))
+    for old, new in (changes or {}).items():
+        assert old in PAGE.read_text()
+        arguments += ("--replace", old, new)
+    with standalone(home, *TWO_RANKS, *options, script=PROGRAMS / "train_framework.py", arguments=arguments) as run:
+        assert run.finish(170.0) == 0, run.text() + run.logs()
+        for name in EXAMPLES:
+            steps = [one for one in run.reports(0) if one["event"] == "step" and one["example"] == name]
+            assert len(steps) <= STEPS[name] + repeated, f"{name}: steps before the last checkpoint were repeated"
+        done = [one for rank in range(2) for one in run.reports(rank) if one["event"] == "done"]
+    assert len(list(home.glob("out/fault of *"))) == sum(":" in one for one in examples), "a fault was left out"
+    return {name: {one["sha256"] for one in done if one["example"] == name} for name in EXAMPLES}
+
+
+def unported_accelerate(*arguments: str) -> tuple[str, list[int]]:
+    """The digest of the parameters that Accelerate trains without Seamark, and the steps that it has skipped."""
+    (result,) = re.findall(r"RESULT (.*)", torchrun(PROGRAMS / "unported_accelerate.py", *arguments))
+    return tuple(json.loads(result))
+
+
+def old_accelerate_loop(home: Path, *kinds: str, refused: bool = True) -> str:
+    """What the terminal says about the loop from the manual of release 0.2.0."""
+    script = home / "script.py"
+    script.write_text(OLD_ACCELERATE_LOOP)
+    with standalone(home, *TWO_RANKS, script=script, arguments=(str(home / "ckpt"), *kinds)) as run:
+        assert run.finish() == (3 if refused else 0), run.text() + run.logs()
+        assert bool(list(home.glob("ckpt/step*"))) != refused
+        return " ".join(run.text().split())

@@ -1,0 +1,73 @@
+"""If an agent fails to stop a job, it logs the errors, and the job still ends on this node."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from seamark.protocol.messages import PrepareJob, StopWorkers, WorkersStopped
+from seamarkd.agent.actions.checkpoints import CheckpointNews
+from seamarkd.agent.actions.exits import Exits
+from seamarkd.agent.actions.keeper_client import KeeperClient
+from seamarkd.agent.actions.orphans import open_process
+from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob, RunningJobs, Tasks
+from seamarkd.agent.actions.stop import Stopper
+from seamarkd.agent.host.log_limits import LogWatch
+from seamarkd.agent.host.oom import OomKills
+from seamarkd.agent.host.state_directory import JobRecords
+from seamarkd.agent.keeper.processes import start_time
+from seamarkd.agent.rules.core import Agent
+from seamarkd.agent.rules.effects import Effect, StopJobHere, ToCoordinator
+from seamarkd.agent.rules.state import ProcessId
+from support.job_specs import job_spec
+
+SPEC = job_spec(max_restarts=0)
+
+
+def refuse(_pid: int, _number: int) -> None:
+    raise PermissionError(errno.EPERM, "Operation not permitted")
+
+
+def test_a_stop_that_fails_is_logged_and_reported_as_complete(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The agent has no free descriptor for the keeper, and the worker runs as another user."""
+
+    async def scenario() -> list[Effect]:
+        core = Agent("here", lambda: "i0")
+        core.from_coordinator(0.0, PrepareJob(3, SPEC, store=False))
+        *_, order = core.from_coordinator(0.0, StopWorkers(7, "job", 0, 0.0, final=True))
+        assert isinstance(order, StopJobHere)
+        jobs = RunningJobs(core.node, JobRecords(tmp_path), LogWatch(1 << 20))
+        performed: list[Effect] = []
+        context = AgentContext(core, jobs, Tasks(), performed.extend)
+        news = CheckpointNews(jobs, lambda job: "", lambda message: None)
+        exits = Exits(context, OomKills(None), news, lambda job, incarnation: tmp_path / incarnation)
+        unreachable: asyncio.Future[KeeperClient] = asyncio.get_running_loop().create_future()
+        unreachable.set_exception(OSError(errno.EMFILE, "Too many open files"))
+        running = jobs.add("job", RunningJob(unreachable, str(tmp_path / "keeper")))
+        process = subprocess.Popen(["sleep", "60"], start_new_session=True)
+        handle = open_process("job/0", "i0", ProcessId(process.pid, start_time(process.pid)))
+        assert handle is not None
+        try:
+            exits.watch_orphan("job", running, handle)
+            with monkeypatch.context() as denied:
+                denied.setattr(os, "killpg", refuse)
+                await Stopper(context, exits, news).stop(order)
+        finally:
+            process.kill()
+            process.wait()
+            handle.close()
+        assert jobs.get("job") is None
+        return performed
+
+    performed = asyncio.run(scenario())
+    told = [one.message for one in performed if isinstance(one, ToCoordinator)]
+    assert told == [WorkersStopped(7, "job", 0)]
+    assert "can't stop the workers: [Errno 24] Too many open files" in caplog.text
+    assert "Operation not permitted" in caplog.text

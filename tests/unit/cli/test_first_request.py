@@ -1,0 +1,81 @@
+"""What ``seamark run`` says if the coordinator does not answer: at its first request, and later."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from seamark.protocol.messages import CoordinatorStatus, JobStatus, Message
+from seamarkd.cli.run import follower
+from seamarkd.cli.run.follower import SIGNALS, Follower
+from seamarkd.remote.client import SEVERAL_NODES
+from seamarkd.remote.errors import UnreachableError
+from support.job_specs import job_spec
+
+
+class Silent:
+    """A coordinator that answers so many requests."""
+
+    release = "0.2.0"
+
+    def __init__(self, answers: int) -> None:
+        self._answers = answers
+
+    def ask(self, make: Callable[[int], Message], answer: type[Message], timeout: float) -> Any:
+        if not self._answers:
+            raise UnreachableError("no answer")
+        self._answers -= 1
+        return CoordinatorStatus(1, 1, "", 1, 0.0, "", [], [], {})
+
+
+@pytest.fixture(autouse=True)
+def signals() -> Iterator[None]:
+    """A command ignores most signals when it is done. The tests after this one don't."""
+    before = {signum: signal.getsignal(signum) for signum in SIGNALS}
+    yield
+    for signum, handler in before.items():
+        signal.signal(signum, handler)
+
+
+@pytest.mark.parametrize(
+    ("answers", "nodes", "expected"), [(0, 2, f"no answer. {SEVERAL_NODES}"), (0, 1, "no answer"), (1, 2, "no answer")]
+)
+def test_how_to_start_a_suite_is_said_only_if_there_is_none(answers: int, nodes: int, expected: str) -> None:
+    command = Follower(Silent(answers), "job")  # type: ignore[arg-type]
+    with pytest.raises(UnreachableError) as raised:
+        command.run(job_spec(min_nodes=nodes, max_nodes=nodes), "", "", "")
+    assert str(raised.value) == expected
+
+
+class Lost(Silent):
+    """A coordinator that is silent after its first answer, until the job has ended."""
+
+    def __init__(self) -> None:
+        super().__init__(1)
+        self._later = [None, None, replace(RUNNING, state="SUCCEEDED", alive=0, sentence="", result="done")]
+
+    def ask(self, make: Callable[[int], Message], answer: type[Message], timeout: float) -> Any:
+        return RUNNING
+
+    def send(self, make: Callable[[int], Message]) -> None:
+        pass
+
+    def receive(self, timeout: float, also: int) -> JobStatus | None:
+        return self._later.pop(0)
+
+
+RUNNING = JobStatus(1, "job", "RUNNING", 0, 0, 2, 2, 0, 0, 7, {}, "runs", "", "", [], 0, 1.0)
+
+
+def test_a_command_says_that_the_coordinator_is_silent(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(follower, "ANSWER_TIMEOUT", 0.0)
+    assert Follower(Lost(), "job").attach() == 0  # type: ignore[arg-type]
+    said = " ".join(capsys.readouterr().err.split())
+    assert said.count("2/2 ranks · iteration 0 · 0 restarts · step 7 · 1 s · the coordinator does not answer; the") == 1
+    assert "job succeeded: done" in said

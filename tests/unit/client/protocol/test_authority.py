@@ -1,0 +1,220 @@
+"""Who may send what to whom: each pair of role and message at each receiver, and whom a key speaks for."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from seamark.protocol.authority import MAY_SEND, Receiver, Role, refusal
+from seamark.protocol.messages import (
+    TYPES,
+    AbortJob,
+    Beat,
+    Cause,
+    DrainNode,
+    Join,
+    MemberLost,
+    Message,
+    NodeHello,
+    RankJoin,
+    Roster,
+    Slot,
+    StopJob,
+    StoreAddress,
+    StoreLost,
+)
+from support.job_specs import job_spec
+
+ROLES: tuple[Role, ...] = ("daemon", "node", "operator", "client", "worker", "guest")
+DOORS: tuple[Receiver, ...] = ("lighthouse", "coordinator", "agent", "manager")
+NOT_SENT_TO_A_DOOR = ""
+EXPECTED = {
+    "NodeHello": "lighthouse: node client guest; coordinator: node guest",
+    "Welcome": NOT_SENT_TO_A_DOOR,
+    "Refused": NOT_SENT_TO_A_DOOR,
+    "Beat": "lighthouse: node client guest; coordinator: node guest",
+    "BeatAnswer": NOT_SENT_TO_A_DOOR,
+    "Acknowledged": "coordinator: node guest",
+    "WorkerHello": "agent: worker",
+    "DrainNode": "coordinator: operator guest",
+    "ForgetNode": "lighthouse: operator guest; coordinator: operator guest",
+    "NodeLeft": "coordinator: node guest",
+    "Roster": "lighthouse: daemon client; coordinator: node guest",
+    "MemberStarted": "lighthouse: node client guest",
+    "MemberLost": "lighthouse: daemon node client guest",
+    "MemberFaulted": "lighthouse: node client guest; agent: worker",
+    "StoreLost": "lighthouse: daemon node client guest",
+    "MemberStuck": "agent: worker",
+    "LastQuorum": "lighthouse: node client guest",
+    "JobEnded": "lighthouse: daemon",
+    "Join": "lighthouse: node client guest; agent: worker",
+    "QuorumAnswer": NOT_SENT_TO_A_DOOR,
+    "QuorumReset": NOT_SENT_TO_A_DOOR,
+    "Complete": "lighthouse: node client guest; agent: worker",
+    "Completed": NOT_SENT_TO_A_DOOR,
+    "AbortJob": "lighthouse: client; coordinator: node guest; agent: worker",
+    "JobAborted": NOT_SENT_TO_A_DOOR,
+    "SharedState": "coordinator: node guest; agent: worker",
+    "FailureEvent": NOT_SENT_TO_A_DOOR,
+    "QuorumEvent": NOT_SENT_TO_A_DOOR,
+    "CompletedEvent": NOT_SENT_TO_A_DOOR,
+    "EventBeat": NOT_SENT_TO_A_DOOR,
+    "SnapshotRequest": "lighthouse: daemon node operator client guest; agent: worker",
+    "Snapshot": NOT_SENT_TO_A_DOOR,
+    "RecoveredEvent": NOT_SENT_TO_A_DOOR,
+    "ReplicaQuorumEvent": NOT_SENT_TO_A_DOOR,
+    "SubmitJob": "coordinator: operator guest",
+    "FollowJob": "coordinator: node operator guest",
+    "JobStatus": NOT_SENT_TO_A_DOOR,
+    "StopJob": "coordinator: operator guest",
+    "IncidentsRequest": "coordinator: node operator guest",
+    "Incidents": NOT_SENT_TO_A_DOOR,
+    "ReportRequest": "coordinator: node operator guest",
+    "Report": NOT_SENT_TO_A_DOOR,
+    "StatusRequest": "lighthouse: node operator guest; coordinator: node operator guest",
+    "CoordinatorStatus": NOT_SENT_TO_A_DOOR,
+    "LighthouseStatus": NOT_SENT_TO_A_DOOR,
+    "SignalJob": "coordinator: operator guest",
+    "PrepareJob": NOT_SENT_TO_A_DOOR,
+    "StoreReady": "coordinator: node guest",
+    "PrepareFailed": "coordinator: node guest",
+    "WorkerStarted": "coordinator: node guest",
+    "WorkerExited": "coordinator: node guest",
+    "WorkerRegistered": "coordinator: node guest",
+    "JobProgress": "coordinator: node guest",
+    "Timeline": "coordinator: node guest; agent: worker",
+    "StopWorkers": NOT_SENT_TO_A_DOOR,
+    "WorkersStopped": "coordinator: node guest",
+    "ReplicaBeat": "lighthouse: client guest",
+    "ReplicaJoin": "lighthouse: client guest",
+    "ReplicaQuorum": NOT_SENT_TO_A_DOOR,
+    "ReplicaWithdraw": "lighthouse: client guest",
+    "ReplicaLeave": "lighthouse: client guest",
+    "InjectFailure": "lighthouse: operator guest",
+    "RankJoin": "manager: client",
+    "RankQuorum": NOT_SENT_TO_A_DOOR,
+    "CommitVote": "manager: client",
+    "CommitDecision": NOT_SENT_TO_A_DOOR,
+    "StateAddressRequest": "manager: client",
+    "StateAddress": NOT_SENT_TO_A_DOOR,
+    "JobSignalled": "coordinator: node guest",
+    "OpenShards": "coordinator: node guest; agent: worker",
+    "LeaseShard": "coordinator: node guest; agent: worker",
+    "CompleteShard": "coordinator: node guest; agent: worker",
+    "CheckpointShard": "coordinator: node guest; agent: worker",
+    "FailShard": "coordinator: node guest; agent: worker",
+    "ReleaseShard": "coordinator: node guest; agent: worker",
+    "ReportFailure": "coordinator: node guest; agent: worker",
+    "ShardAnswer": NOT_SENT_TO_A_DOOR,
+    "ShardsRequest": "coordinator: node operator guest; agent: worker",
+    "ShardsPage": NOT_SENT_TO_A_DOOR,
+    "DecisionsRequest": "coordinator: node operator guest",
+    "Decisions": NOT_SENT_TO_A_DOOR,
+    "DatasetsRequest": "coordinator: operator guest",
+    "Datasets": NOT_SENT_TO_A_DOOR,
+    "NodeRefusals": "coordinator: node guest",
+    "ProbeNodes": NOT_SENT_TO_A_DOOR,
+    "NodesProbed": "lighthouse: node guest; coordinator: node guest",
+    "ListLogs": "coordinator: node operator guest",
+    "LogList": "coordinator: node guest",
+    "ReadLog": "coordinator: node operator guest",
+    "LogPiece": "coordinator: node guest",
+}
+"""Each message, and which roles may send it to which receiver."""
+
+
+def test_every_message_has_an_entry() -> None:
+    assert {kind.__name__ for kind in TYPES.values()} == set(EXPECTED)
+
+
+@pytest.mark.parametrize("kind", TYPES.values(), ids=lambda kind: str(kind.__name__))
+def test_each_role_may_send_each_message_only_where_the_table_says_so(kind: type[Message]) -> None:
+    allowed = set()
+    for entry in filter(None, EXPECTED[kind.__name__].split("; ")):
+        receiver, _, roles = entry.partition(": ")
+        allowed |= {(receiver, role) for role in roles.split()}
+    assert allowed == {
+        (receiver, role) for receiver in DOORS for role in ROLES if kind in MAY_SEND[receiver].get(role, ())
+    }
+
+
+def test_a_client_and_a_daemon_may_send_nothing_to_a_coordinator() -> None:
+    assert MAY_SEND["coordinator"].keys() == {"node", "operator", "guest"}
+
+
+SPEC = job_spec("j")
+
+
+def roster(submission: str) -> Roster:
+    store = StoreAddress()
+    return Roster(1, "j", 0, "replace", 1, [], store, "", 0, -1, 30.0, 120.0, 0, SPEC, submission=submission)
+
+
+def lost(node: str) -> MemberLost:
+    return MemberLost(1, "j", 0, "j/0", "inc", Cause("exit"), 0.0, 0.0, "agent", node=node)
+
+
+def store_lost(node: str) -> StoreLost:
+    return StoreLost(1, "j", 0, StoreAddress(), 0.0, node)
+
+
+JOIN = Join("j", "ranks", 0, "j/0", "inc", 1, -1, 0, 0, [])
+
+
+def client_roster(node: str) -> Roster:
+    return replace(roster(""), slots=[Slot("j/0", 0, 0, node, 0)])
+
+
+@pytest.mark.parametrize(
+    ("receiver", "role", "name", "message", "reason"),
+    [
+        ("coordinator", "node", "a", NodeHello("a", "i", "tcp://h:1", 1), None),
+        ("coordinator", "node", "a", NodeHello("b", "i", "tcp://h:1", 1), "other_node"),
+        ("lighthouse", "node", "a", Beat("a", "i", 1), None),
+        ("lighthouse", "node", "a", Beat("b", "i", 1), "other_node"),
+        ("lighthouse", "node", "a", lost("a"), None),
+        ("lighthouse", "node", "a", lost("b"), "other_node"),
+        ("lighthouse", "node", "a", lost(""), "other_node"),
+        ("lighthouse", "node", "a", store_lost(""), None),
+        ("lighthouse", "node", "a", store_lost("b"), "other_node"),
+        ("lighthouse", "node", "a", JOIN, None),
+        ("coordinator", "node", "a", JOIN, "not_allowed"),
+        ("coordinator", "node", "a", StopJob(1, "j", "x"), "not_allowed"),
+        ("coordinator", "node", "a", DrainNode(1, "a", "x"), "not_allowed"),
+        ("lighthouse", "node", "a", roster("s"), "not_allowed"),
+        ("lighthouse", "daemon", "daemon", roster("s"), None),
+        ("lighthouse", "daemon", "daemon", store_lost("b"), None),
+        ("coordinator", "daemon", "daemon", StopJob(1, "j", "x"), "not_allowed"),
+        ("coordinator", "operator", "alice", DrainNode(1, "a", "x"), None),
+        ("coordinator", "operator", "alice", Beat("a", "i", 1), "not_allowed"),
+        ("lighthouse", "client", "client", Beat("j/0", "i", 1), None),
+        ("lighthouse", "client", "client", Beat("a", "i", 1), "other_node"),
+        ("coordinator", "client", "client", Beat("j/0", "i", 1), "not_allowed"),
+        ("coordinator", "client", "client", NodeHello("j/0", "i", "tcp://h:1", 1), "not_allowed"),
+        ("coordinator", "client", "client", AbortJob("j", "j/0", "i", "x"), "not_allowed"),
+        ("lighthouse", "client", "client", lost("j/0"), None),
+        ("lighthouse", "client", "client", lost("other/0"), "other_node"),
+        ("lighthouse", "client", "client", client_roster("j/0"), None),
+        ("lighthouse", "client", "client", client_roster("a"), "other_node"),
+        ("lighthouse", "client", "client", roster("s"), "not_allowed"),
+        ("manager", "client", "client", RankJoin(1, 0, 0, "", False, 0, 0, 0, -1.0, 1.0), None),
+        ("lighthouse", "client", "client", RankJoin(1, 0, 0, "", False, 0, 0, 0, -1.0, 1.0), "not_allowed"),
+        ("manager", "node", "a", RankJoin(1, 0, 0, "", False, 0, 0, 0, -1.0, 1.0), "not_allowed"),
+        ("coordinator", "guest", "user-1", NodeHello("user-1", "i", "tcp://h:1", 1), None),
+        ("coordinator", "guest", "user-1", NodeHello("a", "i", "tcp://h:1", 1), "other_node"),
+        ("coordinator", "guest", "user-1", StopJob(1, "j", "x"), None),
+        ("coordinator", "guest", "user-1", DrainNode(1, "user-1", "x"), None),
+        ("coordinator", "guest", "user-1", DrainNode(1, "a", "x"), "other_node"),
+        ("lighthouse", "guest", "user-1", lost("a"), "other_node"),
+        ("lighthouse", "guest", "user-1", roster(""), "not_allowed"),
+        ("agent", "worker", "", JOIN, None),
+        ("agent", "worker", "", StopJob(1, "j", "x"), "not_allowed"),
+        ("agent", "worker", "", Beat("a", "i", 1), "not_allowed"),
+    ],
+)
+def test_who_may_send_what(receiver: Receiver, role: Role, name: str, message: Message, reason: str | None) -> None:
+    refused = refusal(receiver, role, name, message)
+    assert (refused.reason if refused else None) == reason
+    if refused is not None:
+        assert type(message).__name__ in refused.sentence or "may not speak for node" in refused.sentence
+        assert name in refused.sentence

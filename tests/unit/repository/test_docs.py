@@ -1,0 +1,36 @@
+"""Links in the documentation lead to a file and a heading, and README.md leads to every page."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from support.checkout import ROOT
+
+DOCS = sorted((ROOT / "docs").glob("*.md"))
+PAGES = [ROOT / "README.md", ROOT / "benchmarks/README.md", *DOCS]
+
+
+def prose(page: Path) -> str:
+    return re.sub(r"^```.*?^```", "", page.read_text(), flags=re.MULTILINE | re.DOTALL)
+
+
+def links(page: Path) -> set[tuple[Path, str]]:
+    found = re.findall(r"\]\(([^)#\s]*)#?([^)\s]*)\)", prose(page))
+    return {(page.parent.joinpath(path).resolve() if path else page, at) for path, at in found if "://" not in path}
+
+
+def anchors(page: Path) -> set[str]:
+    headings = re.findall(r"^#+ (.+)$", prose(page), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+def test_links_lead_somewhere(page: Path) -> None:
+    assert [link for link in links(page) if not link[0].exists() or (link[1] and link[1] not in anchors(link[0]))] == []
+
+
+def test_the_readme_leads_to_every_page() -> None:
+    assert set(DOCS) <= {path for path, _ in links(ROOT / "README.md")}
