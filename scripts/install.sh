@@ -25,28 +25,12 @@ find_python() {
     return 69
 }
 
-# pyenv builds Python without optimisations, and then the tests take a fifth longer. Distributions build theirs with them.
-# Users keep the Python that they have chosen: the system's may be missing on their other hosts.
-faster_python() {
-    local optimised='import sysconfig; assert "--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS")'
-    local system
-    system=/usr/bin/python$("$1" -c 'import sysconfig; print(sysconfig.get_python_version())')
-    if ! "$1" -c "$optimised" 2>/dev/null && "$system" -c 'import ensurepip' 2>/dev/null; then
-        echo "$system"
-    else
-        echo "$1"
-    fi
-}
-
 # An installation for developers also serves users.
 if [[ -x $venv/bin/seamark ]] && grep -qxF -e "$wanted" -e "seamark[dev] $version" "$venv/seamark-installed" 2>/dev/null; then
     exit 0
 fi
 if [[ -n ${PYTHON:-} ]] || ! "$venv/bin/python" -c 'import pip' 2>/dev/null; then
     python=$(find_python)
-    if [[ $extra == dev && -z ${PYTHON:-} ]]; then
-        python=$(faster_python "$python")
-    fi
     echo "creating $venv with $python"
     "$python" -m venv "$venv"
 fi

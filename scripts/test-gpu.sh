@@ -25,8 +25,6 @@ if [[ -n ${SIMULATED_GPUS:-} ]]; then
 elif [[ $has_gpus == True ]]; then
     echo "== on this host's GPUs"
     options=()
-    # Each job starts as it does for a user, so that it shows whether forks and the real driver get along.
-    export SEAMARK_OWN_IMPORTS=1
 else
     echo "== on 4 simulated GPUs, because torch finds no real one"
     on_gpus=(env -u CUDA_VISIBLE_DEVICES tests/gpu/simulator/run 4)

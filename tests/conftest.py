@@ -4,13 +4,11 @@ import fcntl
 import gc
 import os
 import signal
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from unittest import mock
 
 import pytest
 from hypothesis import settings
-
-import shared_imports
 
 # How long an example takes says something about the machine, not about the code.
 settings.register_profile("seamark", deadline=None)
@@ -37,23 +35,6 @@ PROVES = any(os.environ.get(f"SEAMARK_{name}") for name in LONG_FORMS)
 
 # Loading the tests leaves hardly any garbage, and looking for it takes a fifth of the time.
 gc.disable()
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    """The workers of pytest-xdist use the templates of the first process, and are forked from one."""
-    if not (PROVES or os.environ.get("SEAMARK_OWN_IMPORTS") or hasattr(config, "workerinput")):
-        running = ExitStack()
-        workers = config.getoption("numprocesses", None) or 0
-        pythons = running.enter_context(shared_imports.templates(at_once=workers > 0))
-        config.add_cleanup(running.close)
-        if workers:
-            config.option.tx = [f"popen//python={pythons / 'frameworks'}"] * workers
-
-
-@pytest.fixture
-def own_keepers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each keeper of this test is a child of its agent, and ``seamark run`` is a child of the test."""
-    monkeypatch.setenv(shared_imports.OWN_KEEPERS, "1")
 
 
 @pytest.hookimpl(wrapper=True)

@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 
 from harness.hosts import Hosts
-from shared_imports import python_option
 from support.checkout import PROGRAMS
 from support.standalone import TORCH
 from support.training_hosts import hosts_of
@@ -35,7 +34,7 @@ class Job:
     def __init__(self, hosts: Hosts, mode: str, *options: str) -> None:
         self.hosts = hosts
         shutil.copy(TOGETHER, hosts.home)
-        hosts.run("job", *python_option(TORCH, os.environ), *TORCH, *options, str(hosts.home / TOGETHER.name), mode)
+        hosts.run("job", *TORCH, *options, str(hosts.home / TOGETHER.name), mode)
 
     def said(self, rank: int) -> list[dict[str, Any]]:
         path = self.hosts.home / f"said-{rank}"

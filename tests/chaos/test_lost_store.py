@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,7 +11,6 @@ import pytest
 
 from harness.hosts import Hosts
 from harness.network import Network, NoNamespaces
-from shared_imports import python_option
 from support.standalone import TORCH, descendants_of, wait_for
 
 pytestmark = pytest.mark.chaos
@@ -71,7 +69,7 @@ def test_another_host_takes_the_store(two_hosts: Hosts, monkeypatch: pytest.Monk
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "tun0")
     script = hosts.home / "train.py"
     script.write_text(SCRIPT)
-    hosts.run("job", *python_option(TORCH, os.environ), *TORCH, "--nnodes", "1:2", str(script))
+    hosts.run("job", *TORCH, "--nnodes", "1:2", str(script))
     hosts.wait("both ranks", lambda: all(said(hosts, rank) for rank in range(2)))
     assert [said(hosts, rank)[0]["world"] for rank in range(2)] == [2, 2]
     # Rank 0's host has the store.

@@ -6,8 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from shared_imports import MODULES
-from support.standalone import standalone
+from support.standalone import TORCH, standalone
 
 SCRIPT = """
 import ctypes, os, pathlib, sys
@@ -49,7 +48,7 @@ else:
         shard.complete()
 """
 
-PRELOAD = {"loop": "none", "loader": MODULES["torch"]}
+PRELOAD = {"loop": "none", "loader": TORCH[1]}
 
 
 @pytest.mark.integration

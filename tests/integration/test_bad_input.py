@@ -11,8 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from shared_imports import seamark_command
-from support.standalone import TORCH, Standalone, standalone, wait_for
+from support.standalone import SEAMARK, TORCH, Standalone, standalone, wait_for
 
 pytestmark = pytest.mark.integration
 
@@ -20,7 +19,7 @@ pytestmark = pytest.mark.integration
 def seamark(tmp_path: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     env = {**os.environ, "XDG_RUNTIME_DIR": str(tmp_path / "run"), "XDG_STATE_HOME": str(tmp_path / "state")}
     return subprocess.run(
-        [*seamark_command(env), *arguments],
+        [*SEAMARK, *arguments],
         env=env,
         cwd=tmp_path,
         capture_output=True,
@@ -59,7 +58,7 @@ def test_the_command_line(tmp_path: Path, arguments: list[str], code: int, sente
 
 def test_a_run_directory_with_too_long_a_name(tmp_path: Path) -> None:
     env = {**os.environ, "XDG_RUNTIME_DIR": str(tmp_path / ("x" * 100)), "XDG_STATE_HOME": str(tmp_path / "state")}
-    command = [*seamark_command(env), "run", "--standalone", __file__]
+    command = [*SEAMARK, "run", "--standalone", __file__]
     done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 78
     assert "set XDG_RUNTIME_DIR" in done.stderr
@@ -185,7 +184,6 @@ def wait_for_collectives(tmp_path: Path) -> list[int]:
 @pytest.mark.parametrize(
     ("signum", "code"), [pytest.param(signal.SIGINT, 130, marks=pytest.mark.proof), (signal.SIGTERM, 143)]
 )
-@pytest.mark.usefixtures("own_keepers")
 def test_stopping_leaves_nothing_behind(tmp_path: Path, signum: int, code: int) -> None:
     with standalone(tmp_path, *TORCH, "--nproc-per-node", "2", script=script(tmp_path, ENDLESS)) as run:
         wait_for_collectives(tmp_path)
@@ -193,7 +191,6 @@ def test_stopping_leaves_nothing_behind(tmp_path: Path, signum: int, code: int) 
         assert run.finish() == code, run.text()
 
 
-@pytest.mark.usefixtures("own_keepers")
 def test_stopping_while_the_keeper_still_imports_leaves_nothing_behind(tmp_path: Path) -> None:
     with standalone(tmp_path, script=script(tmp_path, "print('never')")) as run:
         wait_for("the keeper", lambda: "starts the keepers" in run.text())
@@ -203,7 +200,6 @@ def test_stopping_while_the_keeper_still_imports_leaves_nothing_behind(tmp_path:
         assert "lost the keeper" not in run.text()
 
 
-@pytest.mark.usefixtures("own_keepers")
 def test_a_killed_run_takes_its_workers_with_it(tmp_path: Path) -> None:
     run = Standalone(tmp_path, *TORCH, "--nproc-per-node", "2", script=script(tmp_path, ENDLESS))
     try:

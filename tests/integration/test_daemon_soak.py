@@ -25,7 +25,7 @@ from support.census import Census, lives, no_rank_twice
 from support.standalone import DEADLINE, Run, standalone, wait_for
 from support.suite import Suite, suite, watches
 
-pytestmark = [pytest.mark.suite, pytest.mark.usefixtures("own_keepers")]
+pytestmark = pytest.mark.suite
 
 LONG = "SEAMARK_SOAK" in os.environ
 SECONDS = float(os.environ.get("SEAMARK_SOAK", "6"))

@@ -17,8 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from shared_imports import seamark_command
-from support.standalone import Run, wait_for
+from support.standalone import SEAMARK, Run, wait_for
 from support.suite import Suite, suite
 
 pytestmark = pytest.mark.suite
@@ -77,7 +76,7 @@ def test_the_output_of_all_ranks_is_printed_and_followed_on_another_host(one: Su
         assert "has no rank 7 in this suite; ranks here: 0, 1" in one.command(
             "logs", "far", "--rank", "7", code=64, **there
         )
-        command = [*seamark_command(one.env), "logs", "far", "-f"]
+        command = [*SEAMARK, "logs", "far", "-f"]
         with subprocess.Popen(command, env=one.env | there, stdout=followed) as following:
             try:
                 wait_for("the first lines", lambda: "begins 1" in (tmp_path / "followed").read_text())
@@ -99,7 +98,7 @@ def test_who_follows_on_another_host_sees_the_last_lines_before_a_restart_of_all
     one: Suite, tmp_path: Path
 ) -> None:
     followed = tmp_path / "followed"
-    command = [*seamark_command(one.env), "logs", "again", "--rank", "1", "-f"]
+    command = [*SEAMARK, "logs", "again", "--rank", "1", "-f"]
     with running(one, tmp_path, "again", "--max-restarts", "1"), followed.open("w") as output:
         with subprocess.Popen(command, env=one.env | elsewhere(tmp_path), stdout=output) as following:
             try:
@@ -118,7 +117,7 @@ def test_an_agent_that_does_not_answer_is_named_and_the_others_are_shown(one: Su
         os.kill(agent.pid, signal.SIGSTOP)
         try:
             done = one.call("logs", "half", **there)
-            command = [*seamark_command(one.env), "logs", "half", "-f"]
+            command = [*SEAMARK, "logs", "half", "-f"]
             with (
                 followed.open("w") as output,
                 subprocess.Popen(command, env=one.env | there, stdout=output, stderr=output) as following,

@@ -16,7 +16,6 @@ from pathlib import Path
 import psutil
 import pytest
 
-from shared_imports import python_option
 from support.standalone import TORCH, descendants_of, wait_for
 
 pytestmark = pytest.mark.suite
@@ -84,7 +83,7 @@ def test_two_hosts_up_a_job_across_both_and_down(tmp_path_factory: pytest.TempPa
         script(
             "ssh",
             head if keyed else other,
-            shlex.join(["seamark", "run", "--nnodes", "2", *python_option(TORCH, env), *TORCH, f"{home}/script.py"]),
+            shlex.join(["seamark", "run", "--nnodes", "2", *TORCH, f"{home}/script.py"]),
         )
         assert [(home / str(rank)).read_text() for rank in range(2)] == ["2 first", "2 second"]
         if keyed:

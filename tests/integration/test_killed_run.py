@@ -9,10 +9,9 @@ from typing import Any
 
 import pytest
 
-from shared_imports import seamark_command
-from support.standalone import Standalone, standalone, wait_for
+from support.standalone import SEAMARK, Standalone, standalone, wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("own_keepers")]
+pytestmark = pytest.mark.integration
 
 SHARDS = 4
 SCRIPT = """
@@ -32,7 +31,7 @@ for shard in seamark.shards("d", size=4, shard_size=1):
 
 
 def seamark(run: Standalone, *arguments: str, code: int = 0) -> str:
-    command = [*seamark_command(run.env), *arguments]
+    command = [*SEAMARK, *arguments]
     # A suite that runs on this host is none of ours.
     ports = enumerate(("LIGHTHOUSE", "COORDINATOR"), 1)
     nowhere = {f"SEAMARK_{role}_ADDRESS": f"tcp://127.0.0.1:{port}" for port, role in ports}

@@ -14,7 +14,7 @@ import pytest
 
 from support.standalone import standalone, wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("own_keepers")]
+pytestmark = pytest.mark.integration
 
 SCRIPT = """
 import os, pathlib, time

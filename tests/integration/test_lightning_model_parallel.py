@@ -6,8 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from shared_imports import MODULES
-from support.standalone import standalone
+from support.standalone import FRAMEWORKS, standalone
 
 pytestmark = pytest.mark.inprocess
 
@@ -71,7 +70,7 @@ for how in ("data", "tensor"):
 
 def test_shards_and_tensor_parallel_layers_continue_after_a_kill(tmp_path: Path) -> None:
     (path := tmp_path / "script.py").write_text(SCRIPT)
-    options = ("--nproc-per-node", "2", "--max-restarts", "2", "--preload", MODULES["frameworks"])
+    options = ("--nproc-per-node", "2", "--max-restarts", "2", *FRAMEWORKS)
     with standalone(tmp_path, *options, script=path) as run:
         assert run.finish() == 0, run.text() + run.logs()
         assert run.text().count("the training continues after step 4") == 2

@@ -9,8 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from shared_imports import seamark_command
-from support.standalone import Run, standalone
+from support.standalone import SEAMARK, Run, standalone
 from support.suite import suite
 
 GENERATIONS = 5
@@ -43,7 +42,7 @@ def taken(tmp_path: Path) -> Path:
 
 
 def shown(run: Run) -> str:
-    command = [*seamark_command(run.env), "logs", run.name, "--rank", "0", "-n", "1"]
+    command = [*SEAMARK, "logs", run.name, "--rank", "0", "-n", "1"]
     return subprocess.run(command, env=run.env, capture_output=True, text=True, timeout=60, check=True).stdout
 
 

@@ -19,7 +19,7 @@ from support.job_specs import job_spec
 from support.standalone import Run, wait_for
 from support.suite import Suite, suite, watches
 
-pytestmark = [pytest.mark.suite, pytest.mark.usefixtures("own_keepers")]
+pytestmark = pytest.mark.suite
 
 SCRIPT = """
 import os, pathlib, sys, time

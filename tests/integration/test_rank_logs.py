@@ -9,8 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from shared_imports import seamark_command
-from support.standalone import wait_for
+from support.standalone import SEAMARK, wait_for
 from support.suite import Suite, suite
 
 pytestmark = pytest.mark.suite
@@ -57,7 +56,7 @@ def test_ten_thousand_lines_a_second_stay_below_the_limit_and_can_be_followed(on
     (tmp_path / "script.py").write_text(FLOOD)
     run = one.run(tmp_path, *PLAIN, name="flood", script=tmp_path / "script.py")
     path = one.state / "jobs/flood/logs/rank_0.log"
-    command = [*seamark_command(one.env), "logs", "flood", "--rank", "0", "-f"]
+    command = [*SEAMARK, "logs", "flood", "--rank", "0", "-f"]
     followed = (tmp_path / "followed").open("w+b")
     following: subprocess.Popen[bytes] | None = None
     try:
@@ -97,7 +96,7 @@ def test_each_generation_has_its_files_and_those_who_failed_are_found(one: Suite
     following: subprocess.Popen[bytes] | None = None
     try:
         wait_for("the first", (logs / "rank_1.log").exists)
-        command = [*seamark_command(one.env), "logs", "fails", "--rank", "0", "--failed", "-f"]
+        command = [*SEAMARK, "logs", "fails", "--rank", "0", "--failed", "-f"]
         following = subprocess.Popen(command, env=one.env, stdout=followed)
         wait_for("the third", (logs / "rank_1.generation_2.log").exists)
         (tmp_path / "stop").touch()

@@ -15,7 +15,7 @@ from support.census import Census, lives, no_rank_twice
 from support.standalone import EVERY, STEPS, Run, wait_for
 from support.suite import Suite, suite
 
-pytestmark = [pytest.mark.suite, pytest.mark.usefixtures("own_keepers")]
+pytestmark = pytest.mark.suite
 
 ROUNDS = int(os.environ.get("SEAMARK_REMOVALS", "1"))
 """The proof is 20: ``SEAMARK_REMOVALS=20 scripts/test.sh --timeout 3600 -s -k any_order``."""

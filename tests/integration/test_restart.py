@@ -34,7 +34,6 @@ def check_end(run: Standalone, undisturbed: str, *, iterations: int) -> list[dic
     return incidents
 
 
-@pytest.mark.usefixtures("own_keepers")
 def test_kills_of_rank_0_of_another_of_two_at_once_an_exception_and_the_end_of_the_store(
     tmp_path: Path, undisturbed: str
 ) -> None:

@@ -15,7 +15,7 @@ import pytest
 from seamarkd.coordinator.storage.reader import open_read_only
 from support.standalone import Run, Standalone, standalone, wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("own_keepers")]
+pytestmark = pytest.mark.integration
 
 SCRIPT = """
 import json, os, pathlib, sys, time

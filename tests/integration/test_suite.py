@@ -218,7 +218,6 @@ def test_the_coordinator_is_killed_at_random_moments(cluster: Suite, tmp_path: P
 
 
 @pytest.mark.parametrize("killed", [0, pytest.param(1, marks=pytest.mark.proof)])
-@pytest.mark.usefixtures("own_keepers")
 def test_agents_killed_while_their_keepers_import_torch(cluster: Suite, tmp_path: Path, killed: int) -> None:
     """One keeper goes with its agent; the job starts all the same, and once."""
     name = f"early-{secrets.token_hex(2)}"

@@ -11,8 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from shared_imports import seamark_command
-from support.standalone import wait_for
+from support.standalone import SEAMARK, wait_for
 from support.suite import Suite, suite
 
 pytestmark = [pytest.mark.suite]
@@ -51,7 +50,7 @@ def unread(two: Suite) -> Iterator[subprocess.Popen[bytes]]:
     """A launcher that follows the job from elsewhere, and whose reader is gone."""
     reader, writer = os.pipe()
     os.close(reader)
-    command = [*seamark_command(two.env), "run", "--attach", "job"]
+    command = [*SEAMARK, "run", "--attach", "job"]
     with subprocess.Popen(command, env=two.env, stderr=writer) as process:
         os.close(writer)
         yield process

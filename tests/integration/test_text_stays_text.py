@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from seamarkd.views.text import printable_json
-from shared_imports import seamark_command
+from support.standalone import SEAMARK
 from support.suite import Suite, suite
 
 pytestmark = [pytest.mark.suite]
@@ -76,7 +76,7 @@ def test_hostile_text_is_plain_text_everywhere(tmp_path: Path) -> None:
         assert "\x1b]" not in shown
         assert "\u202e" not in shown
         assert all(line.startswith("[rank 0] ") for line in shown.splitlines())
-        command = [*seamark_command(made.env), "logs", "odd"]
+        command = [*SEAMARK, "logs", "odd"]
         piped = subprocess.run(command, env=made.env, capture_output=True, check=True).stdout
         assert f"said {HOSTILE}".encode() in piped.replace(b"\n[rank 0] ", b"\n"), "a pipe gets the bytes"
 

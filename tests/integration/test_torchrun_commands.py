@@ -13,8 +13,7 @@ from typing import Any
 
 import pytest
 
-from shared_imports import seamark_command
-from support.standalone import wait_for
+from support.standalone import SEAMARK, wait_for
 from support.suite import Suite, free_ports, suite
 from support.torchrun_commands import COMMANDS, Command
 
@@ -62,7 +61,7 @@ def test_a_command_for_torchrun_runs(two: Suite, scripts: Path, command: Command
         started = [
             running.enter_context(
                 subprocess.Popen(
-                    [*seamark_command(two.env), "run", "--preload", "none", *words(command, host, port)],
+                    [*SEAMARK, "run", "--preload", "none", *words(command, host, port)],
                     env=two.env | {"HERE": str(scripts)},
                     cwd=scripts,
                     stdout=running.enter_context((scripts / f"out-{host}").open("w")),

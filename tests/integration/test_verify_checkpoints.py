@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from shared_imports import MODULES
+from support.standalone import FRAMEWORKS
 from support.verifying import check
 
 pytestmark = pytest.mark.inprocess
@@ -20,7 +20,7 @@ OWN = {
     "gan": ("6 parameters",),
     "two_stages wrapped": ("in all 24 steps",),
 }
-FRAMEWORKS = ["trainer", "with_lightning", "lightning_plateau", "lightning_model_parallel", "accelerate", "metric"]
+WITH_FRAMEWORKS = ["trainer", "with_lightning", "lightning_plateau", "lightning_model_parallel", "accelerate", "metric"]
 
 
 @pytest.mark.parametrize("name", OWN)
@@ -33,6 +33,6 @@ def test_a_script_that_is_not_deterministic_gets_a_tolerance(tmp_path: Path) -> 
     check(tmp_path, "with_checkpoints.py", "not_deterministic", 0, "EQUAL within the tolerance", "3 steps repeated")
 
 
-@pytest.mark.parametrize("name", FRAMEWORKS)
+@pytest.mark.parametrize("name", WITH_FRAMEWORKS)
 def test_frameworks(tmp_path: Path, name: str) -> None:
-    check(tmp_path, "with_frameworks.py", name, 0, "EQUAL bit by bit", options=("--preload", MODULES["frameworks"]))
+    check(tmp_path, "with_frameworks.py", name, 0, "EQUAL bit by bit", options=FRAMEWORKS)

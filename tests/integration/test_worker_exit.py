@@ -145,7 +145,6 @@ def test_workers_do_not_share_a_compressed_file_of_a_preloaded_module(directory:
     play(scenario())
 
 
-@pytest.mark.usefixtures("own_keepers")
 @pytest.mark.parametrize(("held", "code", "said"), [("None", 0, "no file open"), ("open('out', 'w')", 3, "/out")])
 def test_the_terminal_names_a_destructor_that_hangs(tmp_path: Path, held: str, code: int, said: str) -> None:
     options = ("--nproc-per-node", "1", "--preload", "none", "--env", "SEAMARK_EXIT_TIMEOUT=0.5")
@@ -204,7 +203,6 @@ sys.exit(0 if os.environ["SEAMARK_GENERATION"] == "2" else 4)
 """
 
 
-@pytest.mark.usefixtures("own_keepers")
 def test_a_restart_finds_the_port_of_the_failed_worker_free(tmp_path: Path) -> None:
     options = ("--nproc-per-node", "1", "--preload", "none", "--restart-policy", "any-failed")
     with standalone(tmp_path, *options, script=script(tmp_path, ON_A_PORT)) as run:
@@ -221,7 +219,6 @@ manager = seamark.Manager(state_dict=lambda: {}, load_state_dict=lambda _: None,
 """
 
 
-@pytest.mark.usefixtures("own_keepers")
 def test_a_manager_that_is_not_shut_down_keeps_no_file_of_the_script_open(tmp_path: Path) -> None:
     with standalone(tmp_path, *TORCH, "--nproc-per-node", "1", script=script(tmp_path, MANAGED)) as run:
         assert run.finish() == 0, run.text() + run.logs()

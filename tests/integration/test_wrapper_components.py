@@ -262,7 +262,6 @@ SourceFileLoader.exec_module = usual
 """
 
 
-@pytest.mark.usefixtures("own_keepers")
 def test_a_worker_of_a_keeper_imports_nothing_before_its_function_and_loses_no_file(tmp_path: Path) -> None:
     """Each replacement would pay for an import anew: the wrapper's own took longer than all the rest of a restart."""
     path = tmp_path / "light.py"

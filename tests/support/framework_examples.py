@@ -7,13 +7,12 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
-from shared_imports import MODULES
 from support.checkout import PROGRAMS, ROOT
-from support.standalone import standalone, torchrun
+from support.standalone import FRAMEWORKS, standalone, torchrun
 
 STEPS = {"transformers": 30, "Lightning": 32, "Accelerate": 30}
 EXAMPLES = tuple(STEPS)
-TWO_RANKS = ("--nproc-per-node", "2", "--preload", MODULES["frameworks"])
+TWO_RANKS = ("--nproc-per-node", "2", *FRAMEWORKS)
 """Importing the frameworks takes seconds, so the keeper does it."""
 ANY_FAILED = ("--restart-policy", "any-failed")
 NO_CHANCE = {"Dropout(0.1)": "Dropout(0.0)", "shuffle=True": "shuffle=False"}

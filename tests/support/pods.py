@@ -10,9 +10,9 @@ from typing import Any
 
 import yaml
 
-from shared_imports import seamark_command
 from support.checkout import ROOT
 from support.containers import Container
+from support.standalone import SEAMARK
 
 MANIFESTS = ROOT / "conf/kubernetes"
 
@@ -115,5 +115,5 @@ def make_keys(directory: Path, nodes: Sequence[str]) -> None:
     """Makes the keys by the commands of docs/kubernetes.md."""
     env = {**os.environ, "SEAMARK_AGENT_NODE": nodes[0]}
     for command in (["init"], ["add", *nodes]):
-        seamark = [*seamark_command(env), "keys", *command, "--keys", str(directory)]
+        seamark = [*SEAMARK, "keys", *command, "--keys", str(directory)]
         subprocess.run(seamark, env=env, capture_output=True, check=True)

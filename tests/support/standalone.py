@@ -17,13 +17,15 @@ from typing import Any, ClassVar, TypeVar
 
 import psutil
 
-from shared_imports import MODULES, run_command, seamark_command
 from support.checkout import PROGRAMS
 
 T = TypeVar("T")
 TRAINING = PROGRAMS / "train_small.py"
-TORCH = ("--preload", MODULES["torch"])
+SEAMARK = (sys.executable, "-m", "seamarkd.cli")
+"""The command ``seamark`` of this checkout."""
+TORCH = ("--preload", "numpy.random,torch,torch.distributed,seamark.inprocess.wrapper")
 """Enough for a script without an optimizer: the default imports torch._dynamo too, which takes 2 s in each keeper."""
+FRAMEWORKS = ("--preload", "numpy,torch,torch._dynamo,seamark.integrations.transformers,seamark.integrations.lightning")
 DEADLINE = 90.0
 STEPS = 120
 EVERY = 10
@@ -71,7 +73,7 @@ class Run:
         if script == TRAINING:
             options = options if "--ddp" in arguments else (*TORCH, *options)
             arguments = ("--out", str(self.out), *arguments)
-        command = [*run_command(("--name", self.name, *options), env, prefix), str(script)]
+        command = [*prefix, *SEAMARK, "run", "--name", self.name, *options, str(script)]
         self._read: dict[int, tuple[int, list[dict[str, Any]]]] = {}
         self.output = (home / "output").open("w+")
         self.process = subprocess.Popen(
@@ -152,7 +154,7 @@ class Run:
     def why(self) -> dict[str, list[dict[str, Any]]]:
         """Incidents, and decisions about shards."""
         done = subprocess.run(
-            [*seamark_command(self.env), "why", self.name, "--json"],
+            [*SEAMARK, "why", self.name, "--json"],
             env=self.env,
             capture_output=True,
             text=True,

@@ -23,8 +23,7 @@ from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
 from seamarkd.remote.client import ask
 from seamarkd.views.status import assess
-from shared_imports import seamark_command
-from support.standalone import Run, descendants_of, wait_for
+from support.standalone import SEAMARK, Run, descendants_of, wait_for
 
 
 def free_ports(count: int) -> list[int]:
@@ -93,7 +92,7 @@ class Suite:
     def call(self, *arguments: str, **env: str) -> subprocess.CompletedProcess[str]:
         """Runs ``seamark``."""
         return subprocess.run(
-            [*seamark_command(self.env | env, self.prefix), *arguments],
+            [*self.prefix, *SEAMARK, *arguments],
             env=self.env | env,
             capture_output=True,
             text=True,
@@ -233,7 +232,7 @@ class Following:
 
     def __init__(self, suite: Suite, arguments: tuple[str, ...]) -> None:
         self._path = suite.home / "followed"
-        command = [*seamark_command(suite.env), *arguments]
+        command = [*SEAMARK, *arguments]
         with self._path.open("w") as output:
             self.process = subprocess.Popen(command, env=suite.env, stdout=output)
 

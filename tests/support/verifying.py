@@ -10,9 +10,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from seamark.verifying.guard import has_landlock
-from shared_imports import python_option, seamark_command
 from support.checkout import PROGRAMS
-from support.standalone import descendants_of, wait_for
+from support.standalone import SEAMARK, descendants_of, wait_for
 
 TRAININGS = PROGRAMS / "trainings"
 TWO_RANKS = ("--nproc-per-node", "2", "--steps", "24")
@@ -24,7 +23,7 @@ def verifying(cwd: Path, *words: str | Path) -> Iterator[subprocess.Popen[str]]:
     given = [*([] if has_landlock() else ["--without-landlock"]), *map(str, words)]
     with tempfile.TemporaryDirectory(prefix="seamark-") as temporary:
         env = {**os.environ, "TMPDIR": temporary, "XDG_RUNTIME_DIR": f"{temporary}/run"}
-        command = [*seamark_command(env), "verify", *python_option(given, env), *given]
+        command = [*SEAMARK, "verify", *given]
         with subprocess.Popen(
             command, cwd=cwd, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         ) as process:
