@@ -16,7 +16,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import NamedTuple
 
-from seamark.inprocess import nccl
+from seamark._base import nccl_files
 
 PEER = "SEAMARK_PEER"
 """An environment variable with the name of another host of the cluster. This host's address is the one from which it
@@ -258,7 +258,7 @@ def torch_sockets(interface: str, env: Mapping[str, str]) -> dict[str, str]:
     NCCL uses the first interface that is up.
     """
     found = {"GLOO_SOCKET_IFNAME": interface, "TP_SOCKET_IFNAME": interface}
-    if "NCCL_SOCKET_IFNAME" not in nccl.configured(env):
+    if "NCCL_SOCKET_IFNAME" not in nccl_files.configured(env):
         # Without "=" NCCL takes the name for a prefix. It does not know alias names such as eth0:1.
         found["NCCL_SOCKET_IFNAME"] = f"={interface.partition(':')[0]}"
     return {name: value for name, value in found.items() if name not in env}

@@ -6,13 +6,12 @@
 from __future__ import annotations
 
 import contextlib
-import re
 import sys
 from collections.abc import Iterable, Mapping
-from pathlib import Path
 from typing import Any
 
 from seamark import gpu
+from seamark._base.nccl_files import configured
 from seamark.environment import ADDRESS, ALONE
 
 OLDEST = (2, 26, 2)
@@ -64,16 +63,6 @@ def _is_default_of_torchrun(env: Mapping[str, str]) -> bool:
             if (its := process.environ()).get(_RUN_ID) != env[_RUN_ID]:
                 return _ERROR_HANDLING not in its
     return True
-
-
-def configured(env: Mapping[str, str]) -> set[str]:
-    """The names that NCCL's own configuration files set. An environment variable would override them."""
-    found: set[str] = set()
-    for path in (env.get("NCCL_CONF_FILE") or Path(env.get("HOME", "/"), ".nccl.conf"), "/etc/nccl.conf"):
-        with contextlib.suppress(OSError):
-            text = Path(path).read_bytes().decode(errors="replace")
-            found |= set(re.findall(r"^\s*(NCCL_\w+)\s*=", text, re.MULTILINE))
-    return found
 
 
 def groups() -> list[Any]:

@@ -5,10 +5,9 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
-if TYPE_CHECKING:
-    from seamark.inprocess.state import State
+from seamark.inprocess.state import State
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +62,4 @@ class RankFilter(RankAssignment):
 
 def state_at_start(rank: int, world_size: int, environ: Mapping[str, str]) -> State:
     """The state by which a rank tells its group. It is the same in all iterations."""
-    from seamark.inprocess.state import State
-
     return State.from_env({**environ, "RANK": str(rank), "WORLD_SIZE": str(world_size)})

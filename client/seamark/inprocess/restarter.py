@@ -47,11 +47,12 @@ from seamark.inprocess.frameworks import forget_process_group
 from seamark.inprocess.initialize import limits_itself
 from seamark.inprocess.interrupt import REPEAT_INTERVAL, Interrupter
 from seamark.inprocess.left_open import LeftOpen
+from seamark.inprocess.placement import place
 from seamark.inprocess.rank_assignment import keys_of
 from seamark.inprocess.rendezvous import EnvRendezvous
 from seamark.inprocess.session import Session
 from seamark.inprocess.spare_store import SpareStore
-from seamark.inprocess.state import NODE_KEY, Mode, State, export, place
+from seamark.inprocess.state import NODE_KEY, Mode, State, export
 from seamark.notices import tell_user
 from seamark.progress import Phase, Timeouts
 from seamark.protocol.messages import QuorumAnswer, Stamps, StoreAddress

@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import enum
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TypeAlias
-
-from seamark.inprocess.rank_assignment import assign
-from seamark.inprocess.ranks import Assignment, Place
-from seamark.protocol.messages import Member
 
 EXPORTED = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
 NODE_KEY = "node"
@@ -91,59 +87,6 @@ class State:
 
 FrozenState: TypeAlias = State
 """NVRx's name for a read-only state. Here every ``State`` is read-only."""
-
-
-def place(
-    assignment: Assignment,
-    members: Sequence[Member],
-    member: str,
-    *,
-    iteration: int,
-    restarts: int,
-    initial_world_size: int,
-    fn_exception: Exception | None = None,
-) -> tuple[State, str]:
-    """The state of a member, and why it was dropped (empty if it was not).
-
-    Args:
-        assignment: the job's rank assignment.
-        members: the members of the quorum.
-        member: the name of the member.
-        iteration, restarts: from the quorum's answer.
-        initial_world_size: the world size with which the job was started.
-        fn_exception: what the function raised here in the last iteration.
-
-    Raises:
-        RestartAbort: the assignment leaves no valid ranks.
-    """
-    own = next(one for one in members if one.member == member)
-    places = [Place(one.member, one.initial_rank, one.keys) for one in members]
-    ranks = assign(assignment, places, initial_world_size)
-    rank_of = {one.member: one.rank for one in ranks.places}
-    active = len(ranks.places) if ranks.active_world_size is None else ranks.active_world_size
-    reason = (ranks.discarded or {}).get(member, "")
-    rank = rank_of.get(member, -1)
-    mode = Mode.TERMINATED if rank < 0 else Mode.ACTIVE if rank < active else Mode.INACTIVE
-    beside = [one for one in members if _host(one) == _host(own) and 0 <= rank_of.get(one.member, -1) < active]
-    state = State(
-        iteration=iteration,
-        restarts=restarts,
-        rank=rank,
-        world_size=len(ranks.places),
-        active_rank=rank if mode is Mode.ACTIVE else None,
-        active_world_size=active,
-        local_rank=own.local_rank,
-        local_world_size=len(beside),
-        initial_rank=own.initial_rank,
-        initial_world_size=initial_world_size,
-        mode=mode,
-        fn_exception=fn_exception,
-    )
-    return state, reason
-
-
-def _host(member: Member) -> str:
-    return member.keys.get(NODE_KEY, member.node)
 
 
 def export(state: State) -> None:

@@ -11,15 +11,12 @@ import json
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 from seamark.ignored_arguments import ignore
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.inprocess.ranks import Place, RankAssignment, Ranks, state_at_start
+from seamark.inprocess.state import State
 from seamark.shortening import listed
-
-if TYPE_CHECKING:
-    from seamark.inprocess.state import State
 
 
 class LayerFlag(enum.Flag):

@@ -12,14 +12,14 @@ from typing import Any
 
 import torch
 
-from seamark.inprocess.call_wrapper import CallWrapper
-
 MOST_OBJECTS = 1_000
 """The search ends after so many objects, the nearest first."""
 MOST_ITEMS = 50
 """Of a longer list or dict, only the first items are looked at."""
 
-_ENDS = (torch.nn.Module, torch.optim.Optimizer, torch.Tensor, ModuleType, type, CallWrapper)
+_ENDS = (torch.nn.Module, torch.optim.Optimizer, torch.Tensor, ModuleType, type)
+_CALL = "seamark.inprocess.call_wrapper"
+"""The search also ends at the ``call``. Its class is known by its module, because that module imports this one."""
 _SCALARS = (bool, int, float, str, bytes, type(None))
 
 
@@ -76,7 +76,7 @@ def _globals_of(code: CodeType, variables: dict[str, Any]) -> dict[str, Any]:
 def _inside(thing: Any) -> Iterable[object]:
     # Not isinstance, which would run the code of lazy proxies.
     kind = type(thing)
-    if issubclass(kind, _ENDS):
+    if issubclass(kind, _ENDS) or kind.__module__ == _CALL:
         return ()
     if kind is FunctionType:
         return used_by(thing)
