@@ -26,15 +26,16 @@ from seamarkd.agent.host.log_limits import LogLimits
 from seamarkd.agent.host.state_directory import JobRecords
 from seamarkd.agent.shell import AgentShell
 from seamarkd.common.host_clock import this_clock
+from seamarkd.common.jobs import ENDED
 from seamarkd.config.directories import keep_from_cleaners, private, run_directory
 from seamarkd.coordinator.model.effects import Persist
-from seamarkd.coordinator.model.job import ENDED, on_clock
+from seamarkd.coordinator.model.job import on_clock, over
 from seamarkd.coordinator.shell import CoordinatorShell
 from seamarkd.coordinator.storage.sqlite import Database
 from seamarkd.errors import StateError
 from seamarkd.lighthouse.shell import LighthouseShell
 from seamarkd.runtime.unexpected import report_unexpected
-from seamarkd.standalone_jobs import ADDRESS_FILE, lighthouse_address_of, over, run_directory_of
+from seamarkd.standalone_jobs import ADDRESS_FILE, lighthouse_address_of, run_directory_of
 
 EPOCH = 1
 """The daemons are never restarted, so that their epoch does not change."""

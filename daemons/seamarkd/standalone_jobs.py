@@ -1,18 +1,13 @@
-"""Standalone jobs as other processes see them: the address of a running one, and the state of one that was killed."""
+"""How other processes find the daemons of a running standalone job."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from msgspec.structs import replace
-
 from seamark.default_addresses import listens
-from seamarkd.coordinator.model.job import ENDED, JobRecord
 
 ADDRESS_FILE = "coordinator.address"
 """The file with the coordinator's address, in the job's directory. It is removed when the job ends."""
-KILLED = "its seamark run was killed"
-"""The result of such a job."""
 
 
 def run_directory_of(address: Path) -> Path | None:
@@ -34,8 +29,3 @@ def running_coordinator(state: Path) -> str:
 def lighthouse_address_of(coordinator: str) -> str:
     """The lighthouse's address, for the coordinator's address of a standalone job."""
     return f"{coordinator.removesuffix('coordinator')}lighthouse"
-
-
-def over(record: JobRecord, now: float) -> JobRecord:
-    """The record of a standalone job whose coordinator does not run: if the job had not ended, it has failed."""
-    return record if record.state in ENDED else replace(record, state="FAILED", result=KILLED, ended_at=now)

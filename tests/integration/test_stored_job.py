@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from seamarkd.coordinator.model.job import ENDED
+from seamarkd.common.jobs import ENDED
 from support.releases import RELEASED
 from support.standalone import wait_for
 from support.suite import Suite

@@ -15,9 +15,17 @@ CUT_OFF = "probes of the agents"
 LOST_NODE = frozenset({MISSED_HEARTBEATS, NEVER_HEARD})
 NO_RANK_WORKS = "no rank makes progress"
 """The cause of a hang of the whole job begins with this. The rank that reports it is only the last one."""
+PLANNED = frozenset({"joined", "left", "discarded"})
+"""Causes of a restart that is no fault."""
 
 
 def hangs_with_its_job(failure: Failure) -> bool:
     """Whether the whole job hangs, and not only this rank."""
     cause = failure.cause
     return failure.kind == "faulted" and cause.kind == "hang" and cause.text.startswith(NO_RANK_WORKS)
+
+
+def is_planned(failure: Failure) -> bool:
+    """Whether nothing has failed. A rank that joins, or leaves a host that drains, also interrupts the others."""
+    drains = failure.cause.kind == "node" and failure.detector not in (*LOST_NODE, CUT_OFF)
+    return failure.cause.kind in PLANNED or drains

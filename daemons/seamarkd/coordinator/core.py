@@ -60,6 +60,7 @@ from seamark.protocol.messages import (
     WorkerStarted,
 )
 from seamarkd.common.effects import Send
+from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.handlers.failures import Failures
 from seamarkd.coordinator.handlers.inventory import Inventory
 from seamarkd.coordinator.handlers.lifecycle import CopyResults, Lifecycle
@@ -77,7 +78,7 @@ from seamarkd.coordinator.model.accounts import AccountBook
 from seamarkd.coordinator.model.cluster import NODE_SILENT, STOP_GRACE, SUSPENDED, UNHEARD, Cluster
 from seamarkd.coordinator.model.effects import Effect
 from seamarkd.coordinator.model.gpus import note_sharing
-from seamarkd.coordinator.model.job import ENDED, Job, JobRecord, restored, slots_by_node, uses_node
+from seamarkd.coordinator.model.job import Job, JobRecord, restored, slots_by_node, uses_node
 from seamarkd.coordinator.shards.records import SavedShards
 
 LEASE_TIMEOUT = 60.0

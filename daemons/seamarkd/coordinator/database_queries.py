@@ -21,8 +21,8 @@ from seamark.protocol.messages import (
     ShardsRequest,
 )
 from seamark.shortening import listed
+from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.handlers.shard_requests import select_decisions
-from seamarkd.coordinator.model.job import ENDED
 from seamarkd.coordinator.storage.account_table import page
 from seamarkd.coordinator.storage.store import Store
 from seamarkd.errors import DatabaseFileError

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from itertools import islice
 
+from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.model.job import ENDED, Job, State, dataset_status
+from seamarkd.coordinator.model.job import Job, State, dataset_status
 from seamarkd.metrics.catalogue import JOBS_SHOWN, NODES_SHOWN
 from seamarkd.metrics.reading import Reading
 

@@ -50,6 +50,7 @@ from seamark.protocol.sockets import connect, encrypted, make_socket
 from seamark.timers import next_beat
 from seamarkd.common.effects import Send
 from seamarkd.common.host_clock import boot_id, this_clock
+from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.commit_queue import Change, merge_changes, shorten
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.database_queries import DatabaseQueries, Query
@@ -65,7 +66,7 @@ from seamarkd.coordinator.model.effects import (
     ToLighthouse,
     with_clock,
 )
-from seamarkd.coordinator.model.job import ENDED, Job, on_clock, status
+from seamarkd.coordinator.model.job import Job, on_clock, status
 from seamarkd.coordinator.previous_run import load_previous_run
 from seamarkd.coordinator.shards.records import ShardChanges
 from seamarkd.coordinator.storage.account_table import MOST_RECORDS, TIDY_INTERVAL

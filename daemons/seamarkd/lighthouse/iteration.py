@@ -8,8 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-SESSION_STRIDE = 100
-"""Iterations reserved for the processes of one generation."""
+from seamarkd.common.jobs import SESSION_STRIDE
 
 
 def next_iteration(joiners: Iterable[int], last_issued: int, roster_base: int) -> int:

@@ -25,8 +25,8 @@ from seamark.protocol.messages import (
 )
 from seamark.protocol.releases import FIRST
 from seamark.shortening import shortened
+from seamarkd.common.jobs import ENDED, NO_PROGRESS, first_line
 from seamarkd.config.shared_suite import guest_id
-from seamarkd.coordinator.model.job import ENDED, NO_PROGRESS, first_line
 from seamarkd.exit_codes import FAILED, SUCCEEDED, UNREACHABLE
 from seamarkd.views.text import date_and_time, duration, user_name
 

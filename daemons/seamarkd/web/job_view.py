@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 from seamark.protocol.messages import Incident, JobStatus, MemberStatus
 from seamarkd.cli.show.why_output import describe, first_check, subject_of
+from seamarkd.common.detectors import is_planned
+from seamarkd.common.jobs import first_line
 from seamarkd.common.timeline import cost, segments, total
-from seamarkd.coordinator.model.accounting import is_planned
-from seamarkd.coordinator.model.job import first_line
 from seamarkd.views.status import rank_state, worst_first
 from seamarkd.web.tones import FAILED, Tone, tone_of
 

@@ -10,8 +10,8 @@ from typing import NamedTuple
 from seamark.protocol.messages import CoordinatorStatus, JobDetails, JobStatus, LighthouseStatus
 from seamark.shortening import shortened
 from seamarkd.cli.show.why_output import describe
+from seamarkd.common.jobs import ENDED, first_line
 from seamarkd.config.shared_suite import guest_id
-from seamarkd.coordinator.model.job import ENDED, first_line
 from seamarkd.views.status import Report, Row, assess, ended_jobs, present_sentence
 from seamarkd.views.text import user_name
 from seamarkd.web.recent_faults import Fault

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from seamark.protocol.messages import Event, Failure, FailureEvent, Incident, QuorumEvent, Snapshot
+from seamarkd.common.detectors import is_planned
 from seamarkd.common.event_cursor import EventCursor
-from seamarkd.coordinator.model.accounting import is_planned
 
 KEPT = 200
 EXPLAINED = 24

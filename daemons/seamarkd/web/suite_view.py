@@ -40,10 +40,10 @@ from seamark.protocol.sockets import connect, make_socket
 from seamarkd.cli.show.events import moment, on_this_host
 from seamarkd.cli.show.status import exposed
 from seamarkd.cli.show.why import dates_of
+from seamarkd.common.jobs import ENDED
 from seamarkd.common.timeline import on_one_clock
 from seamarkd.config.addresses import connectable
 from seamarkd.config.settings import Settings
-from seamarkd.coordinator.model.job import ENDED
 from seamarkd.coordinator.storage.account_table import MOST_RECORDS, RECORDS
 from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.runtime.channel import Channel

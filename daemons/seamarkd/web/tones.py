@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Literal, TypeAlias
 
 from seamark.protocol.messages import JobStatus
-from seamarkd.coordinator.model.job import ENDED
+from seamarkd.common.jobs import ENDED
 from seamarkd.views.status import job_problem
 
 Tone: TypeAlias = Literal["bad", "warn", "good", "quiet"]

@@ -8,8 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from seamark.protocol.messages import StoreAddress
-from seamarkd.coordinator.model.job import ENDED, JobRecord
-from seamarkd.standalone_jobs import KILLED, over, run_directory_of
+from seamarkd.common.jobs import ENDED
+from seamarkd.coordinator.model.job import KILLED, JobRecord, over
+from seamarkd.standalone_jobs import run_directory_of
 from support.job_specs import job_spec
 
 SPEC = job_spec(max_restarts=0)

@@ -38,9 +38,9 @@ from seamark.protocol.messages import (
 from seamarkd.cli.show.events import Printer, sentence
 from seamarkd.cli.show.status import as_data, exposed, unfolded, without_clocks
 from seamarkd.cli.show.status_tables import draw
+from seamarkd.common.jobs import NO_PROGRESS
 from seamarkd.config.addresses import connectable, on_loopback
 from seamarkd.config.loading import load
-from seamarkd.coordinator.model.job import NO_PROGRESS
 from seamarkd.remote.errors import UnreachableError
 from seamarkd.remote.event_reader import Reader
 from seamarkd.views.status import assess, without_suite

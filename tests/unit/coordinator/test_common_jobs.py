@@ -8,8 +8,9 @@ import pytest
 
 from seamark.protocol.messages import JobStatus, NodeHello, Refused, StopJob, SubmitJob
 from seamarkd.common.effects import Send
+from seamarkd.common.jobs import LATE
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.handlers.user_requests import LATE, SCRIPT, difference
+from seamarkd.coordinator.handlers.user_requests import SCRIPT, difference
 from seamarkd.coordinator.model.job import record
 from support.job_specs import job_spec
 

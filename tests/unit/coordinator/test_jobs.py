@@ -60,13 +60,14 @@ from seamark.protocol.messages import (
 )
 from seamarkd.common.detectors import NO_RANK_WORKS
 from seamarkd.common.effects import Send
+from seamarkd.common.jobs import NO_PROGRESS
 from seamarkd.common.worker_exits import NOT_STARTED, UNKNOWN_STATUS
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.handlers.nodes import SILENT_KEPT
 from seamarkd.coordinator.handlers.user_requests import ENDED_KEPT
 from seamarkd.coordinator.model.cluster import NODE_SILENT
 from seamarkd.coordinator.model.effects import NotifyFollowers, Persist, ToLighthouse
-from seamarkd.coordinator.model.job import FRUITLESS_RESTARTS, NO_PROGRESS, STORE_LOSSES, record, status
+from seamarkd.coordinator.model.job import FRUITLESS_RESTARTS, STORE_LOSSES, record, status
 from seamarkd.coordinator.model.placement import refusal
 from support.coordinator_bench import (
     MOVED,

@@ -8,8 +8,9 @@ from typing import get_args
 import pytest
 
 from seamark.protocol.messages import JobSpec
+from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.handlers.lifecycle import TRANSITIONS, change_state
-from seamarkd.coordinator.model.job import ENDED, Job, State
+from seamarkd.coordinator.model.job import Job, State
 from seamarkd.coordinator.model.restart_limits import RestartBudget
 
 

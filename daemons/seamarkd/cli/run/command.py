@@ -36,6 +36,7 @@ from seamarkd.cli.run.torchrun_options import (
 )
 from seamarkd.cli.run.unfinished_run import unfinished_run
 from seamarkd.cli.run.workers import Counted, WorkerCount, count_workers, worker_environment
+from seamarkd.common.failure_patterns import job_patterns
 from seamarkd.config.addresses import connectable
 from seamarkd.config.default_suite import never_had_suite
 from seamarkd.config.directories import MAX_JOB_NAME, job_directory, standalone_directory
@@ -43,7 +44,6 @@ from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings, SettingsError
 from seamarkd.config.text_files import read_text
 from seamarkd.config.toml_files import read_toml
-from seamarkd.coordinator.shards.classification import job_patterns
 from seamarkd.remote.client import DaemonClient, first_request
 
 if TYPE_CHECKING:

@@ -33,7 +33,7 @@ from seamark.timers import next_beat
 from seamarkd.cli.run.job_signals import JobSignals
 from seamarkd.cli.run.nonblocking_output import in_background
 from seamarkd.cli.run.shard_progress import ShardProgress
-from seamarkd.coordinator.model.job import ENDED
+from seamarkd.common.jobs import ENDED
 from seamarkd.exit_codes import ABORTED, CONFIGURATION, FAILED, INTERRUPTED, SUCCEEDED, TERMINATED
 from seamarkd.remote.client import DaemonClient, first_request
 from seamarkd.remote.errors import RefusedError, UnreachableError

@@ -19,8 +19,7 @@ from seamark.protocol.messages import JobStatus
 from seamarkd.agent.host.log_reading import LogFile, log_files
 from seamarkd.cli.log_tail import Tail
 from seamarkd.cli.run.shown_ranks import ShownRanks
-from seamarkd.coordinator.handlers.user_requests import LATE
-from seamarkd.coordinator.model.job import ENDED
+from seamarkd.common.jobs import ENDED, LATE
 from seamarkd.views.text import printable_log_line
 
 POLL = 0.1

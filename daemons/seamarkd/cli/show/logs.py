@@ -26,9 +26,9 @@ from seamarkd.cli.log_tail import RemoteTail, Tail
 from seamarkd.cli.options import config_option
 from seamarkd.cli.show.remote_logs import OtherHosts
 from seamarkd.cli.show.why import incidents_of
+from seamarkd.common.detectors import is_planned
 from seamarkd.config.directories import job_directory
 from seamarkd.config.loading import load
-from seamarkd.coordinator.model.accounting import is_planned
 from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.views.text import printable_log_line
 

@@ -21,14 +21,15 @@ from seamark.protocol.keys import Key
 from seamark.protocol.messages import Dataset, Datasets, DatasetsRequest, ShardEntry, ShardsPage, ShardsRequest
 from seamarkd.cli.options import books_option, config_option
 from seamarkd.cli.records import copy_in, offline_records
+from seamarkd.common.jobs import ENDED
 from seamarkd.common.json_records import with_all_fields
 from seamarkd.config.addresses import connectable
 from seamarkd.config.directories import job_directory
 from seamarkd.config.loading import load
-from seamarkd.coordinator.model.job import ENDED
+from seamarkd.coordinator.model.job import over
 from seamarkd.remote.client import ANSWER_TIMEOUT, DaemonClient
 from seamarkd.remote.errors import RefusedError, UnreachableError
-from seamarkd.standalone_jobs import over, running_coordinator
+from seamarkd.standalone_jobs import running_coordinator
 from seamarkd.views.text import printable_json
 
 PAGE = 5_000

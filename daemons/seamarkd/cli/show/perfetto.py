@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from seamark.protocol.messages import Failure, Incident, Stamps
+from seamarkd.common.jobs import first_line
 from seamarkd.common.timeline import beginning, on_one_clock, segments, total
-from seamarkd.coordinator.model.job import first_line
 from seamarkd.remote.errors import CommandError
 
 PHASES = {

@@ -14,13 +14,13 @@ from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus
 from seamarkd.agent.host.leftovers import without_agents
 from seamarkd.cli.options import config_option
 from seamarkd.cli.suite.supervisor import NotRunningError, supervisor_of
+from seamarkd.common.jobs import ENDED
 from seamarkd.common.json_records import with_all_fields
 from seamarkd.config.addresses import connectable, on_loopback
 from seamarkd.config.directories import standalone_directory
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
 from seamarkd.config.shared_suite import no_permission
-from seamarkd.coordinator.model.job import ENDED
 from seamarkd.remote.client import ask, ask_both, how_to_start
 from seamarkd.standalone_jobs import ADDRESS_FILE, lighthouse_address_of, running_coordinator
 from seamarkd.views.status import NO_SUITE, Report, assess, without_suite

@@ -10,9 +10,9 @@ from typing import Self
 from seamark.protocol.messages import Event, EventBeat, FailureEvent, FollowJob, JobStatus
 from seamarkd.cli.show.events import Feed, sentence
 from seamarkd.cli.show.status_tables import Fault
+from seamarkd.common.detectors import is_planned
 from seamarkd.config.addresses import connectable
 from seamarkd.config.settings import Settings
-from seamarkd.coordinator.model.accounting import is_planned
 from seamarkd.remote.client import DaemonClient
 from seamarkd.remote.errors import UnreachableError
 from seamarkd.remote.event_reader import Reader

@@ -29,17 +29,18 @@ from seamarkd.cli.options import books_option, config_option
 from seamarkd.cli.records import copy_in, latest_in, offline_records
 from seamarkd.cli.show.perfetto import write_trace
 from seamarkd.cli.show.why_target import Target
+from seamarkd.common.jobs import ENDED
 from seamarkd.common.json_records import with_all_fields
 from seamarkd.common.timeline import on_one_clock
 from seamarkd.config.addresses import connectable
 from seamarkd.config.directories import job_directory, standalone_directory
 from seamarkd.config.loading import load
-from seamarkd.coordinator.model.job import ENDED, JobRecord
+from seamarkd.coordinator.model.job import JobRecord, over
 from seamarkd.coordinator.storage.job_copies import clock_of
 from seamarkd.coordinator.storage.reader import DatabaseReader, open_read_only
 from seamarkd.remote.client import DaemonClient
 from seamarkd.remote.errors import RefusedError, UnreachableError
-from seamarkd.standalone_jobs import over, running_coordinator
+from seamarkd.standalone_jobs import running_coordinator
 from seamarkd.views.text import printable_json
 
 ASK_TIMEOUT = 2.0

@@ -11,9 +11,9 @@ from rich.text import Text
 from seamark.protocol.messages import Failure, Incident, ShardDecision
 from seamarkd.cli.show.why_target import Target
 from seamarkd.common.detectors import LOST_NODE
+from seamarkd.common.jobs import first_line
 from seamarkd.common.timeline import Segment, beginning, cost, segments, total
 from seamarkd.common.worker_exits import CRASHES, NO_MEMORY
-from seamarkd.coordinator.model.job import first_line
 from seamarkd.views.text import date_and_time, printable, styled
 
 BAR_WIDTH = 24

@@ -17,11 +17,11 @@ from seamarkd.cli.options import config_option
 from seamarkd.cli.suite.installation import forget
 from seamarkd.cli.suite.programs import DOWN_TIMEOUT, POLL, locked_run_directory, settings_of_running
 from seamarkd.cli.suite.supervisor import NotRunningError, Program, supervisor_of
+from seamarkd.common.jobs import ENDED
 from seamarkd.common.worker_exits import PREEMPTION_GRACE
 from seamarkd.config.addresses import connectable
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings, SettingsError
-from seamarkd.coordinator.model.job import ENDED
 from seamarkd.exit_codes import CONFIGURATION, UNREACHABLE
 from seamarkd.remote.client import ANSWER_TIMEOUT, DaemonClient
 from seamarkd.remote.errors import CommandError, RefusedError, UnreachableError

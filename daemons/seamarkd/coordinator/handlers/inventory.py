@@ -33,6 +33,7 @@ from seamark.protocol.messages import (
     WorkerStarted,
 )
 from seamarkd.common.effects import Send
+from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.handlers.adoption import (
     ENDED_UNSEEN,
     SETTLE_TIME,
@@ -49,7 +50,7 @@ from seamarkd.coordinator.handlers.nodes import Nodes
 from seamarkd.coordinator.model.cluster import STOP_GRACE, Cluster
 from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
 from seamarkd.coordinator.model.gpus import uses_of
-from seamarkd.coordinator.model.job import ENDED, Job, JobRecord, status
+from seamarkd.coordinator.model.job import Job, JobRecord, status
 from seamarkd.coordinator.shards.records import SavedShards
 
 log = logging.getLogger(__name__)

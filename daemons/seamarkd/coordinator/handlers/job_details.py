@@ -6,8 +6,9 @@ from collections.abc import Collection, Mapping
 
 from seamark.protocol.messages import JobDetails, JobSpec, SlotHolder
 from seamark.shortening import listed
+from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.model.cluster import Cluster
-from seamarkd.coordinator.model.job import ENDED, Job, slots_by_node
+from seamarkd.coordinator.model.job import Job, slots_by_node
 
 HOLDERS = 8
 """Jobs in the answer, those with the most slots first."""

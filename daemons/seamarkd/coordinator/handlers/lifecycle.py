@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from seamark.failures.backoff import SHORT_LIFE, pause
 from seamark.protocol.messages import JobEnded, PrepareJob, StopWorkers, StoreAddress, StoreReady, WorkersStopped
 from seamark.shortening import listed
+from seamarkd.common.jobs import ENDED
 from seamarkd.common.worker_exits import PREEMPTION_GRACE
 from seamarkd.coordinator.handlers.job_details import in_use, out_of_use
 from seamarkd.coordinator.handlers.node_history import NodeHistory
@@ -26,7 +27,6 @@ from seamarkd.coordinator.model.cluster import NODE_SILENT, STOP_GRACE, SUSPENDE
 from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
 from seamarkd.coordinator.model.gpus import assign
 from seamarkd.coordinator.model.job import (
-    ENDED,
     Job,
     State,
     dataset_status,

@@ -25,6 +25,7 @@ from seamark.protocol.messages import (
 from seamark.shortening import without_full_stop
 from seamarkd.common.detectors import CUT_OFF, LOST_NODE, hangs_with_its_job
 from seamarkd.common.event_cursor import EventCursor
+from seamarkd.common.jobs import ENDED, first_line
 from seamarkd.coordinator.handlers.failures import Failures
 from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.node_history import NodeHistory
@@ -33,7 +34,7 @@ from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.handlers.tcp_store import TcpStores
 from seamarkd.coordinator.model.cluster import UNHEARD, Cluster
 from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
-from seamarkd.coordinator.model.job import ENDED, FRUITLESS_RESTARTS, STORE_LOSSES, Job, first_line, slots_by_node
+from seamarkd.coordinator.model.job import FRUITLESS_RESTARTS, STORE_LOSSES, Job, slots_by_node
 from seamarkd.coordinator.model.links import explained
 from seamarkd.coordinator.model.node_states import begins_fault
 

@@ -20,6 +20,7 @@ from seamark.protocol.messages import (
 )
 from seamark.shortening import listed
 from seamarkd.common.effects import Send
+from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.handlers.failures import Failures
 from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.node_history import NodeHistory
@@ -27,7 +28,7 @@ from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.handlers.tcp_store import TcpStores
 from seamarkd.coordinator.model.cluster import Cluster, Node
 from seamarkd.coordinator.model.effects import Effect
-from seamarkd.coordinator.model.job import ENDED, Job, slots_by_node
+from seamarkd.coordinator.model.job import Job, slots_by_node
 from seamarkd.coordinator.model.placement import fill
 
 SILENT_KEPT = 3_600.0

@@ -27,11 +27,13 @@ from seamark.protocol.messages import (
 )
 from seamark.runtime_config import RuntimeConfig
 from seamarkd.common.effects import Send
+from seamarkd.common.failure_patterns import Pattern, job_patterns
+from seamarkd.common.jobs import ENDED
 from seamarkd.common.worker_exits import NOT_STARTED, UNKNOWN_STATUS
 from seamarkd.coordinator.model.cluster import Node
 from seamarkd.coordinator.model.effects import Effect, persist
-from seamarkd.coordinator.model.job import ENDED, Job
-from seamarkd.coordinator.shards.classification import Evidence, Pattern, job_patterns
+from seamarkd.coordinator.model.job import Job
+from seamarkd.coordinator.shards.classification import Evidence
 from seamarkd.coordinator.shards.records import SavedDataset, SavedShards
 from seamarkd.coordinator.shards.resume import PreviousRun, highest_id, may_change, resumed_datasets
 from seamarkd.coordinator.shards.service import Answer, JobShards

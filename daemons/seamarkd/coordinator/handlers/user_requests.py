@@ -30,6 +30,7 @@ from seamark.protocol.messages import (
 )
 from seamark.shortening import shortened
 from seamarkd.common.effects import Send
+from seamarkd.common.jobs import ENDED, LATE
 from seamarkd.coordinator.handlers.job_details import details_of_all
 from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.node_history import NodeHistory
@@ -37,7 +38,7 @@ from seamarkd.coordinator.handlers.shard_requests import ShardRequests, invalid_
 from seamarkd.coordinator.model.cluster import STOP_GRACE, SUSPENDED, Cluster, Node
 from seamarkd.coordinator.model.effects import DeleteJob, Effect, LoadPreviousRun, persist
 from seamarkd.coordinator.model.gpus import GpuUses
-from seamarkd.coordinator.model.job import ENDED, Job, members, status
+from seamarkd.coordinator.model.job import Job, members, status
 from seamarkd.coordinator.model.placement import beyond_a_guest, larger_than, refusal
 from seamarkd.coordinator.model.restart_limits import RestartBudget
 from seamarkd.coordinator.shards.resume import PreviousRun, first_run, not_resumed, notice
@@ -232,8 +233,6 @@ def _latest(incidents: list[Incident]) -> list[Incident]:
     return incidents[min(first, len(incidents) - 1) :] if incidents else []
 
 
-LATE = 60.0
-"""Seconds after the end of a short job in which the command of another host may still come for its result."""
 SCRIPT = "SCRIPT or its arguments"
 OF_THE_HOST = re.compile(
     r"(node|machine|host|process)[-_]?(rank|id|index|name|ip)$|^-*(rank|host|ip)$|local[-_]?addr(ess)?$", re.IGNORECASE

@@ -20,13 +20,14 @@ from seamark.protocol.messages import (
     WorkerStarted,
 )
 from seamarkd.common.effects import Send
+from seamarkd.common.jobs import ENDED
 from seamarkd.common.worker_exits import ABORT_EXIT_CODE, NOT_STARTED
 from seamarkd.coordinator.handlers.failures import Failures
 from seamarkd.coordinator.handlers.lifecycle import Lifecycle, change_state
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.model.cluster import UNHEARD, Cluster
 from seamarkd.coordinator.model.effects import Effect, persist
-from seamarkd.coordinator.model.job import ENDED, Job, Process, has_slot
+from seamarkd.coordinator.model.job import Job, Process, has_slot
 from seamarkd.coordinator.model.notes import add_note
 from seamarkd.coordinator.model.saves import outage_note, take_report, unsaved
 from seamarkd.coordinator.shards.classification import Evidence

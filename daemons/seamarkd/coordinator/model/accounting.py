@@ -18,9 +18,10 @@ from msgspec.structs import replace
 
 from seamark.protocol.messages import Cause, Failure, FaultCost, Incident
 from seamark.shortening import shortened
-from seamarkd.common.detectors import CUT_OFF, LOST_NODE
+from seamarkd.common.detectors import is_planned
+from seamarkd.common.jobs import first_line
 from seamarkd.common.worker_exits import signal_name
-from seamarkd.coordinator.model.job import Job, first_line
+from seamarkd.coordinator.model.job import Job
 
 Doing: TypeAlias = Literal[
     "queued", "productive", "starting", "checkpointing", "repeating", "recovering", "waiting", "unclear", "blocked"
@@ -146,8 +147,6 @@ def next_midnight(began: float) -> float:
     return midnight(began + timedelta(hours=36).total_seconds())
 
 
-PLANNED = frozenset({"joined", "left", "discarded"})
-"""Causes of a restart that is no fault."""
 LONGEST_TEXT = 200
 """Characters of a cause in a record. A record with a longer one could not be read again."""
 LONGEST_SILENCE = 30.0
@@ -166,12 +165,6 @@ WORDS = {
 def is_fault(incident: Incident) -> bool:
     """Whether an incident is a fault, and not only a planned interruption."""
     return not is_planned(incident.failures[0])
-
-
-def is_planned(failure: Failure) -> bool:
-    """Whether nothing has failed. A rank that joins, or leaves a host that drains, also interrupts the others."""
-    drains = failure.cause.kind == "node" and failure.detector not in (*LOST_NODE, CUT_OFF)
-    return failure.cause.kind in PLANNED or drains
 
 
 def described(fault: FaultCost, job: Job, root: Failure) -> FaultCost:

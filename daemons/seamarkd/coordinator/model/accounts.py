@@ -25,9 +25,10 @@ from seamark.protocol.messages import (
     WorkerStarted,
 )
 from seamark.shortening import shortened
+from seamarkd.common.jobs import ENDED
 from seamarkd.common.json_records import from_json, to_json
 from seamarkd.coordinator.model.accounting import Day, Doing, TimeSheet, described, is_fault, stood_still
-from seamarkd.coordinator.model.job import ENDED, Job
+from seamarkd.coordinator.model.job import Job
 
 log = logging.getLogger(__name__)
 

@@ -11,11 +11,13 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from seamark.protocol.messages import Cause, Failure, GpuUse, Incident, Message, NodeGpus, Roster, StopWorkers
+from seamarkd.common.detectors import is_planned
 from seamarkd.common.effects import Send
+from seamarkd.common.jobs import ENDED
 from seamarkd.common.timeline import on_one_clock, segments, total
-from seamarkd.coordinator.model.accounting import is_fault, is_planned
+from seamarkd.coordinator.model.accounting import is_fault
 from seamarkd.coordinator.model.effects import Effect, NotifyFollowers, ToLighthouse
-from seamarkd.coordinator.model.job import ENDED, Job, slots_by_node
+from seamarkd.coordinator.model.job import Job, slots_by_node
 from seamarkd.coordinator.model.links import Link
 from seamarkd.coordinator.model.node_states import NO_FAULTS
 from seamarkd.metrics.reading import Histogram

@@ -12,9 +12,10 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from seamark.protocol.messages import GpuUse, JobSpec, NodeGpus, Slot
 from seamark.shortening import listed
+from seamarkd.common.jobs import ENDED
 from seamarkd.config.slots import NVIDIA_VARIABLES, is_gpu_name, named_gpus
 from seamarkd.coordinator.model.cluster import Cluster
-from seamarkd.coordinator.model.job import ENDED, Job
+from seamarkd.coordinator.model.job import Job
 
 CURE = "if a job needs no GPU, run it with an empty CUDA_VISIBLE_DEVICES; see also agent.slots (docs/nodes.md)"
 

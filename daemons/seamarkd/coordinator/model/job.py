@@ -23,6 +23,7 @@ from seamark.protocol.messages import (
     WorkerStarted,
 )
 from seamarkd.common.host_clock import HostClock
+from seamarkd.common.jobs import ENDED, NO_PROGRESS
 from seamarkd.coordinator.model.incidents import IncidentLog
 from seamarkd.coordinator.model.policy import JobHealth
 from seamarkd.coordinator.model.restart_limits import RepeatedFailures, RestartBudget, StartupFailures
@@ -32,8 +33,6 @@ from seamarkd.coordinator.shards.service import JobShards
 State = Literal[
     "PENDING", "STARTING", "RUNNING", "RESTARTING", "STOPPING", "SUCCEEDED", "FAILED", "ABORTED", "CANCELLED"
 ]
-NO_PROGRESS = "makes no progress"
-"""Start of the sentence about a job whose ranks have only waited or restarted for a while."""
 FRUITLESS_SHOWN = 3
 """Restarts without a step in between after which the sentence says so."""
 FRUITLESS_WINDOW = 300.0
@@ -42,7 +41,6 @@ STEP_REPORTED = 2.0
 """Seconds within which the agents report a step. A restart that is more recent may have followed one."""
 WAITING_LONG = 10.0
 """Seconds after which the sentence says that the ranks wait."""
-ENDED: frozenset[str] = frozenset({"SUCCEEDED", "FAILED", "ABORTED", "CANCELLED"})
 STORE_LOSSES = 10
 """Ends of a TCPStore within a minute without a ``ping()`` after which the job fails: the store can't start."""
 FRUITLESS_RESTARTS = 100
@@ -468,6 +466,10 @@ def take_store(job: Job, report: StoreReady, node: str) -> None:
     job.master_addr, job.master_port = report.master_addr, report.master_port
 
 
-def first_line(text: str) -> str:
-    """The first line of a text."""
-    return text.strip().split("\n", 1)[0]
+KILLED = "its seamark run was killed"
+"""The result of a standalone job that had not ended when its coordinator did."""
+
+
+def over(record: JobRecord, now: float) -> JobRecord:
+    """The record of a standalone job whose coordinator does not run: if the job had not ended, it has failed."""
+    return record if record.state in ENDED else replace(record, state="FAILED", result=KILLED, ended_at=now)

@@ -19,8 +19,8 @@ from msgspec import Struct, field
 
 from seamark.failures.backoff import SHORT_LIFE
 from seamark.failures.repeats import way
+from seamarkd.common.jobs import SESSION_STRIDE
 from seamarkd.common.worker_exits import exception_in
-from seamarkd.lighthouse.iteration import SESSION_STRIDE
 
 WINDOW = 3_600.0
 

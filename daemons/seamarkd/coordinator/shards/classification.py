@@ -14,33 +14,25 @@ nothing of these         exit code 1: transient; anything else: unknown
 
 from __future__ import annotations
 
-import importlib
-import math
-import re
 import signal
-from collections.abc import Iterable, Sequence
-from typing import Any, Literal
+from collections.abc import Sequence
+from typing import Literal
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from seamark.failures.cuda import says_context_lost
-from seamark.failures.kinds import KINDS, MESSAGES, Kind, is_kind
+from seamark.failures.kinds import Kind, is_kind
+from seamarkd.common.failure_patterns import (
+    DEFAULT_PATTERNS,
+    LINE_EXAMINED,
+    SHOWN,
+    Pattern,
+)
 from seamarkd.common.worker_exits import CRASHES, signal_name
 
 TEXT_EXAMINED = 4_096
 """Characters of a text that are searched: half of them at its start, half at its end."""
-LINE_EXAMINED = 200
-"""Characters that are searched at the start of each line."""
-MAX_PATTERNS = 16
-"""Patterns that a job may define."""
-MAX_REGEX = 200
-"""Characters of a job's pattern."""
-MAX_WAYS = 17.0
-"""Limits the time of a search, because Python's has no time-out: the logarithm of the number of ways through a line. It
-allows two repeats without a maximum."""
-SHOWN = 200
-"""Characters of a text that a sentence quotes."""
 
 REPORTED, FACT, EXIT, TEXT, DEFAULT = 0.95, 0.9, 0.7, 0.6, 0.3
 """Confidence in each kind of evidence. Only the order has a meaning."""
@@ -90,27 +82,6 @@ class Verdict(Struct, frozen=True):
     suspicion: Suspicion = "none"
 
 
-class Pattern(Struct, frozen=True):
-    """A line in which ``regex`` is found means ``kind``."""
-
-    regex: re.Pattern[str]
-    kind: Kind
-
-
-_DEFAULTS: tuple[tuple[str, Kind], ...] = (
-    (r"\bNVRM: Xid\b", "hardware"),
-    (r"\bGPU has fallen off the bus\b", "hardware"),
-    *MESSAGES,
-    (r"\btorch\.(cuda\.)?OutOfMemoryError\b", "oom"),
-    (r"(^|: )MemoryError\b", "oom"),
-    (r"\b_ArrayMemoryError\b", "oom"),
-    (r"^slurmstepd: error: .* DUE TO PREEMPTION\b", "spot_preemption"),
-    (r"^slurmstepd: error: .* DUE TO TIME LIMIT\b", "timeout"),
-    (r"\btorch\.distributed\.Dist\w{1,30}Error\b", "transient"),
-)
-DEFAULT_PATTERNS: tuple[Pattern, ...] = tuple(Pattern(re.compile(regex), kind) for regex, kind in _DEFAULTS)
-
-
 def classify(evidence: Evidence, patterns: Sequence[Pattern] = DEFAULT_PATTERNS) -> Verdict:
     """Finds the kind of a failure. ``patterns`` are tried in this order; see ``job_patterns``."""
     verdict = (
@@ -121,71 +92,6 @@ def classify(evidence: Evidence, patterns: Sequence[Pattern] = DEFAULT_PATTERNS)
         or _by_default(evidence)
     )
     return replace(verdict, suspicion=_suspicion(verdict, evidence))
-
-
-def job_patterns(registered: Iterable[tuple[str, str]]) -> tuple[Pattern, ...]:
-    """The patterns of a job: its own, then the default ones.
-
-    Each line is searched alone, so ``^`` and ``$`` match the ends of a line.
-
-    Raises:
-        ValueError: one line for each mistake, with the number of the pattern (from 0) and what to write instead.
-    """
-    registered = list(registered)
-    if len(registered) > MAX_PATTERNS:
-        raise ValueError(f"a job may have {MAX_PATTERNS} failure patterns, not {len(registered)}: join some with |")
-    patterns: list[Pattern] = []
-    problems: list[str] = []
-    for number, (regex, kind) in enumerate(registered):
-        at = f"failure_patterns[{number}]"
-        if not is_kind(kind):
-            problems.append(f"{at}.kind: {kind[:SHOWN]!r} is no kind of failure; there are {', '.join(KINDS)}")
-        try:
-            patterns.append(Pattern(_compiled(regex), kind))  # type: ignore[arg-type]
-        except ValueError as error:
-            problems.append(f"{at}.regex: {regex[:SHOWN]!r} {error}")
-    if problems:
-        raise ValueError("\n".join(problems))
-    return (*patterns, *DEFAULT_PATTERNS)
-
-
-def _compiled(regex: str) -> re.Pattern[str]:
-    if len(regex) > MAX_REGEX:
-        raise ValueError(f"... has {len(regex)} characters; {MAX_REGEX} are allowed")
-    try:
-        compiled = re.compile(regex)
-        tree = _parser.parse(regex)
-    except (re.error, OverflowError, RecursionError) as error:
-        raise ValueError(f"is no regular expression: {error}") from error
-    if compiled.search(""):
-        raise ValueError("matches an empty line, and so every text; write text that has to occur")
-    if _ways(tree) > MAX_WAYS:
-        raise ValueError(
-            "has so many ways through its repeats and alternatives that a search could take for ever; "
-            "write fewer of them, with limits such as [0-9]{1,9}, and none within a repeat"
-        )
-    return compiled
-
-
-_parser: Any = importlib.import_module("re._parser")
-
-
-def _ways(tree: Any) -> float:
-    """The logarithm of the largest number of ways in which a backtracking search can go through a line."""
-    total = 0.0
-    for operator, argument in tree:
-        name = str(operator)
-        if name in ("MAX_REPEAT", "MIN_REPEAT", "POSSESSIVE_REPEAT"):
-            least, most, body = argument
-            most = min(int(most), LINE_EXAMINED)
-            total += math.log2(max(1, most - least + 1)) + most * _ways(body)
-        elif name == "BRANCH":
-            branches = argument[1]
-            total += math.log2(len(branches)) + max(map(_ways, branches))
-        else:
-            parts = argument if isinstance(argument, tuple) else (argument,)
-            total += sum(_ways(part) for part in parts if isinstance(part, _parser.SubPattern))
-    return total
 
 
 def _by_report(evidence: Evidence) -> Verdict | None:

@@ -15,7 +15,8 @@ from msgspec.structs import replace
 from seamark.failures.kinds import is_kind
 from seamark.protocol.messages import LeftOut, ReportFailure, ShardDecision
 from seamark.runtime_config import RuntimeConfig
-from seamarkd.coordinator.shards.classification import Evidence, Pattern, classify
+from seamarkd.common.failure_patterns import Pattern
+from seamarkd.coordinator.shards.classification import Evidence, classify
 from seamarkd.coordinator.shards.ledger import Account, Lease, Ledger, ShardState
 from seamarkd.coordinator.shards.retry import Decision, Failure, GiveUp, Quarantine, Retry, decide
 

@@ -32,8 +32,9 @@ from seamark.protocol.messages import (
     ShardRequest,
 )
 from seamark.runtime_config import RuntimeConfig
+from seamarkd.common.failure_patterns import DEFAULT_PATTERNS, Pattern
 from seamarkd.coordinator.shards import texts
-from seamarkd.coordinator.shards.classification import DEFAULT_PATTERNS, Evidence, Pattern
+from seamarkd.coordinator.shards.classification import Evidence
 from seamarkd.coordinator.shards.failures import ShardFailures
 from seamarkd.coordinator.shards.ledger import Holder, Lease, Ledger, ShardState
 from seamarkd.coordinator.shards.records import SavedAnswer, SavedDataset, SavedShards, ShardChanges

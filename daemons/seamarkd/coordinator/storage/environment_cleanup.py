@@ -17,8 +17,9 @@ from pathlib import Path
 from msgspec import DecodeError
 from msgspec.structs import replace
 
+from seamarkd.common.jobs import ENDED
 from seamarkd.common.json_records import from_json, to_json
-from seamarkd.coordinator.model.job import ENDED, JobRecord, without_environment
+from seamarkd.coordinator.model.job import JobRecord, without_environment
 
 log = logging.getLogger(__name__)
 

@@ -18,8 +18,9 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
+from seamarkd.common.jobs import ENDED
 from seamarkd.common.json_records import from_json, to_json
-from seamarkd.coordinator.model.job import ENDED, JobRecord
+from seamarkd.coordinator.model.job import JobRecord
 from seamarkd.coordinator.storage.backups import COMPANIONS, backup_paths, remove_unfinished, sync
 from seamarkd.coordinator.storage.database_file import FileKind, file_kind, foreign_logs
 from seamarkd.coordinator.storage.head_copies import NAME_FILE, PREVIOUS, forget_name

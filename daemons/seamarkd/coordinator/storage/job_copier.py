@@ -14,8 +14,9 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.handlers.lifecycle import CopyResult
-from seamarkd.coordinator.model.job import ENDED, JobRecord
+from seamarkd.coordinator.model.job import JobRecord
 from seamarkd.coordinator.storage.job_copies import copy_path, record_in, remove_incomplete, store
 from seamarkd.coordinator.storage.store import Store
 from seamarkd.errors import DatabaseFileError

@@ -9,17 +9,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from seamark.failures.kinds import KINDS
-from seamarkd.coordinator.shards.classification import (
+from seamarkd.common.failure_patterns import (
     DEFAULT_PATTERNS,
     LINE_EXAMINED,
     MAX_PATTERNS,
     MAX_REGEX,
     SHOWN,
-    TEXT_EXAMINED,
-    Evidence,
-    classify,
     job_patterns,
 )
+from seamarkd.coordinator.shards.classification import TEXT_EXAMINED, Evidence, classify
 
 OOM_TEXT = "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 20.00 GiB."
 SPOT, OOM, TRANSIENT, TIMEOUT, HARDWARE, UNKNOWN = (

@@ -1,0 +1,19 @@
+"""Terms about jobs that the coordinator shares with the commands, the web page and the lighthouse."""
+
+from __future__ import annotations
+
+ENDED: frozenset[str] = frozenset({"SUCCEEDED", "FAILED", "ABORTED", "CANCELLED"})
+"""The states that a job never leaves."""
+NO_PROGRESS = "makes no progress"
+"""Start of the sentence about a job whose ranks have only waited or restarted for a while."""
+
+LATE = 60.0
+"""Seconds after the end of a short job in which the command of another host may still come for its result."""
+
+SESSION_STRIDE = 100
+"""Iterations reserved for the processes of one generation."""
+
+
+def first_line(text: str) -> str:
+    """The first line of a text."""
+    return text.strip().split("\n", 1)[0]
