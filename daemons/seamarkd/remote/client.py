@@ -13,11 +13,13 @@ from typing import Any, Self, TypeVar
 
 import click
 import zmq
+from msgspec.structs import replace
 
 from seamark.interfaces import each_address
 from seamark.protocol.codec import ProtocolError, Reason, UnsendableError, decode, encode
 from seamark.protocol.keys import Key
 from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus, Message, Refused, StatusRequest
+from seamark.protocol.releases import FIRST
 from seamark.protocol.sockets import connect, encrypted, make_socket, receive_with_frame, release_of
 from seamarkd.config.addresses import connectable, on_loopback
 from seamarkd.config.loading import load
@@ -28,6 +30,7 @@ from seamarkd.remote.zmtp_greeting import security_mechanism
 from seamarkd.views.text import user_name
 
 T = TypeVar("T", bound=Message)
+Status = TypeVar("Status", CoordinatorStatus, LighthouseStatus)
 REPEAT_INTERVAL = 1.0
 """Seconds until a request without an answer is sent again."""
 SEEK_TIME = 0.25
@@ -35,6 +38,8 @@ SEEK_TIME = 0.25
 WAIT_NOTICE_AFTER = 2.0
 """Seconds without an answer until the command prints that it waits."""
 ANSWER_TIMEOUT = 5.0
+STATUS_TIMEOUT = 2.0
+"""Seconds to wait for the status of a daemon. A missing answer is a result, too."""
 SEVERAL_NODES = (
     "A job on several hosts needs one suite on all of them: scripts/cluster-up.sh HOSTFILE starts it over ssh, and "
     "examples/slurm_suite.sbatch under Slurm"
@@ -194,10 +199,6 @@ def how_to_start(address: str) -> str:
     return "seamark up starts a suite" if owner == os.geteuid() else f"{user_name(owner)} starts it with seamark up"
 
 
-ASK_TIMEOUT = 2.0
-Answer = TypeVar("Answer", CoordinatorStatus, LighthouseStatus)
-
-
 def ask(settings: Settings) -> tuple[CoordinatorStatus | str, LighthouseStatus | str]:
     """The status of both daemons of the suite; in place of a missing answer, the reason."""
     return ask_both(settings.coordinator.address, settings.lighthouse.address, settings.key_for_questions())
@@ -213,13 +214,24 @@ def ask_both(
         return first.result(), second.result()
 
 
-def ask_one(address: str, answer: type[Answer], timeout: float = ASK_TIMEOUT, key: Key | None = None) -> Answer | str:
+def ask_one(
+    address: str, answer: type[Status], timeout: float = STATUS_TIMEOUT, key: Key | None = None
+) -> Status | str:
     """The status of the daemon at an address, or the reason why there is none after ``timeout`` seconds."""
     with DaemonClient(connectable(address), key) as daemon:
         try:
-            return daemon.ask(StatusRequest, answer, timeout)
+            return with_real_version(daemon.ask(StatusRequest, answer, timeout), daemon.release)
         except UnreachableError:
             advice = f": {how_to_start(address)}" if on_loopback(connectable(address)) else ""
             return f"no answer at {address} within {timeout:g} s{daemon.silence_hint or advice}"
         except (RefusedError, ProtocolError) as error:
             return f"{address}: {error}"
+
+
+def with_real_version(status: Status, release: str) -> Status:
+    """The status with the version that the daemon runs; ``release`` is the one that its connection names.
+
+    A daemon of release 0.1.0 reads its version from the disk when it is first asked, so after an upgrade it reports the
+    new one. But it is the only release that names none when it accepts a connection.
+    """
+    return status if release else replace(status, software=f"seamark {FIRST}")

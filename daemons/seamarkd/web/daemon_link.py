@@ -9,16 +9,16 @@ from typing import Any, TypeVar
 
 import zmq
 
+from seamark.protocol.codec import ProtocolError
 from seamark.protocol.keys import Key
-from seamark.protocol.messages import Message, Refused
+from seamark.protocol.messages import Message, Refused, StatusRequest
 from seamark.protocol.sockets import connect, make_socket
 from seamarkd.config.addresses import connectable
+from seamarkd.remote.client import REPEAT_INTERVAL, Status, with_real_version
 from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.runtime.channel import Channel
 
 T = TypeVar("T", bound=Message)
-REPEAT_INTERVAL = 1.0
-"""Seconds until a request without an answer is sent again."""
 
 
 class DaemonLink:
@@ -32,6 +32,8 @@ class DaemonLink:
         self._channel = Channel(socket, self._received, server=self._address)
         self._requests = itertools.count(1)
         self._waiting: dict[int, asyncio.Future[Message]] = {}
+        self._release = ""
+        """The release of the daemon that sent the last message; empty for release 0.1.0."""
 
     def close(self) -> None:
         self._channel.close()
@@ -62,7 +64,15 @@ class DaemonLink:
             del self._waiting[request]
         raise UnreachableError(f"no answer at {self._address} within {timeout:g} s")
 
+    async def status(self, answer: type[Status], timeout: float) -> Status | str:
+        """The status of the daemon, or the reason why there is none."""
+        try:
+            return with_real_version(await self.ask(StatusRequest, answer, timeout), self._release)
+        except (RefusedError, UnreachableError, ProtocolError) as error:
+            return str(error)
+
     def _received(self, _: bytes, message: Message) -> None:
+        self._release = self._channel.sender_release
         future = self._waiting.get(getattr(message, "request", 0))
         if future is not None and not future.done():
             future.set_result(message)

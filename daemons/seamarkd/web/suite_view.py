@@ -7,12 +7,11 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import zmq
 
 from seamark.interfaces import each_address
-from seamark.protocol.codec import ProtocolError
 from seamark.protocol.messages import (
     CoordinatorStatus,
     Event,
@@ -34,7 +33,6 @@ from seamark.protocol.messages import (
     ReportRequest,
     Snapshot,
     SnapshotRequest,
-    StatusRequest,
 )
 from seamark.protocol.sockets import connect, make_socket
 from seamarkd.cli.show.events import moment, on_this_host
@@ -51,7 +49,6 @@ from seamarkd.web.daemon_link import DaemonLink
 from seamarkd.web.recent_faults import Fault, RecentFaults
 from seamarkd.web.shared_answers import SharedAnswers
 
-T = TypeVar("T", bound=Message)
 FRESH = 0.9
 """Seconds for which a daemon's answer is shown. Pages are drawn again each second."""
 INCIDENTS_FRESH = 3.0
@@ -136,7 +133,7 @@ class SuiteView:
         """The status of both daemons; in place of a missing answer, the reason."""
         coordinator, lighthouse = await asyncio.gather(
             self._coordinator_status(),
-            self._answers.get("lighthouse", FRESH, partial(_status, self._lighthouse, LighthouseStatus)),
+            self._answers.get("lighthouse", FRESH, partial(self._lighthouse.status, LighthouseStatus, TIMEOUT)),
         )
         if isinstance(lighthouse, LighthouseStatus) and lighthouse.clock >= 0:
             self._offset = lighthouse.wall_clock - lighthouse.clock
@@ -144,7 +141,9 @@ class SuiteView:
         return coordinator, lighthouse
 
     async def _coordinator_status(self) -> CoordinatorStatus | str:
-        return await self._answers.get("coordinator", FRESH, partial(_status, self._coordinator, CoordinatorStatus))
+        return await self._answers.get(
+            "coordinator", FRESH, partial(self._coordinator.status, CoordinatorStatus, TIMEOUT)
+        )
 
     def latest_faults(self) -> list[Fault]:
         """The faults, newest first. Only if somebody looks at them, the coordinator is asked for their whole cause."""
@@ -273,13 +272,3 @@ class SuiteView:
     def _tell(self) -> None:
         news, self.news = self.news, asyncio.Event()
         news.set()
-
-
-Status = TypeVar("Status", CoordinatorStatus, LighthouseStatus)
-
-
-async def _status(link: DaemonLink, answer: type[Status]) -> Status | str:
-    try:
-        return await link.ask(StatusRequest, answer, TIMEOUT)
-    except (RefusedError, UnreachableError, ProtocolError) as error:
-        return str(error)

@@ -10,10 +10,12 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
+from seamark.default_addresses import own_addresses
 from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus
 from seamarkd.agent.host.leftovers import without_agents
 from seamarkd.cli.options import config_option
-from seamarkd.cli.suite.supervisor import NotRunningError, supervisor_of
+from seamarkd.cli.suite.programs import accepts_connections, running_settings
+from seamarkd.cli.suite.supervisor import NotRunningError, SupervisorRefusedError, supervisor_of
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.json_records import with_all_fields
 from seamarkd.config.addresses import connectable, on_loopback
@@ -31,6 +33,10 @@ if TYPE_CHECKING:
 REDRAW_INTERVAL = 1.0
 UNFOLDED = 100_000
 """A width in characters that no row reaches."""
+NOT_SAVED = (
+    "seamark: the settings of the running suite are not saved on this host, so commands for jobs don't find it: run "
+    "scripts/cluster-up.sh again, or seamark up --save with the suite's variables; the jobs continue"
+)
 CLOCK_FIELDS = frozenset(
     {"uptime", "beat_age", "running_for", "lateness", "dropped_ago", "refused_ago", "wall_clock", "clock"}
 )
@@ -61,7 +67,7 @@ def status(as_json: bool, watch: bool, verbose: bool, config: Path | None) -> in
       1   there is a problem: a daemon is silent, a node is silent or lost, a job waits, a rank or replica is missing
       2   neither the coordinator nor the lighthouse answers, or nothing runs here
     """
-    settings = load(config, os.environ, {})
+    settings = _of_running_suite(load(config, os.environ, {}))
     if watch:
         _watch(settings, verbose=verbose, as_json=as_json)
     coordinator, lighthouse = ask(settings)
@@ -80,6 +86,28 @@ def status(as_json: bool, watch: bool, verbose: bool, config: Path | None) -> in
         else:
             click.echo(unfolded(console, draw(report, verbose=verbose)))
     return report.code
+
+
+def _of_running_suite(settings: Settings) -> Settings:
+    """The settings of the daemons that run here, if no address is configured and they belong to a cluster.
+
+    ``cluster-up.sh`` of release 0.1.0 saved no settings: it gave them only to the daemons, as variables. ``load`` never
+    takes an address on the network from there, because a job would be sent to it. Asking for the status does no harm.
+    """
+    address = settings.coordinator.address
+    if not address.startswith("ipc://") or accepts_connections(address):
+        return settings
+    if address != own_addresses(settings.run_directory)["coordinator.address"]:
+        return settings
+    try:
+        with supervisor_of(settings) as supervisor:
+            running = running_settings(supervisor)
+    except (NotRunningError, SupervisorRefusedError):
+        return settings
+    if on_loopback(connectable(running.coordinator.address)):
+        return settings
+    click.echo(NOT_SAVED, err=True)
+    return running
 
 
 def unfolded(console: Console, report: Group) -> str:

@@ -10,11 +10,15 @@ import psutil
 
 from seamarkd.agent.host.state_directory import keep_for
 from seamarkd.cli.options import config_option
-from seamarkd.cli.suite.programs import POLL, accepts_connections, locked_run_directory, settings_of_running
+from seamarkd.cli.suite.programs import (
+    POLL,
+    accepts_connections,
+    locked_run_directory,
+    running_settings,
+    settings_of_running,
+)
 from seamarkd.cli.suite.supervisor import NotRunningError, Supervisor, supervisor_of
 from seamarkd.config.default_suite import lasting_name
-from seamarkd.config.loading import load
-from seamarkd.config.settings import Settings, SettingsError
 from seamarkd.remote.errors import CommandError
 
 HEAD_TIMEOUT = 8.0
@@ -58,19 +62,6 @@ def leave(head: str | None, config: Path | None) -> int:
                 keep_for(running.state_directory, running.node_of(instance), *names)
         click.echo(f"left the head at {former}; the workers live on")
     return 0
-
-
-def running_settings(supervisor: Supervisor) -> Settings:
-    """The settings with which the running daemons were started.
-
-    Raises:
-        NotRunningError: there are none.
-    """
-    try:
-        environ = psutil.Process(supervisor.pid()).environ()
-        return load(None, {**environ, "SUPERVISOR_ENABLED": "1"}, {"security.insecure": True})
-    except (psutil.NoSuchProcess, SettingsError) as error:
-        raise NotRunningError(str(error)) from None
 
 
 def _wait_for_end(coordinator: str) -> None:

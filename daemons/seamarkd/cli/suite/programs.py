@@ -11,11 +11,13 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
+
 import seamarkd
 from seamark.interfaces import each_address
-from seamarkd.cli.suite.supervisor import Program
+from seamarkd.cli.suite.supervisor import NotRunningError, Program, Supervisor
 from seamarkd.config.loading import load
-from seamarkd.config.settings import Settings
+from seamarkd.config.settings import Settings, SettingsError
 from seamarkd.exit_codes import CONFIGURATION, FAILED
 from seamarkd.remote.errors import CommandError
 
@@ -30,6 +32,19 @@ LOG_LINES = 10
 def settings_of_running(config: Path | None) -> Settings:
     """The settings for a suite that runs. It may have been started with ``up --insecure``, so that is accepted."""
     return load(config, os.environ, {"security.insecure": True})
+
+
+def running_settings(supervisor: Supervisor) -> Settings:
+    """The settings that the daemons of this supervisord read. Its environment may differ from this command's.
+
+    Raises:
+        NotRunningError: there are none.
+    """
+    try:
+        environ = psutil.Process(supervisor.pid()).environ()
+        return load(None, {**environ, "SUPERVISOR_ENABLED": "1"}, {"security.insecure": True})
+    except (psutil.NoSuchProcess, SettingsError) as error:
+        raise NotRunningError(str(error)) from None
 
 
 def conf_directory() -> Path:

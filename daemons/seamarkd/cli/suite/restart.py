@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -13,6 +14,7 @@ from seamarkd.cli.suite.programs import (
     accepts_connections,
     failure_of,
     locked_run_directory,
+    running_settings,
     settings_of_running,
 )
 from seamarkd.cli.suite.supervisor import NotRunningError, Program, Supervisor, supervisor_of
@@ -44,6 +46,9 @@ def restart(role: str, config: Path | None) -> int:
                 raise CommandError(f"only {owner} can restart the {role} of the shared suite")
             if not programs:
                 raise CommandError(f"this host runs no {role}")
+            # The new daemon gets supervisord's environment, which may name other addresses than this command's.
+            with suppress(NotRunningError):
+                settings = running_settings(supervisor)
             for program in programs:
                 supervisor.restart(program)
                 new = _wait_for_successor(supervisor, program, addresses_of(settings)[role])

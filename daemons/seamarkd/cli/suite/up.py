@@ -23,7 +23,6 @@ from seamarkd.cli.checks.suite_access import ADVICE, suite_access
 from seamarkd.cli.options import config_option
 from seamarkd.cli.suite.file_conflicts import foreign_files
 from seamarkd.cli.suite.installation import installed
-from seamarkd.cli.suite.leave import running_settings
 from seamarkd.cli.suite.programs import (
     DOWN_TIMEOUT,
     POLL,
@@ -31,6 +30,7 @@ from seamarkd.cli.suite.programs import (
     conf_directory,
     failure_of,
     locked_run_directory,
+    running_settings,
 )
 from seamarkd.cli.suite.supervisor import (
     SOCKET,
