@@ -10,6 +10,8 @@ from unittest import mock
 import pytest
 from hypothesis import settings
 
+from support import proofs
+
 # How long an example takes says something about the machine, not about the code.
 settings.register_profile("seamark", deadline=None)
 settings.load_profile("seamark")
@@ -25,16 +27,19 @@ pytest_plugins = ("support.postgres_server", "support.coordinator_stores", "supp
 # scripts/test-gpu.sh runs these.
 collect_ignore = ["gpu"]
 
-LONG_FORMS = (
-    "PROOFS", "KILLS", "DAEMON_KILLS", "HEAD_LOSSES", "LEDGER_KILLS", "POWER_CUTS", "REPLICA_KILLS", "REMOVALS",
-    "FAULTS", "SIZES", "SOAK", "SOAK_SECONDS",
-)  # fmt: skip
-"""Variables behind ``SEAMARK_`` that ask for a long form: docs/development.md has the commands."""
-PROVES = any(os.environ.get(f"SEAMARK_{name}") for name in LONG_FORMS)
-
+LONG_TIMEOUT = 7200
+"""Seconds for the long form of a proof that has no timeout of its own."""
 
 # Loading the tests leaves hardly any garbage, and looking for it takes a fifth of the time.
 gc.disable()
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--long", action="store_true", help="run only the proofs, at their long sizes")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    proofs.is_long = config.getoption("long")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -69,9 +74,12 @@ def pytest_collection_finish() -> None:
     gc.enable()
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Proofs run by their own command."""
-    if not PROVES:
-        for item in items:
-            if item.get_closest_marker("proof"):
-                item.add_marker(pytest.mark.skip(reason="a long proof: SEAMARK_PROOFS=1 runs it"))
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """``--long`` selects the proofs."""
+    if not proofs.is_long:
+        return
+    config.hook.pytest_deselected(items=[item for item in items if not item.get_closest_marker("proof")])
+    items[:] = [item for item in items if item.get_closest_marker("proof")]
+    for item in items:
+        if not (item.get_closest_marker("timeout") or config.getoption("timeout")):
+            item.add_marker(pytest.mark.timeout(LONG_TIMEOUT))

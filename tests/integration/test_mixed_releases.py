@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import os
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,13 +12,13 @@ import pytest
 
 import seamark
 from seamark.sharded.result_files import records
+from support.proofs import size
 from support.releases import DAEMONS, Mixed, install, mixed
 from support.standalone import Run, wait_for
 
-pytestmark = pytest.mark.suite
+pytestmark = [pytest.mark.suite, pytest.mark.proof]
 
-ALL = bool(os.environ.get("SEAMARK_RELEASES"))
-"""The proof: ``SEAMARK_RELEASES=1 scripts/test.sh --timeout 3600 -k mixed_releases``."""
+ALL = size(False, True)
 CHECKOUT = Path(__file__).parents[2] / "client"
 PARTS = (*DAEMONS, "library")
 COLLECT = """
@@ -120,7 +119,6 @@ def test_a_rank_is_killed_while_parts_are_of_the_first_release(
         ranks.finish(release if old else CHECKOUT)
 
 
-@pytest.mark.skipif(not ALL, reason="a long form: SEAMARK_RELEASES=1 runs it")
 def test_results_are_whole_while_daemons_are_replaced_by_those_of_the_first_release(
     release: Path, tmp_path: Path
 ) -> None:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from support.proofs import size
 from support.releases import install, mixed
 from support.standalone import Run, standalone
 
@@ -56,7 +56,8 @@ def test_the_other_parts_are_worked_on_and_the_first_is_not_again(tmp_path: Path
 
 
 @pytest.mark.suite
-@pytest.mark.parametrize("old", ["coordinator", "agent"] if os.environ.get("SEAMARK_RELEASES") else ["coordinator"])
+@pytest.mark.proof
+@pytest.mark.parametrize("old", size(["coordinator"], ["coordinator", "agent"]))
 def test_with_a_daemon_of_the_first_release_the_first_part_is_done_again(old: str, tmp_path: Path) -> None:
     with mixed(tmp_path / "s", install(tmp_path / "release"), [old]) as made:
         run = Run(tmp_path, *OPTIONS, env=made.env, name="parts", **given(tmp_path))

@@ -18,7 +18,7 @@ from support.standalone import TRAINING, Run, wait_for
 pytestmark = [
     pytest.mark.suite,
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for a network with the release's own ports"),
-    pytest.mark.skipif(not os.environ.get("SEAMARK_RELEASES"), reason="a long form: SEAMARK_RELEASES=1 runs it"),
+    pytest.mark.proof,
 ]
 
 CHECKOUT = Path(__file__).parents[2]
