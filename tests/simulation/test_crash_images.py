@@ -6,6 +6,7 @@ what a disk may hold after a cut are built from it (``power_cut.py``), and each 
 
 from __future__ import annotations
 
+import fnmatch
 import logging
 import os
 import random
@@ -20,6 +21,7 @@ import pytest
 from worlds.power_cut import Create, Event, Note, Rename, Sync, SyncDirectory, Write, image
 from worlds.recorder import Recorder, library, recording
 
+from seamark._base.files import UNFINISHED
 from seamark.protocol.messages import Dataset, Incident, ShardAnswer, ShardDecision, StoreAddress
 from seamarkd.coordinator.model.effects import Persist
 from seamarkd.coordinator.model.job import JobRecord
@@ -38,6 +40,8 @@ SEED = int(os.environ.get("SEAMARK_SEED", "0"))
 PLANTED_IMAGES = 150
 """So many at most until a planted defect has to be found."""
 NAME = "m.db"
+NEW_EPOCH = f"{UNFINISHED}*"
+"""The temporary name of the epoch's file. No other file of a recording has a random name."""
 DATASET = 7
 SHARDS = 400
 BATCHES = 170
@@ -227,7 +231,7 @@ def test_what_is_recorded_is_the_whole_of_it(recordings: list[Recording]) -> Non
     assert [event.new for event in events if isinstance(event, Rename)].count(
         backups.backup_paths(Path(NAME))[0].name
     ) == 4
-    assert synced.count("m.epoch.tmp") == 2
+    assert len(fnmatch.filter(synced, NEW_EPOCH)) == 2
 
 
 # --- planted defects ---------------------------------------------------------------------------------------
@@ -240,9 +244,9 @@ def test_a_manifest_that_syncs_less_is_found(tmp_path: Path, level: str) -> None
         check(recorded, PLANTED_IMAGES)
 
 
-def of(name: str) -> Callable[[Event, dict[int, str]], bool]:
-    """Whether an event is a sync of a file that had this name when it was made."""
-    return lambda event, names: isinstance(event, Sync) and names[event.file] == name
+def of(pattern: str) -> Callable[[Event, dict[int, str]], bool]:
+    """Whether an event is a sync of a file that had such a name when it was made."""
+    return lambda event, names: isinstance(event, Sync) and fnmatch.fnmatch(names[event.file], pattern)
 
 
 @pytest.mark.parametrize(
@@ -250,7 +254,7 @@ def of(name: str) -> Callable[[Event, dict[int, str]], bool]:
     [
         pytest.param(of(f"{NAME}-wal"), 0, "were acknowledged", id="the log's"),
         pytest.param(of(NAME), 0, "had to take the place", id="the database's, before its log is begun anew"),
-        pytest.param(of("m.epoch.tmp"), 1, "m.epoch has ''", id="the epoch's"),
+        pytest.param(of(NEW_EPOCH), 1, "m.epoch has ''", id="the epoch's"),
         pytest.param(of(f"{NAME}.backup-new"), 0, "the copy holds|no intact copy", id="a copy's"),
         pytest.param(lambda event, names: isinstance(event, SyncDirectory), 1, "acknowledged", id="the directory's"),
     ],

@@ -11,6 +11,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Literal
 
+from seamark._base.files import fsync as fsync
+from seamark._base.files import move as move
 from seamark.checkpointing.marks import CheckpointError
 
 PAUSE = 0.01
@@ -50,30 +52,6 @@ def steps(names: list[str], suffix: str) -> set[int]:
     return {int(match[1]) for name in names if (match := pattern.fullmatch(name))}
 
 
-def move(old: Path, new: Path) -> None:
-    """Rename a file without replacing another one.
-
-    Raises:
-        FileExistsError: another file has the new name.
-    """
-    try:
-        # rename(2) replaces files, and network file systems refuse renameat2(2) with RENAME_NOREPLACE.
-        os.link(old, new)
-    except FileExistsError:
-        # It may be the same file: NFS can repeat a request whose answer was lost, or a process was killed between the
-        # two calls.
-        if not os.path.samestat(os.lstat(old), os.lstat(new)):
-            raise
-    except OSError:
-        # Some file systems have no hard links, and each reports that by another error. Any other problem also stops a
-        # rename.
-        if os.path.lexists(new):
-            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(new)) from None
-        os.rename(old, new)
-        return
-    os.unlink(old)
-
-
 def make_directory(folder: Path) -> None:
     """Create a directory and its missing parents, each on disk before anything is created in it."""
     if folder.is_dir():
@@ -81,15 +59,6 @@ def make_directory(folder: Path) -> None:
     make_directory(folder.parent)
     folder.mkdir(exist_ok=True)
     fsync(folder.parent)
-
-
-def fsync(path: Path) -> None:
-    """Write a file's content or a directory's names to disk."""
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def lock(descriptor: int, *, shared: bool = False) -> Claim:

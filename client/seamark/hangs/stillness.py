@@ -18,6 +18,7 @@ import threading
 import time
 from pathlib import Path
 
+from seamark._base.proc import stat_fields
 from seamark.hangs.frames import Places, places_in_backward
 from seamark.hangs.thread_times import spent, thread_times
 
@@ -64,7 +65,7 @@ class Stillness:
 
     def _fields(self) -> list[str]:
         """From proc_pid_stat(5): 0 is the state, 7 and 9 count page faults, 11 and 12 ticks of the processor."""
-        return self._stat.read_text().rpartition(")")[2].split()
+        return stat_fields(self._stat)
 
     def lasted(self, handled: int) -> float:
         """Seconds that the process has been asleep at every look; 0 at the first look and after a sign of life."""

@@ -12,7 +12,6 @@ import logging
 import os
 import secrets
 import stat
-import tempfile
 import time
 import tomllib
 from collections.abc import Iterable, Mapping
@@ -21,6 +20,7 @@ from typing import Annotated
 
 import msgspec
 
+from seamark._base import files
 from seamark.environment import SECURITY_KEYS
 from seamark.protocol.authority import KeyRole, Receiver, Refusal, refusal
 from seamark.protocol.messages import Message
@@ -81,18 +81,12 @@ def write(directory: Path, key: Key) -> bool:
         OSError: the directory can't be written.
     """
     lines = [f'{name} = "{value}"\n' for name, value in msgspec.structs.asdict(key).items()]
-    handle, temporary = tempfile.mkstemp(dir=directory, prefix=".new-")  # mode 0600
+    warning = "# A key of a Seamark suite. Keep it secret: everybody who has it can act in its name.\n"
+    content = "".join([warning, *lines]).encode()
     try:
-        with os.fdopen(handle, "w", encoding="utf-8") as file:
-            file.write("# A key of a Seamark suite. Keep it secret: everybody who has it can act in its name.\n")
-            file.writelines(lines)
-            file.flush()
-            os.fsync(file.fileno())
-        os.link(temporary, directory / f"{key.name}{KEY}")
+        files.write(directory / f"{key.name}{KEY}", content, mode=files.PRIVATE, sync="content", replace=False)
     except FileExistsError:
         return False
-    finally:
-        os.unlink(temporary)
     return True
 
 

@@ -9,8 +9,8 @@ import mmap
 import multiprocessing
 import os
 import weakref
-from pathlib import Path
 
+from seamark._base.proc import stat_fields
 from seamark.canaries import worker_page
 from seamark.environment import WorkerEnvironment
 from seamark.hangs.stacks import offer_stacks
@@ -80,7 +80,7 @@ loaders: LoaderMemory | None = None
 def _has_ended(pid: int) -> bool:
     """Also while the process is ending: the DataLoader may see its sockets close before its exit is reported."""
     try:
-        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+        fields = stat_fields(f"/proc/{pid}/stat")
     except OSError:
         return True
     return bool(int(fields[6]) & _PF_EXITING)

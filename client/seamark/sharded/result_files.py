@@ -22,14 +22,14 @@ from typing import Any, NamedTuple
 import msgspec
 import numpy as np
 
-from seamark.checkpointing.files import fsync, make_directory, move
+from seamark._base.files import UNFINISHED, fsync
+from seamark._base.files import write as write
+from seamark.checkpointing.files import make_directory
 from seamark.protocol.messages import Dataset
 
 DESCRIPTION = "seamark.json"
 ACCEPTED = "seamark.accepted"
 SUFFIX = ".results"
-UNFINISHED = ".seamark-"
-"""The beginning of the temporary name of a file that is being written."""
 OPEN_FILES = 100
 MAGIC = b"SMR1"
 ARRAY = 1
@@ -104,27 +104,6 @@ def description(directory: Path) -> Dataset | None:
 
 def _described(spec: Dataset | None) -> str:
     return "unknown" if spec is None else f"{spec.name} (size {spec.size}, shard_size {spec.shard_size})"
-
-
-def write(path: Path, data: bytes, *, replace: bool = True) -> None:
-    """Write a file that is complete and on disk before it gets its name.
-
-    Raises:
-        FileExistsError: the file exists, and ``replace`` is False.
-    """
-    unfinished = path.with_name(f"{UNFINISHED}{secrets.token_hex(8)}")
-    try:
-        with unfinished.open("xb") as file:
-            file.write(data)
-            file.flush()
-            os.fsync(file.fileno())
-        if replace:
-            unfinished.replace(path)
-        else:
-            move(unfinished, path)
-        fsync(path.parent)
-    finally:
-        unfinished.unlink(missing_ok=True)
 
 
 class ResultFile:

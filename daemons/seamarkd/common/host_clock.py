@@ -11,6 +11,8 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from seamark._base.proc import stat_fields
+
 
 class HostClock(Struct, frozen=True):
     """The monotonic clock of one boot of a host."""
@@ -32,6 +34,6 @@ def this_clock() -> HostClock:
 def boot_id(proc: Path = Path("/proc")) -> str:
     """A text that changes with each start of the kernel or the container; ``proc`` is the process file system."""
     kernel = (proc / "sys/kernel/random/boot_id").read_text().strip()
-    first = (proc / "1/stat").read_text().rpartition(")")[2].split()
+    first = stat_fields(proc / "1/stat")
     # Field 22 of proc_pid_stat(5): the start time of process 1, in clock ticks.
     return f"{kernel} {os.readlink(proc / 'self/ns/pid')} {first[19]}"

@@ -5,13 +5,11 @@ A higher epoch tells peers that the daemon is a new process. Ids that contain th
 
 from __future__ import annotations
 
-import os
 import re
 import time
-from itertools import count
 from pathlib import Path
 
-from seamark.checkpointing.files import fsync
+from seamark._base.files import PRIVATE, write
 from seamarkd.errors import StateError
 
 CONTENT = re.compile(rb"\s*0*([1-9][0-9]{0,6})\s*")
@@ -54,7 +52,7 @@ def write_epoch(path: Path, epoch: int) -> None:
         EpochError: the file can't be written.
     """
     try:
-        _replace(path, f"{epoch}\n")
+        write(path, f"{epoch}\n".encode(), mode=PRIVATE)
     except OSError as error:
         raise EpochError(f"can't write {path}: {error.strerror}") from error
 
@@ -93,29 +91,3 @@ def _after_lost_file() -> int:
     Peers ignore a daemon with a lower epoch than they know.
     """
     return max(0, int(time.time()) - YEAR_2020) // TEN_MINUTES
-
-
-def _replace(path: Path, text: str) -> None:
-    # In any other order, a power failure could restore the old number.
-    fd, temporary = _new_file(path.with_name(path.name + ".tmp"))
-    try:
-        try:
-            os.write(fd, text.encode())
-            os.fsync(fd)
-        finally:
-            os.close(fd)
-        os.rename(temporary, path)
-    except OSError:
-        temporary.unlink()
-        raise
-    fsync(path.parent)
-
-
-def _new_file(path: Path) -> tuple[int, Path]:
-    """Creates a file with this name, or with a number after it: an existing file may be another program's."""
-    for number in count(1):
-        try:
-            return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), path
-        except FileExistsError:
-            path = path.with_suffix(f".tmp{number}")
-    raise AssertionError("the numbers have no end")

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import secrets
-import tempfile
 from contextlib import suppress
 from pathlib import Path
 
+from seamark._base.files import PRIVATE, write
 from seamarkd.errors import StateError
 
 NAME = "web.token"
@@ -37,11 +36,5 @@ def read_token(state: Path) -> str:
 
 def _make(path: Path) -> None:
     """Writes a new token. Of two processes that do so at the same time, the first one's stays."""
-    handle, temporary = tempfile.mkstemp(dir=path.parent, prefix=".new-")  # mode 0600
-    try:
-        with os.fdopen(handle, "w") as file:
-            file.write(secrets.token_urlsafe(32) + "\n")
-        with suppress(FileExistsError):
-            os.link(temporary, path)
-    finally:
-        os.unlink(temporary)
+    with suppress(FileExistsError):
+        write(path, f"{secrets.token_urlsafe(32)}\n".encode(), mode=PRIVATE, sync="content", replace=False)

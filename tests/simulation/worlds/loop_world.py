@@ -35,7 +35,7 @@ from seamark.protocol.messages import (
     ShardsPage,
 )
 from seamark.runtime_config import RuntimeConfig
-from seamark.sharded import leases, result_files, results
+from seamark.sharded import leases, results
 from seamark.sharding import Line
 from seamarkd.coordinator.handlers.shard_requests import IdGenerator
 from seamarkd.coordinator.shards.classification import Evidence
@@ -219,7 +219,7 @@ class LoopWorld:
         """By whom, which sample and its result."""
         patch.setattr(results, "_finished", {})
         patch.setattr(leases, "time", SimpleNamespace(monotonic=lambda: self.now))
-        patch.setattr(result_files, "fsync", lambda path: None)
+        patch.setattr(os, "fsync", lambda descriptor: None)
         patch.setattr(os, "fdatasync", lambda descriptor: None)
         self._write = os.pwrite
         patch.setattr(os, "pwrite", self.write)

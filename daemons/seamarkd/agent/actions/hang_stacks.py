@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, NamedTuple
 
+from seamark._base.proc import stat_fields
 from seamark.hangs.callstack import collective, dumped_threads, in_users_code
 from seamark.progress import Phase, ProgressPage
 from seamark.protocol.messages import RANKS, Cause, Failure, FailureEvent, Stamps, Timeline, Whereabouts
@@ -274,8 +275,7 @@ STATES = {
 
 def _state(pid: int) -> str:
     try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            return file.read().rpartition(b")")[2].split()[0].decode()
+        return stat_fields(f"/proc/{pid}/stat")[0]
     except OSError:
         return "Z"
 

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import logging
 import os
-import secrets
 from collections.abc import Iterable
 from pathlib import Path
+
+from seamark._base.files import write
 
 log = logging.getLogger(__name__)
 
@@ -31,9 +32,7 @@ def record_log_directory(jobs_directory: Path, job: str, log_dir: str) -> None:
             os.utime(record)
             return
         record.parent.mkdir(parents=True, exist_ok=True)
-        temporary = record.with_name(f"{RECORD}.{secrets.token_hex(4)}")
-        temporary.write_bytes(text)
-        temporary.rename(record)
+        write(record, text, sync="nothing")
     except OSError as error:
         log.warning("job %s: `seamark logs` will not find its logs in %s: %s", job, log_dir, error)
 

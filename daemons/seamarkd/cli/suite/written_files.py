@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import hashlib
 import os
-import tempfile
 from pathlib import Path
 
+from seamark._base import files
 from seamark.passwords import without_passwords
 
 MARK = "# Written by seamark up, which replaces this file unless somebody changes it. Checksum: "
@@ -27,7 +27,7 @@ def marked(text: str) -> str:
 def is_unchanged(path: Path) -> bool:
     """Whether Seamark wrote this file, and it has not been changed since."""
     try:
-        content = path.read_text()
+        content = path.read_text("utf-8")
     except (OSError, UnicodeDecodeError):
         return False
     return content == marked(content.partition("\n")[2])
@@ -42,17 +42,8 @@ def write(path: Path, text: str) -> bool:
     if os.path.lexists(path) and not is_unchanged(path):
         return False
     path.parent.mkdir(parents=True, exist_ok=True)
-    handle, temporary = tempfile.mkstemp(dir=path.parent, prefix=".new-")
-    try:
-        with os.fdopen(handle, "w") as file:
-            file.write(marked(text))
-            file.flush()
-            os.fchmod(handle, 0o644 if without_passwords(text) == text else 0o600)
-            os.fsync(handle)
-        os.replace(temporary, path)
-    except BaseException:
-        os.unlink(temporary)
-        raise
+    mode = 0o644 if without_passwords(text) == text else files.PRIVATE
+    files.write(path, marked(text).encode(), mode=mode, sync="content")
     return True
 
 

@@ -14,6 +14,7 @@ from contextlib import closing
 from itertools import count, islice, pairwise
 from pathlib import Path
 
+from seamark._base.files import fsync, write
 from seamarkd.coordinator.storage.database_file import HEAD_SIZE, is_seamarks
 
 KEPT = 2
@@ -49,7 +50,7 @@ def make_backup(connection: sqlite3.Connection, path: Path, *, replace_older: bo
     remove_unfinished(fresh)
     try:
         connection.execute("VACUUM INTO ?", (str(fresh),))
-        sync(fresh)
+        fsync(fresh)
     except BaseException:
         fresh.unlink(missing_ok=True)
         raise
@@ -60,10 +61,8 @@ def make_backup(connection: sqlite3.Connection, path: Path, *, replace_older: bo
     fresh.rename(found[0])
     for older in found[1:] if replace_older else ():
         if older.exists():
-            fresh.write_bytes(found[0].read_bytes())
-            sync(fresh)
-            fresh.rename(older)
-    sync(path.parent)
+            write(older, found[0], sync="content", unfinished=fresh)
+    fsync(path.parent)
 
 
 def remove_unfinished(copy: Path) -> None:
@@ -96,10 +95,7 @@ def restore(path: Path, why: str) -> str:
         part = path.with_name(path.name + companion)
         if part.exists():
             part.rename(damaged.with_name(damaged.name + companion))
-    fresh.write_bytes(whole.read_bytes())
-    sync(fresh)
-    fresh.rename(path)
-    sync(path.parent)
+    write(path, whole, unfinished=fresh)
     kept = f", and was moved to {damaged.name}" if damaged.exists() else ""
     return f"{path} {why}{kept}; the copy {whole.name} takes its place: later changes are lost"
 
@@ -122,12 +118,3 @@ def _is_intact(copy: Path) -> bool:
             return bool(connection.execute("PRAGMA integrity_check").fetchone() == ("ok",))
     except sqlite3.Error:
         return False
-
-
-def sync(path: Path) -> None:
-    """Makes a file or a directory durable."""
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)

@@ -11,7 +11,6 @@ from __future__ import annotations
 import os
 import re
 import secrets
-import shutil
 import socket
 import sys
 from contextlib import suppress
@@ -19,7 +18,8 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote
 
-from seamarkd.coordinator.storage.backups import remove_unfinished, sync
+from seamark._base import files
+from seamarkd.coordinator.storage.backups import remove_unfinished
 from seamarkd.coordinator.storage.database_file import is_seamarks
 from seamarkd.coordinator.storage.environment_cleanup import environments_in, has_old_environment
 
@@ -61,10 +61,7 @@ def own_name(path: Path) -> str:
     if name := known_name(path):
         return name
     name = f"{quote(socket.gethostname(), safe='')[:60]}-{secrets.token_hex(4)}"
-    unfinished = path.with_name(f"{path.name}.tmp")
-    unfinished.write_text(f"{name}\n")
-    sync(unfinished)
-    unfinished.rename(path)
+    files.write(path, f"{name}\n".encode(), sync="content")
     return name
 
 
@@ -105,33 +102,21 @@ def write(backup: Path, directory: Path, name: str) -> None:
     for path in (copies.newest, copies.previous):
         if os.path.lexists(path) and not is_seamarks(path):
             raise FileExistsError(f"{path} is not Seamark's: move it away")
-    _write(backup, copies.unfinished)
+    _create(copies.unfinished, backup)
     if copies.newest.exists():
         copies.newest.rename(copies.previous)
     copies.unfinished.rename(copies.newest)
     if has_old_environment(copies.previous, environments_in(backup)):
-        _write(backup, copies.unfinished)
+        _create(copies.unfinished, backup)
         copies.unfinished.rename(copies.previous)
     with suppress(OSError):  # some networked file systems can't sync a directory
-        sync(directory)
+        files.fsync(directory)
 
 
-def _write(source: Path, target: Path) -> None:
-    remove_unfinished(target)
-    try:
-        with source.open("rb") as original, open(target, "xb", opener=_private) as file:
-            shutil.copyfileobj(original, file, 1 << 20)
-            file.flush()
-            os.fsync(file.fileno())
-    except BaseException:
-        with suppress(OSError):
-            target.unlink(missing_ok=True)
-        raise
-
-
-def _private(path: str, flags: int) -> int:
-    """Opens a file for its owner only: the environments of jobs may have secrets."""
-    return os.open(path, flags, 0o600)
+def _create(copy: Path, backup: Path) -> None:
+    remove_unfinished(copy)
+    # Only the owner may read a copy, because the environments of jobs may have secrets.
+    files.create(copy, backup, mode=files.PRIVATE)
 
 
 def main(backup: str, directory: str, name: str) -> int:

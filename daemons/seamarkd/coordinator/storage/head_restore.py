@@ -18,10 +18,11 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
+from seamark._base.files import fsync
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.json_records import from_json, to_json
 from seamarkd.coordinator.model.job import JobRecord
-from seamarkd.coordinator.storage.backups import COMPANIONS, backup_paths, remove_unfinished, sync
+from seamarkd.coordinator.storage.backups import COMPANIONS, backup_paths, remove_unfinished
 from seamarkd.coordinator.storage.database_file import FileKind, file_kind, foreign_logs
 from seamarkd.coordinator.storage.head_copies import NAME_FILE, PREVIOUS, forget_name
 from seamarkd.coordinator.storage.job_copies import adopt, clock_of, copy_path, record_in
@@ -66,7 +67,7 @@ def restore(copy: Path, state: Path) -> Restored:
     _remove(fresh)
     try:
         restored, epoch = prepare_copy(copy, fresh)
-        sync(fresh)
+        fsync(fresh)
         # The old head may still have its copies under the same name.
         forget_name(path.with_suffix(NAME_FILE))
         # If this is interrupted, no database is in place with epochs that are too low.
@@ -75,7 +76,7 @@ def restore(copy: Path, state: Path) -> Restored:
         path.with_suffix(RESTORED).write_text(f"{epoch}\n")
         _remove(path, *backup_paths(path))
         fresh.rename(path)
-        sync(state)
+        fsync(state)
     finally:
         with suppress(OSError):
             _remove(fresh)

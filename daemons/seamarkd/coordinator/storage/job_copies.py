@@ -8,7 +8,6 @@ is complete there. Each run lists the runs that it continues. So if two runs wri
 from __future__ import annotations
 
 import os
-import shutil
 import sqlite3
 import tempfile
 import time
@@ -18,6 +17,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from seamark._base.files import PRIVATE, fsync, write
 from seamarkd.common.json_records import to_json
 from seamarkd.coordinator.model.job import JobRecord, without_environment
 from seamarkd.coordinator.storage import backups
@@ -180,11 +180,6 @@ def clock_of(copy: Path, record: JobRecord) -> float:
     return record.copied_at + max(0.0, time.time() - copy.stat().st_mtime)
 
 
-def _private(path: str, flags: int) -> int:
-    """Opens a file for its owner only: the copy has the script's arguments and lines of its log."""
-    return os.open(path, flags, 0o600)
-
-
 def store(local: Path, directory: str, record: JobRecord) -> bool:
     """Writes a copy to the storage. It gets its name only when it is complete and durable.
 
@@ -197,19 +192,10 @@ def store(local: Path, directory: str, record: JobRecord) -> bool:
     target = copy_path(directory, record.spec.name)
     if not may_replace(record, record_in(target, record.spec.name)):
         return False
-    fresh = target.with_name(f"{target.name}.{record.submission}.new")
-    try:
-        with local.open("rb") as source, open(fresh, "wb", opener=_private) as file:
-            shutil.copyfileobj(source, file, 1 << 20)
-            file.flush()
-            os.fsync(file.fileno())
-        fresh.rename(target)
-    except BaseException:
-        with suppress(OSError):
-            fresh.unlink(missing_ok=True)
-        raise
+    # Only the owner may read the copy, because it has the script's arguments and lines of its log.
+    write(target, local, mode=PRIVATE, sync="content", unfinished=_unfinished(target, record.submission))
     with suppress(OSError):  # some networked file systems can't sync a directory
-        backups.sync(target.parent)
+        fsync(target.parent)
     return True
 
 
@@ -218,4 +204,8 @@ def remove_incomplete(directory: str, record: JobRecord) -> None:
     target = copy_path(directory, record.spec.name)
     for run in record.previous_runs:
         with suppress(OSError):
-            target.with_name(f"{target.name}.{run}.new").unlink(missing_ok=True)
+            _unfinished(target, run).unlink(missing_ok=True)
+
+
+def _unfinished(copy: Path, submission: str) -> Path:
+    return copy.with_name(f"{copy.name}.{submission}.new")

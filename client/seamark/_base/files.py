@@ -1,0 +1,123 @@
+"""Writes and renames files so that no reader ever sees half of one, also after a kill or a power loss."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Literal
+
+UNFINISHED = ".seamark-"
+"""The beginning of the temporary name of a file that is being written."""
+PRIVATE = 0o600
+"""The mode of a file that only its owner may read."""
+BLOCK = 1 << 20
+
+
+def write(
+    path: Path,
+    content: bytes | Path,
+    *,
+    mode: int | None = None,
+    sync: Literal["all", "content", "nothing"] = "all",
+    replace: bool = True,
+    unfinished: Path | None = None,
+) -> None:
+    """Write a file that is complete before it gets its name. After an error, no temporary file is left.
+
+    Args:
+        path: the file.
+        content: the bytes, or a file to copy.
+        mode: the permissions, which the umask does not reduce. By default, the umask decides.
+        sync: what is on disk when this returns. With "content", a power loss may bring back the old file, but never
+            an incomplete one. "all" also syncs the directory, which some network file systems refuse.
+        replace: whether an existing file is replaced.
+        unfinished: the temporary name, by default a random one. A file of this name is taken for the remains of a
+            killed writer, and is removed.
+
+    Raises:
+        FileExistsError: the file exists, and ``replace`` is False.
+    """
+    if unfinished is None:
+        unfinished = path.with_name(f"{UNFINISHED}{os.urandom(8).hex()}")
+    else:
+        unfinished.unlink(missing_ok=True)
+    create(unfinished, content, mode=mode, sync=sync != "nothing")
+    try:
+        (os.rename if replace else move)(unfinished, path)
+    except BaseException:
+        with suppress(OSError):
+            unfinished.unlink()
+        raise
+    if sync == "all":
+        fsync(path.parent)
+
+
+def create(path: Path, content: bytes | Path, *, mode: int | None = None, sync: bool = True) -> None:
+    """The first half of ``write``, for a caller that renames the file itself. After an error, the file is removed.
+
+    Raises:
+        FileExistsError: the file exists, and is unchanged.
+    """
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666 if mode is None else mode)
+    try:
+        try:
+            # Some network file systems refuse chmod(2), so it is called only if the umask has removed a permission.
+            if mode is not None and mode & ~os.fstat(descriptor).st_mode:
+                os.fchmod(descriptor, mode)
+            for block in _blocks(content):
+                written = 0
+                while written < len(block):
+                    written += os.write(descriptor, block[written:])
+            if sync:
+                os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+    except BaseException:
+        with suppress(OSError):
+            path.unlink()
+        raise
+
+
+def _blocks(content: bytes | Path) -> Iterator[bytes]:
+    if isinstance(content, Path):
+        with content.open("rb") as file:
+            while block := file.read(BLOCK):
+                yield block
+    else:
+        yield content
+
+
+def move(old: Path, new: Path) -> None:
+    """Rename a file without replacing another one.
+
+    Raises:
+        FileExistsError: another file has the new name.
+    """
+    try:
+        # rename(2) replaces files, and network file systems refuse renameat2(2) with RENAME_NOREPLACE.
+        os.link(old, new)
+    except FileExistsError:
+        # It may be the same file: NFS can repeat a request whose answer was lost, or a process was killed between the
+        # two calls.
+        if not os.path.samestat(os.lstat(old), os.lstat(new)):
+            raise
+    except OSError:
+        # Some file systems have no hard links, and each reports that by another error. Any other problem also stops a
+        # rename.
+        if os.path.lexists(new):
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(new)) from None
+        os.rename(old, new)
+        return
+    os.unlink(old)
+
+
+def fsync(path: Path) -> None:
+    """Write a file's content or a directory's names to disk."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,12 @@
+"""Reads what psutil does not offer of /proc/PID/stat: the state of a thread, the kernel's flags, and raw ticks."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+
+def stat_fields(path: str | Path) -> list[str]:
+    """The fields of a ``stat`` file after the name: index 0 is the state, which is field 3 in proc_pid_stat(5)."""
+    # The name may have spaces and parentheses, and the kernel may have cut it in the middle of a character.
+    with open(path, "rb") as file:
+        return file.read().rpartition(b")")[2].decode().split()
