@@ -1,4 +1,10 @@
-"""The lighthouse: membership, quorum, failure broadcast."""
+"""The lighthouse: membership, quorum, failure broadcast.
+
+``shell`` has the sockets, and ``core`` passes each message to pure rules. ``nodes`` and ``suspicion`` say when a silent
+node is lost. The ranks of a job are a ``group``: ``quorum`` decides whether they may begin an iteration, and
+``group_failures`` which of their failures are published. ``replicas`` does both for replica groups. ``recovery`` is
+what a restarted lighthouse waits for.
+"""
 
 from __future__ import annotations
 

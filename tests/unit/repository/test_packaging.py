@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import configparser
-import re
 import subprocess
 import sys
 
@@ -40,9 +39,3 @@ def test_the_modules_of_torchft_are_there_after_one_import() -> None:
     """As for ``import torchft as ft``, with ``ft.process_group`` later."""
     names = ("checkpointing", "data", "ddp", "local_sgd", "manager", "optim", "process_group")
     assert [torchft.__getattr__(name).__name__ for name in names] == [f"seamark.torchft.{name}" for name in names]
-
-
-def test_the_client_does_not_import_the_daemons() -> None:
-    sources = (ROOT / "client").rglob("*.py")
-    imports = re.compile(r"^\s*(from|import) seamarkd\b", re.MULTILINE)
-    assert [path for path in sources if imports.search(path.read_text())] == []

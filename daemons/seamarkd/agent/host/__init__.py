@@ -1,1 +1,5 @@
-"""What an agent keeps and checks on its host: files, logs, health, processors."""
+"""What an agent keeps and checks on its host: files, logs, health, processors.
+
+``state_directory`` has the records for the next agent, and ``leftovers`` finds processes without a record.
+``availability`` says whether the node takes workers, ``binding`` and ``gpus`` what a rank gets of it.
+"""

@@ -1,1 +1,5 @@
-"""What an agent decides: pure rules, without sockets, processes and clocks."""
+"""What an agent decides: pure rules, without sockets, processes and clocks.
+
+``core`` takes each message, and returns ``effects``. ``workers`` decides which worker starts, ends or is replaced,
+``hang`` when one hangs, and ``reports`` repeats what the other daemons have not acknowledged.
+"""

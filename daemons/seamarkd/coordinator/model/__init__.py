@@ -1,0 +1,7 @@
+"""The coordinator's state, and the pure rules about it.
+
+The state is in ``cluster`` (all nodes and jobs), ``job``, ``incidents`` and ``accounts`` (for ``seamark report``).
+The rules say what a failure does to a job (``policy``), when restarts end (``restart_limits``), which node and GPU a
+rank gets (``placement``, ``gpus``), which nodes a job leaves (``links``), and which rank a hanging job waits for
+(``hang_analysis``). ``effects`` is what the handlers return to the shell.
+"""

@@ -1,0 +1,92 @@
+"""The names that programs may import. A release adds to them, and never removes one."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import zipfile
+
+import pytest
+
+import seamark
+from support.checkout import ROOT
+
+PUBLIC = {
+    "seamark": (
+        "CallWrapper EventsLost FailureListener Manager RestartAbort RestartError ResultBatch Results ResultsError "
+        "RuntimeConfig Shard ShardBatch ShardDataset ShardError State Wrapper batches checkpoints map_failure "
+        "on_preemption preempted report_failure results section shards unwrapped"
+    ),
+    "seamark.autorestart": "Lives fork_and_monitor",
+    "seamark.checkpoints": "Checkpoint CheckpointError clean latest list_valid load prepare save verify",
+    "seamark.fault_tolerance": "RankMonitorClient RankMonitorClientError",
+    "seamark.inprocess": (
+        "CallWrapper Compose FrozenState Mode RankMonitorClient State Wrapper abort completion exception "
+        "exceptions finalize health_check initialize nested_restarter rank_assignment state terminate"
+    ),
+    "seamark.inprocess.health_check": "CudaHealthCheck FaultCounter FaultCounterExceeded HealthCheck",
+    "seamark.inprocess.rank_assignment": (
+        "ActivateAllRanks ActiveWorldSizeDivisibleBy Assignment FillGaps FilterCountGroupedByKey "
+        "FilterGroupedByKey Layer LayerFlag MaxActiveWorldSize Place RankAssignment RankDiscarded RankFilter Ranks "
+        "ShiftRanks Tree assign keys_of"
+    ),
+    "seamark.integrations.accelerate": "live_state",
+    "seamark.integrations.lightning": "SeamarkCallback fit",
+    "seamark.integrations.transformers": "SeamarkCallback train",
+    "seamark.listener": "FailureListener",
+    "seamark.live.live": "Live",
+    "seamark.manager": "CommitFailures HealingError ManagedWork Manager ManagerError Quorum QuorumTimeout",
+    "seamark.preemption": "attach end_at_sigterm on_preemption preempted take_sigterm_back",
+    "seamark.runtime_config": "RuntimeConfig",
+    "seamark.sections": "forget_open_sections section",
+    "seamark.shard_dataset": "ShardBatch ShardDataset",
+    "seamark.sharding": (
+        "Batch HostLeaves Line Shard ShardError Shards abandon described report_exception report_failure shards "
+        "watch_exceptions"
+    ),
+    "seamark.torchft": (
+        "DiLoCo DistributedDataParallel DistributedSampler LocalSGD Manager Optimizer ProcessGroupBabyGloo "
+        "ProcessGroupBabyNCCL ProcessGroupGloo ProcessGroupNCCL WorldSizeMode checkpointing data ddp local_sgd "
+        "manager optim process_group"
+    ),
+    "seamark.torchft.data": "DistributedSampler",
+    "seamark.torchft.ddp": "DistributedDataParallel",
+    "seamark.torchft.local_sgd": "LocalSGD",
+    "seamark.torchft.manager": "Manager WorldSizeMode chosen_lighthouse",
+    "seamark.torchft.optim": "Optimizer OptimizerWrapper",
+    "seamark.torchft.process_group": "ProcessGroupBabyGloo ProcessGroupBabyNCCL ProcessGroupGloo ProcessGroupNCCL",
+    "seamarkd.lighthouse": "Served serve",
+}
+CHECK = """
+import importlib
+for name, pinned in {public}.items():
+    module = importlib.import_module(name)
+    gone = [wanted for wanted in pinned.split() if not hasattr(module, wanted)]
+    new = set(getattr(module, "__all__", ())) - set(pinned.split())
+    if gone or new:
+        print(name, "has lost", gone, "and has the unpinned names", new)
+"""
+
+
+def test_the_public_modules_have_the_pinned_names_and_export_no_others() -> None:
+    """In a process of its own, because importing ``seamark.autorestart`` or a framework changes the process."""
+    done = subprocess.run(
+        [sys.executable, "-c", CHECK.format(public=PUBLIC)], capture_output=True, text=True, check=True
+    )
+    assert done.stdout == ""
+
+
+@pytest.mark.parametrize("module", [name for name in PUBLIC if name.startswith("seamark.")])
+def test_the_package_says_that_the_module_is_public(module: str) -> None:
+    name = module.removeprefix("seamark.")
+    if name.startswith(("inprocess.", "torchft.")):
+        name = name.partition(".")[0]
+    assert name in seamark.__doc__.partition("Public are")[2]
+
+
+def test_each_client_module_of_the_last_release_is_at_its_place() -> None:
+    """After an upgrade, its running ranks import the new files by the old paths."""
+    with zipfile.ZipFile(ROOT / "tests/released/0.2.0/seamark-0.2.0-py3-none-any.whl") as wheel:
+        modules = [name for name in wheel.namelist() if name.startswith("seamark/")]
+    assert len(modules) > 100
+    assert [name for name in modules if not (ROOT / "client" / name).exists()] == []
