@@ -67,7 +67,7 @@ from seamarkd.errors import StateError
 from seamarkd.exit_codes import CONFIGURATION
 from seamarkd.lighthouse.shell import LighthouseShell
 from seamarkd.runtime import logs
-from seamarkd.runtime.key_authentication import Gate
+from seamarkd.runtime.key_authentication import Authenticator
 
 log = logging.getLogger(__name__)
 
@@ -375,11 +375,13 @@ async def serve(settings: Settings, monitor: socket.socket) -> None:
     key = client_key()
     context: zmq.Context[Any] = zmq.Context()
     directory = Path(settings.directory or tempfile.mkdtemp(prefix="", dir=run_directory()))
-    lighthouse = gate = None
+    lighthouse = authenticator = None
     try:
         if settings.serves:
-            gate = Gate(context, key, Path(os.environ[SECURITY_KEYS])) if key is not None else None
-            lighthouse = LighthouseShell(context, settings.lighthouse, settings.events, settings.serves, gate=gate)
+            authenticator = Authenticator(context, key, Path(os.environ[SECURITY_KEYS])) if key is not None else None
+            lighthouse = LighthouseShell(
+                context, settings.lighthouse, settings.events, settings.serves, authenticator=authenticator
+            )
         companion = Companion(context, settings, monitor, directory, lighthouse, key)
         await companion.start()
         await companion.left.wait()
@@ -387,8 +389,8 @@ async def serve(settings: Settings, monitor: socket.socket) -> None:
     finally:
         if lighthouse is not None:
             lighthouse.close()
-        if gate is not None:
-            gate.close()
+        if authenticator is not None:
+            authenticator.close()
         shutil.rmtree(directory, ignore_errors=True)
         context.destroy(linger=0)
 

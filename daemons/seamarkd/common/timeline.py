@@ -45,7 +45,7 @@ def segments(incident: Incident) -> list[Segment]:
     published = min(failure.published_at for failure in incident.failures)
 
     def last(stamps: Iterable[tuple[str, Stamps]], field: Callable[[Stamps], float]) -> tuple[float, int | None]:
-        times = [(field(one), ranks.get(member)) for member, one in stamps]
+        times = [(field(own), ranks.get(member)) for member, own in stamps]
         return max(times, default=(-1.0, None), key=lambda item: item[0])
 
     everyone = incident.stamps.items()
@@ -53,18 +53,18 @@ def segments(incident: Incident) -> list[Segment]:
     moments: list[tuple[str, tuple[float, int | None]]] = [
         ("fault detected", (opened if culprit.occurred_at >= 0 else -1.0, None)),
         ("failure published", (published, None)),
-        ("ranks notified", last(kept, lambda one: one.told)),
-        ("groups aborted", last(kept, lambda one: one.aborted)),
-        ("function left", last(kept, lambda one: one.left)),
-        ("all asked to join", last(everyone, lambda one: one.joined)),
-        ("quorum answered", last(everyone, lambda one: one.answered)),
-        ("process group up", last(everyone, lambda one: one.group_ready)),
+        ("ranks notified", last(kept, lambda own: own.told)),
+        ("groups aborted", last(kept, lambda own: own.aborted)),
+        ("function left", last(kept, lambda own: own.left)),
+        ("all asked to join", last(everyone, lambda own: own.joined)),
+        ("quorum answered", last(everyone, lambda own: own.answered)),
+        ("process group up", last(everyone, lambda own: own.group_ready)),
         *(
             (name, last(everyone, field))
             for name, field in (("state agreed", _agreed), ("state transferred", _ready))
-            if any(field(one) >= 0 for _, one in everyone)
+            if any(field(own) >= 0 for _, own in everyone)
         ),
-        ("first step done", last(everyone, lambda one: one.first_step)),
+        ("first step done", last(everyone, lambda own: own.first_step)),
     ]
     rows: list[Segment] = []
     reached = 0.0
@@ -144,7 +144,7 @@ def _ahead(incident: Incident) -> dict[str, float]:
 def _moved(failure: Failure, ahead: float) -> Failure:
     """A failure may have been seen on its node or by the lighthouse: the time nearer to its publication is right."""
     occurred, detected = (
-        min(at, at - ahead, key=lambda one: abs(one - failure.published_at))
+        min(at, at - ahead, key=lambda moment: abs(moment - failure.published_at))
         for at in (failure.occurred_at, failure.detected_at)
     )
     return replace(

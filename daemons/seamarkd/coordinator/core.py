@@ -74,7 +74,7 @@ from seamarkd.coordinator.handlers.signals import Signals
 from seamarkd.coordinator.handlers.tcp_store import TcpStores
 from seamarkd.coordinator.handlers.user_requests import UserRequests
 from seamarkd.coordinator.handlers.worker_reports import WorkerReports
-from seamarkd.coordinator.model.accounts import AccountBook
+from seamarkd.coordinator.model.accounts import Accounts
 from seamarkd.coordinator.model.cluster import NODE_SILENT, STOP_GRACE, SUSPENDED, UNHEARD, Cluster
 from seamarkd.coordinator.model.effects import Effect
 from seamarkd.coordinator.model.gpus import note_sharing
@@ -125,7 +125,7 @@ class Coordinator:
         copies = self._copies = CopyResults(cluster, lifecycle)
         reachability = self._reachability = Reachability(cluster, failures, stores)
         self._events = LighthouseEvents(cluster, shards, failures, lifecycle, stores, history, reachability)
-        self.accounts = AccountBook()
+        self.accounts = Accounts()
         inventory = self.inventory = Inventory(cluster, nodes, lifecycle, self._take_over)
         self.heads: Callable[[], list[HeadStatus]] = list
         """Returns the heads of the suite, if there are several."""
@@ -235,7 +235,7 @@ class Coordinator:
     def status(self, now: float, request: int) -> CoordinatorStatus:
         """The status for users. The shell adds the fields about its process."""
         known = self._users.status(now, request)
-        decided = [one for one in known.jobs if one.job not in self.inventory.jobs]
+        decided = [known_job for known_job in known.jobs if known_job.job not in self.inventory.jobs]
         return replace(known, jobs=[*decided, *self.inventory.statuses(now)], heads=self.heads())
 
     def all_silent(self, now: float, but: Collection[str]) -> bool:
@@ -359,7 +359,7 @@ class Coordinator:
                 effects += cluster.announce_again(now, job)
             if job.state == "STARTING":
                 # The lighthouse reports the loss of a node only after it has heard from it as a member of the job.
-                silent = [one for one in slots_by_node(job) if not cluster.beats(now, one)]
+                silent = [node for node in slots_by_node(job) if not cluster.beats(now, node)]
                 effects += [effect for node in silent for effect in self._failures.node_lost(now, job, node)]
             elif job.state == "RUNNING":
                 effects += self._lifecycle.grow(now, job)

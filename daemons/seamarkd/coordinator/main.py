@@ -23,7 +23,7 @@ from seamarkd.exit_codes import FAILED, TERMINATED
 from seamarkd.metrics.reading import Finish
 from seamarkd.runtime import daemon
 from seamarkd.runtime.guest_users import Guests
-from seamarkd.runtime.key_authentication import Gate
+from seamarkd.runtime.key_authentication import Authenticator
 from seamarkd.runtime.leadership import Leadership
 from seamarkd.runtime.own_names import own_head
 from seamarkd.runtime.unexpected import report_unexpected
@@ -37,9 +37,11 @@ DISK_RETRY = 1.0
 
 
 class _Served:
-    def __init__(self, shell: CoordinatorShell, gate: Gate | None, leadership: Leadership | None) -> None:
+    def __init__(
+        self, shell: CoordinatorShell, authenticator: Authenticator | None, leadership: Leadership | None
+    ) -> None:
         self._shell = shell
-        self._gate = gate
+        self._authenticator = authenticator
         self._leadership = leadership
 
     def measure(self) -> Finish:
@@ -51,18 +53,18 @@ class _Served:
             await self._shell.close()
         else:
             await self._shell.leave(SUSPEND_TIMEOUT)
-        self._close_gate()
+        self._close_authenticator()
         if self._leadership is not None:
             self._leadership.release()
         return TERMINATED
 
     async def close(self) -> None:
         await self._shell.close()
-        self._close_gate()
+        self._close_authenticator()
 
-    def _close_gate(self) -> None:
-        if self._gate is not None:
-            self._gate.close()
+    def _close_authenticator(self) -> None:
+        if self._authenticator is not None:
+            self._authenticator.close()
 
 
 async def _open_database(path: Path) -> Database:
@@ -103,7 +105,7 @@ def command(
         from seamarkd.coordinator.storage.postgres.database import PostgresDatabase
 
     async def start(context: zmq.Context[Any]) -> daemon.Served:
-        gate = Gate.of(context, chosen)
+        authenticator = Authenticator.of(context, chosen)
         database: Store
         if leadership is not None:
             database = await asyncio.to_thread(PostgresDatabase, url, leadership.epoch)
@@ -117,7 +119,7 @@ def command(
             lighthouse=chosen.lighthouse.address,
             events=chosen.lighthouse.events,
             database=database,
-            gate=gate,
+            authenticator=authenticator,
             guests=Guests.of(chosen),
             copies=chosen.coordinator.copies,
         )
@@ -125,7 +127,7 @@ def command(
         if leadership is not None:
             shell.core.heads = lambda: leadership.heads
             leadership.hears_nobody = partial(shell.core.all_silent, but=chosen.own_nodes)
-        return _Served(shell, gate, leadership)
+        return _Served(shell, authenticator, leadership)
 
     daemon.run("coordinator", chosen, start, leadership)
 

@@ -27,7 +27,7 @@ def measure(coordinator: Coordinator, now: float) -> Reading:
 def _nodes(coordinator: Coordinator) -> Reading:
     records = coordinator.history.records
     states = Counter(record.state for record in records.values())
-    problems = ((name, one) for name, one in records.items() if one.state in ("lost", "unhealthy"))
+    problems = ((name, record) for name, record in records.items() if record.state in ("lost", "unhealthy"))
     return {
         "seamark_nodes": {state: states[state] for state in NODE_STATES},
         "seamark_node_problem_timestamp_seconds": {
@@ -57,7 +57,7 @@ def _jobs(jobs: list[Job], now: float) -> Reading:
 
 
 def _each_job(jobs: list[Job], now: float) -> Reading:
-    shown = {job.spec.name: job for job in islice((one for one in jobs if one.state in WITH_RANKS), JOBS_SHOWN)}
+    shown = {job.spec.name: job for job in islice((job for job in jobs if job.state in WITH_RANKS), JOBS_SHOWN)}
     return {
         "seamark_job_wanted_ranks": {name: _wanted(job) for name, job in shown.items()},
         "seamark_job_running_ranks": {name: _alive(job) for name, job in shown.items()},

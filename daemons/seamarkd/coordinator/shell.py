@@ -1,6 +1,6 @@
 """The coordinator's shell: its sockets, database commits and timers.
 
-Commits run on a thread, so that an fsync does not delay the news of a failure when the daemons share a process. Changes
+Commits run on a thread, so that an fsync does not delay a failure's event when the daemons share a process. Changes
 that come during a commit share the next transaction. Effects keep their order: those after a ``Persist`` wait until it
 is durable.
 """
@@ -77,7 +77,7 @@ from seamarkd.errors import DatabaseFileError, LostConnectionError, LostLeadersh
 from seamarkd.metrics.reading import Finish, most_frequent
 from seamarkd.runtime.channel import Channel
 from seamarkd.runtime.guest_users import Guests
-from seamarkd.runtime.key_authentication import Gate
+from seamarkd.runtime.key_authentication import Authenticator
 from seamarkd.runtime.listener import Listener
 from seamarkd.runtime.rejections import Tally, ages, counts
 from seamarkd.runtime.unexpected import concerning, sentence, watch
@@ -112,7 +112,7 @@ class CoordinatorShell:
         address: of the ROUTER socket for agents and users.
         lighthouse, events: the lighthouse's two addresses.
         database: the durable state, from which jobs are restored.
-        gate: checks TCP peers and has the key for the lighthouse; None accepts all peers.
+        authenticator: checks TCP peers and has the key for the lighthouse; None accepts all peers.
         guests: the other users of a shared suite; None if it is not shared.
         copies: the directory for copies of the database (``coordinator.copies``); empty for none.
     """
@@ -124,7 +124,7 @@ class CoordinatorShell:
         lighthouse: str,
         events: str,
         database: Store,
-        gate: Gate | None = None,
+        authenticator: Authenticator | None = None,
         guests: Guests | None = None,
         copies: str = "",
     ) -> None:
@@ -133,8 +133,8 @@ class CoordinatorShell:
         clock = self._clock = this_clock()
         self.core.cluster.unix_offset = self.core.accounts.unix_offset = clock.unix_offset
         self.core.accounts.boot = boot_id()
-        jobs = [on_clock(without_old_environment(one), clock) for one in database.each_job()]
-        self.core.restore(now, [(one, database.incidents(one.spec.name)) for one in jobs])
+        jobs = [on_clock(without_old_environment(record), clock) for record in database.each_job()]
+        self.core.restore(now, [(record, database.incidents(record.spec.name)) for record in jobs])
         for job in jobs:
             if job.state not in ENDED:
                 self.core.restore_shards(now, job.spec.name, database.shards(job.spec.name))
@@ -148,8 +148,8 @@ class CoordinatorShell:
         self._database = database
         self._since = time.monotonic()
         self._loop = asyncio.get_running_loop()
-        self._gate = gate
-        key = gate.key if gate else None
+        self._authenticator = authenticator
+        key = authenticator.key if authenticator else None
         router = make_socket(context, zmq.ROUTER)
         self._guests = guests
         self._listener = Listener(router, address, key, guests.group if guests else None)
@@ -158,7 +158,7 @@ class CoordinatorShell:
         subscriber = make_socket(context, zmq.SUB)
         subscriber.subscribe(b"")
         connect(subscriber, events, key)
-        checked = guests is not None or (gate is not None and encrypted(address))
+        checked = guests is not None or (authenticator is not None and encrypted(address))
         self._requests = Channel(router, self._on_message, self._refusal if checked else None, signed=checked)
         self._lighthouse = Channel(dealer, self._on_lighthouse, server=lighthouse)
         self._subscription = Channel(subscriber, self._on_lighthouse, server=events)
@@ -228,7 +228,7 @@ class CoordinatorShell:
     def failed(self, job: str, why: str) -> None:
         """Ends the starts that an unexpected exception of this process concerns (``runtime/unexpected.py``)."""
         jobs = self.core.jobs
-        first_starts = [name for name, one in jobs.items() if one.generation <= 0 and one.state != "PENDING"]
+        first_starts = [name for name, job in jobs.items() if job.generation <= 0 and job.state != "PENDING"]
         for name in jobs.keys() & ([job] if job else first_starts):
             if jobs[name].state in ("STOPPING", *ENDED):
                 continue
@@ -252,7 +252,7 @@ class CoordinatorShell:
             raise
 
     def _refusal(self, user: str, message: Message) -> Refusal | None:
-        authority = self._guests or self._gate
+        authority = self._guests or self._authenticator
         assert authority is not None
         return authority.refusal("coordinator", user, message, self.core.foreign)
 
@@ -263,7 +263,11 @@ class CoordinatorShell:
         return lambda: {**reading, "seamark_rejected_messages_total": most_frequent(rejected)}
 
     def _tallies(self) -> list[Tally]:
-        return [self._requests.dropped, self._requests.refused, *([self._gate.refused] if self._gate else [])]
+        return [
+            self._requests.dropped,
+            self._requests.refused,
+            *([self._authenticator.refused] if self._authenticator else []),
+        ]
 
     def _on_message(self, route: bytes, message: Message) -> None:
         if isinstance(message, StatusRequest):
@@ -303,7 +307,10 @@ class CoordinatorShell:
         if not takes_new_fields(self._requests.sender_release):
             if isinstance(message, SubmitJob | FollowJob):
                 self._first_release_followers.append(route)
-            effects = [_for_first_release(one) if isinstance(one, Send) and one.to == route else one for one in effects]
+            effects = [
+                _for_first_release(effect) if isinstance(effect, Send) and effect.to == route else effect
+                for effect in effects
+            ]
         if isinstance(message, ForgetNode):
             self._run(self._forget_node(route, message, effects))
         else:
@@ -466,7 +473,7 @@ class CoordinatorShell:
             batch, records = merge_changes(effect for effect in self._waiting if isinstance(effect, Change))
             sends = deque(effect for effect in self._waiting if not isinstance(effect, Change))
             self._waiting.clear()
-            batch = [with_clock(one, self._clock) for one in batch]
+            batch = [with_clock(effect, self._clock) for effect in batch]
             began = time.monotonic()
             try:
                 await self._loop.run_in_executor(self._disk, self._database.commit, batch, records)
@@ -501,10 +508,14 @@ class CoordinatorShell:
 
     def _copy_changed(self, batch: list[Persist | DeleteJob], records: list[ShardChanges]) -> None:
         """Copies jobs with ``--books`` whose data have changed."""
-        kept = {one.record.spec.name: one.record for one in batch if isinstance(one, Persist) and one.record.books}
+        kept = {
+            effect.record.spec.name: effect.record
+            for effect in batch
+            if isinstance(effect, Persist) and effect.record.books
+        }
         for name, record in kept.items():
             self._copier.changed(name, ended=record.state in ENDED)
-        for name in {one.job for one in records} - kept.keys():
+        for name in {record.job for record in records} - kept.keys():
             job = self.core.jobs.get(name)
             if job is not None and job.books:
                 self._copier.changed(name, ended=False)
@@ -514,9 +525,11 @@ class CoordinatorShell:
         self._notified_at = self._loop.time()
         job = self.core.jobs.get(name)
         if job is not None:
-            news = status(job, time.monotonic())
+            current = status(job, time.monotonic())
             for route in job.followers:
-                self._requests.send(news.for_first_release() if route in self._first_release_followers else news, route)
+                self._requests.send(
+                    current.for_first_release() if route in self._first_release_followers else current, route
+                )
 
 
 def _for_first_release(answer: Send) -> Send:

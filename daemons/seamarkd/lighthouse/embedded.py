@@ -19,7 +19,7 @@ from msgspec import Struct
 from seamark.protocol.keys import own
 from seamarkd.lighthouse.replicas import ReplicaOptions
 from seamarkd.lighthouse.shell import LighthouseShell
-from seamarkd.runtime.key_authentication import Gate
+from seamarkd.runtime.key_authentication import Authenticator
 
 
 class Served(Struct, frozen=True):
@@ -60,14 +60,14 @@ def serve(
     options = ReplicaOptions(min_replicas, join_timeout, heartbeat_timeout, failure_tick)
     context: zmq.Context[Any] = zmq.Context()
 
-    async def start() -> tuple[LighthouseShell, Gate | None]:
-        gate = Gate(context, own(keys, "daemon"), keys) if keys is not None else None
-        return LighthouseShell(context, address, events, epoch, options, gate=gate), gate
+    async def start() -> tuple[LighthouseShell, Authenticator | None]:
+        authenticator = Authenticator(context, own(keys, "daemon"), keys) if keys is not None else None
+        return LighthouseShell(context, address, events, epoch, options, authenticator=authenticator), authenticator
 
     try:
         # A runner cancels what still runs on its loop, and awaits it.
         with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
-            shell, gate = runner.run(start())
+            shell, authenticator = runner.run(start())
             loop = runner.get_loop()
             thread = threading.Thread(target=loop.run_forever, name="seamark-lighthouse", daemon=True)
             thread.start()
@@ -75,8 +75,8 @@ def serve(
                 yield Served(shell.address, shell.events)
             finally:
                 loop.call_soon_threadsafe(shell.close)
-                if gate is not None:
-                    loop.call_soon_threadsafe(gate.close)
+                if authenticator is not None:
+                    loop.call_soon_threadsafe(authenticator.close)
                 loop.call_soon_threadsafe(loop.stop)
                 thread.join()
     finally:

@@ -17,16 +17,18 @@ from seamarkd.metrics.reading import Finish
 from seamarkd.runtime import daemon
 from seamarkd.runtime.daemon_epoch import next_epoch
 from seamarkd.runtime.guest_users import Guests
-from seamarkd.runtime.key_authentication import Gate
+from seamarkd.runtime.key_authentication import Authenticator
 from seamarkd.runtime.leadership import Leadership
 from seamarkd.runtime.own_names import own_head
 from seamarkd.runtime.unexpected import report_unexpected
 
 
 class _Served:
-    def __init__(self, shell: LighthouseShell, gate: Gate | None, leadership: Leadership | None) -> None:
+    def __init__(
+        self, shell: LighthouseShell, authenticator: Authenticator | None, leadership: Leadership | None
+    ) -> None:
         self._shell = shell
-        self._gate = gate
+        self._authenticator = authenticator
         self._leadership = leadership
 
     def measure(self) -> Finish:
@@ -40,8 +42,8 @@ class _Served:
 
     async def close(self) -> None:
         self._shell.close()
-        if self._gate is not None:
-            self._gate.close()
+        if self._authenticator is not None:
+            self._authenticator.close()
 
 
 @click.command()
@@ -77,7 +79,7 @@ def command(
         # Before the first socket: ZeroMQ's threads inherit the priority.
         go_first()
         epoch = leadership.epoch if leadership is not None else next_epoch(epoch_file)
-        gate = Gate.of(context, chosen)
+        authenticator = Authenticator.of(context, chosen)
         shell = LighthouseShell(
             context,
             own,
@@ -85,13 +87,13 @@ def command(
             epoch,
             agent_grace=asked.agent_grace,
             beat_interval=asked.beat_interval,
-            gate=gate,
+            authenticator=authenticator,
             guests=Guests.of(chosen),
         )
         report_unexpected("the lighthouse", shell.failed)
         if leadership is not None:
             leadership.hears_nobody = partial(shell.core.nodes.all_silent, but=chosen.own_nodes)
-        return _Served(shell, gate, leadership)
+        return _Served(shell, authenticator, leadership)
 
     daemon.run("lighthouse", chosen, start, leadership)
 

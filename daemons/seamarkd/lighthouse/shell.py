@@ -26,7 +26,7 @@ from seamarkd.lighthouse.replicas import ReplicaOptions
 from seamarkd.metrics.reading import Finish, most_frequent
 from seamarkd.runtime.channel import Channel
 from seamarkd.runtime.guest_users import Guests
-from seamarkd.runtime.key_authentication import Gate
+from seamarkd.runtime.key_authentication import Authenticator
 from seamarkd.runtime.listener import Listener
 from seamarkd.runtime.probe import probe
 from seamarkd.runtime.rejections import Tally, ages, counts
@@ -68,7 +68,7 @@ class LighthouseShell:
         options: limits of replica groups.
         agent_grace: seconds an unreachable agent has to come back.
         beat_interval: seconds between two beats of a node in a small cluster.
-        gate: checks the keys of TCP connections; None accepts all.
+        authenticator: checks the keys of TCP connections; None accepts all.
         guests: the users that share the suite's unix sockets; None if there are none.
     """
 
@@ -81,22 +81,22 @@ class LighthouseShell:
         options: ReplicaOptions | None = None,
         agent_grace: float = AGENT_GRACE,
         beat_interval: float = BEAT_INTERVAL,
-        gate: Gate | None = None,
+        authenticator: Authenticator | None = None,
         guests: Guests | None = None,
     ) -> None:
         self.core = Lighthouse(epoch, time.monotonic(), options, NodeWatch(agent_grace, beat_interval))
         self._context = context
-        self._gate = gate
+        self._authenticator = authenticator
         self._guests = guests
         router = make_socket(context, zmq.ROUTER)
         self._listener = self._listen(router, address)
         self.address = router.getsockopt_string(zmq.LAST_ENDPOINT)
-        checked = guests is not None or (gate is not None and encrypted(address))
+        checked = guests is not None or (authenticator is not None and encrypted(address))
         self._requests = Channel(router, self._on_message, self._refusal if checked else None, signed=checked)
         self._events = self._publisher(events)
         self.events = self._events.socket.getsockopt_string(zmq.LAST_ENDPOINT)
-        if gate is not None and encrypted(events):
-            gate.when_revoked(self._reconnect_subscribers)
+        if authenticator is not None and encrypted(events):
+            authenticator.when_revoked(self._reconnect_subscribers)
         self._loop = asyncio.get_running_loop()
         self._closed = False
         self._coordinator = b""
@@ -130,7 +130,7 @@ class LighthouseShell:
                 self._requests.send(PrepareFailed(0, name, why, unexpected=True), self._coordinator)
 
     def _listen(self, socket: zmq.Socket[Any], address: str) -> Listener:
-        key = self._gate.key if self._gate else None
+        key = self._authenticator.key if self._authenticator else None
         return Listener(socket, address, key, self._guests.group if self._guests else None)
 
     def _publisher(self, address: str) -> Channel:
@@ -159,7 +159,7 @@ class LighthouseShell:
             self._loop.call_later(OPEN_AGAIN, self._publish_again, attempt + 1)
 
     def _refusal(self, user: str, message: Message) -> Refusal | None:
-        authority = self._guests or self._gate
+        authority = self._guests or self._authenticator
         assert authority is not None
         return authority.refusal("lighthouse", user, message, self.core.foreign)
 
@@ -176,7 +176,7 @@ class LighthouseShell:
 
     def _tallies(self) -> list[Tally]:
         tallies = [self._requests.dropped, self._requests.refused]
-        return tallies + ([self._gate.refused] if self._gate is not None else [])
+        return tallies + ([self._authenticator.refused] if self._authenticator is not None else [])
 
     def _on_message(self, route: bytes, message: Message) -> None:
         if isinstance(message, StatusRequest):

@@ -38,7 +38,7 @@ class Guests:
     def refusal(
         self, receiver: Receiver, address: str, message: Message, foreign: Callable[[str, Message], bool]
     ) -> Refusal | None:
-        """Why the sender at an address may not send a message; None if it may. The arguments are those of ``Gate``."""
+        """Why the sender at an address may not send a message; None if it may. ``Authenticator`` has this, too."""
         guest = self.name(address)
         if not guest:
             return None

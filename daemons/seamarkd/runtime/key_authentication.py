@@ -31,7 +31,7 @@ REFRESH_INTERVAL = 1.0
 DRAIN_LIMIT = 256
 
 
-class Gate:
+class Authenticator:
     """The ZAP handler of a ZeroMQ context, which can have only one, with the directory of allowed keys."""
 
     def __init__(self, context: zmq.Context[Any], key: Key, directory: Path) -> None:
@@ -53,7 +53,7 @@ class Gate:
 
     @classmethod
     def of(cls, context: zmq.Context[Any], settings: Settings) -> Self | None:
-        """The gate of a lighthouse or coordinator; None if the suite uses no keys.
+        """The authenticator of a lighthouse or coordinator; None if the suite uses no keys.
 
         Raises:
             SettingsError: the daemons' key is missing, or can't be used.

@@ -160,8 +160,8 @@ class Leadership:
     def heads(self) -> list[HeadStatus]:
         """The daemons on all heads, as the database knows them; empty if there is only one head."""
         read_at, heads = self._heads
-        ages = ((one, one.seen + _clock() - read_at) for one in heads)
-        return [replace(one, seen=seen, waits=one.waits and seen < ALIVE) for one, seen in ages]
+        ages = ((head, head.seen + _clock() - read_at) for head in heads)
+        return [replace(head, seen=seen, waits=head.waits and seen < ALIVE) for head, seen in ages]
 
     @property
     def has_standby(self) -> bool:
@@ -172,8 +172,8 @@ class Leadership:
         """The same; ``since``: it has given a sign after this moment."""
         # The signs count as they were read: a leader reads them at least every second, as often as a standby gives one.
         read_at, heads = self._heads
-        others = (one for one in heads if one.role == self._role and one.address != self._holder)
-        return any(one.waits and one.seen < min(ALIVE, read_at - since) for one in others)
+        others = (head for head in heads if head.role == self._role and head.address != self._holder)
+        return any(head.waits and head.seen < min(ALIVE, read_at - since) for head in others)
 
     def release(self) -> None:
         """Gives up the lease, so that another head takes over at once. Nothing may be sent any more."""

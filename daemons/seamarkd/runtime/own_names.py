@@ -30,7 +30,7 @@ def own_head(address: str, host: str) -> str:
         try:
             return own_part(address, host)
         except ValueError as error:
-            names = (host_of(one) for one in each_address(address))
+            names = (host_of(single) for single in each_address(address))
             if all(map(look_up, names)) or time.monotonic() > deadline:
                 raise SettingsError([str(error)]) from None
         time.sleep(INTERVAL)

@@ -55,7 +55,7 @@ class Decision(NamedTuple):
 
 def newest_roster(job: OpenJob) -> Roster | None:
     """The latest roster that a node has; None if no node has one."""
-    return max(job.rosters.values(), key=lambda one: (one.generation, one.placement), default=None)
+    return max(job.rosters.values(), key=lambda roster: (roster.generation, roster.placement), default=None)
 
 
 def decide(job: OpenJob, heard: Set[str], waited: float) -> Decision:
@@ -78,12 +78,15 @@ def decide(job: OpenJob, heard: Set[str], waited: float) -> Decision:
         return Decision("ended", f", and {listed(missing)} did not answer" if missing else "")
     if newest is None or job.mute:
         return Decision("leave", f"the agent of {listed(sorted(job.mute))} is too old to tell which ranks it has")
-    if any((one.submission, one.generation) != (newest.submission, newest.generation) for one in job.rosters.values()):
+    if any(
+        (roster.submission, roster.generation) != (newest.submission, newest.generation)
+        for roster in job.rosters.values()
+    ):
         return Decision("leave", f"{listed(sorted(job.rosters))} have different states of it")
     places = {slot.member: slot.node for slot in newest.slots}
-    if any(places.get(member) != node for node, one in job.rosters.items() for member in one.present):
+    if any(places.get(member) != node for node, roster in job.rosters.items() for member in roster.present):
         return Decision("leave", f"some of its ranks run on other nodes than {listed(sorted(job.rosters))} agree on")
-    if any(one.spec != newest.spec for one in job.rosters.values()):
+    if any(roster.spec != newest.spec for roster in job.rosters.values()):
         return Decision("leave", f"{listed(sorted(job.rosters))} have different programs for it")
     if newest.policy == "min-healthy" and _gone(job, newest):
         return Decision("leave", "it is not known which of its ranks have finished and which have failed")

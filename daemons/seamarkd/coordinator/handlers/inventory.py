@@ -112,7 +112,7 @@ class Inventory:
             return []
         user = self._cluster.nodes[node].user
         known = self._cluster.jobs.get(roster.job)
-        if known is not None and not self._is_news(known, roster):
+        if known is not None and not self._is_new(known, roster):
             return self._end_other_ranks(known, node, roster)
         job = self.jobs.get(roster.job) or self._unknown(now, known, roster, user)
         if job.user == user:
@@ -121,7 +121,7 @@ class Inventory:
             self._put(roster.job, job)
         return []
 
-    def _is_news(self, known: Job, roster: Roster) -> bool:
+    def _is_new(self, known: Job, roster: Roster) -> bool:
         """Whether a node runs a job that does not run as far as the copy tells."""
         if not roster.present:
             return False
@@ -204,7 +204,7 @@ class Inventory:
     def _exited(self, name: str, job: OpenJob, member: str) -> None:
         """A rank of a job that is left alone has ended."""
         for node, roster in job.rosters.items():
-            job.rosters[node] = replace(roster, present=[one for one in roster.present if one != member])
+            job.rosters[node] = replace(roster, present=[name for name in roster.present if name != member])
         for members in job.mute.values():
             members.discard(member)
         self._put(name, job)

@@ -20,7 +20,7 @@ EXPLAINED = 50
 
 def details_of_all(cluster: Cluster, now: float) -> dict[str, JobDetails]:
     """The details of all jobs for ``seamark status``."""
-    waiting = sorted((job for job in cluster.jobs.values() if job.state == "PENDING"), key=lambda one: one.submitted_at)
+    waiting = sorted((job for job in cluster.jobs.values() if job.state == "PENDING"), key=lambda job: job.submitted_at)
     found = {
         name: JobDetails(job.submitter, job.began_at, finished=_finished(job)) for name, job in cluster.jobs.items()
     }
@@ -53,7 +53,7 @@ def _holders(cluster: Cluster, job: Job, lacks: Collection[str]) -> list[SlotHol
         if other is not job and other.state not in ENDED
         if (count := sum(count for node, count in slots_by_node(other).items() if is_shared or node in lacks))
     ]
-    return sorted(holders, key=lambda one: (-one.slots, one.job))
+    return sorted(holders, key=lambda holder: (-holder.slots, holder.job))
 
 
 def in_use(cluster: Cluster, job: Job, free: Mapping[str, int]) -> str:
@@ -61,7 +61,7 @@ def in_use(cluster: Cluster, job: Job, free: Mapping[str, int]) -> str:
     lacks = {node: count for node, count in _nearest(job.spec, free, _sizes(cluster, job)) if count}
     if not lacks:
         return ""
-    users = listed(f"{one.job} ({one.slots})" for one in _holders(cluster, job, lacks))
+    users = listed(f"{holder.job} ({holder.slots})" for holder in _holders(cluster, job, lacks))
     count = sum(lacks.values())
     return f"lacks {count} slot{'s' * (count > 1)} on {listed(lacks)}{', used by ' * bool(users)}{users}"
 
@@ -101,4 +101,4 @@ def lacking(spec: JobSpec, free: Mapping[str, int], sizes: Mapping[str, int]) ->
 def _nearest(spec: JobSpec, free: Mapping[str, int], sizes: Mapping[str, int]) -> list[tuple[str, int]]:
     """The nodes that lack the fewest slots, as many as the job needs, with the number that each lacks."""
     fitting = {node: max(0, spec.nproc_per_node - free[node]) for node in free if sizes[node] >= spec.nproc_per_node}
-    return sorted(fitting.items(), key=lambda one: one[1])[: spec.min_nodes]
+    return sorted(fitting.items(), key=lambda item: item[1])[: spec.min_nodes]

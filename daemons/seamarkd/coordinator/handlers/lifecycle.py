@@ -354,7 +354,7 @@ class Lifecycle:
         job.copying_since = now if job.books else -1.0
         job.sentence = job.result
         # Its leases have ended, even if no worker said so.
-        job.datasets = [replace(one, leased=0) for one in dataset_status(job)]
+        job.datasets = [replace(dataset, leased=0) for dataset in dataset_status(job)]
         saved, ended = persist(job), ToLighthouse(JobEnded(job.spec.name, job.submission))
         job.spec = without_environment(job.spec)
         return [saved, ended, *self._cluster.notify_followers(job), *self.use_free_slots(now)]

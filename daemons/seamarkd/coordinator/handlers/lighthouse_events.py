@@ -140,7 +140,7 @@ class LighthouseEvents:
         effects: list[Effect] = []
         job.completed = job.completed or snapshot.completed
         events: list[FailureEvent | QuorumEvent] = [*snapshot.failures, *snapshot.quorums]
-        for event in sorted(events, key=lambda one: one.sequence):
+        for event in sorted(events, key=lambda event: event.sequence):
             iteration = event.failure.iteration if isinstance(event, FailureEvent) else event.iteration - 1
             of_a_node = isinstance(event, FailureEvent) and event.failure.cause.kind == "node"
             if iteration >= job.iteration or of_a_node:
@@ -301,9 +301,12 @@ def _restore_members(job: Job, event: QuorumEvent) -> None:
     """Gives members of the quorum their slots back: their node was only disconnected, not lost."""
     job.failed -= {member.member for member in event.members}
     placed = {slot.member for slot in job.slots}
-    found = [one for one in event.members if one.member not in placed]
+    found = [member for member in event.members if member.member not in placed]
     if found:
         size = job.spec.nproc_per_node
-        back = [Slot(one.member, one.initial_rank, one.local_rank, one.node, one.initial_rank // size) for one in found]
+        back = [
+            Slot(member.member, member.initial_rank, member.local_rank, member.node, member.initial_rank // size)
+            for member in found
+        ]
         job.slots = sorted([*job.slots, *back], key=lambda slot: slot.rank)
-        job.former_nodes -= {one.node for one in found}
+        job.former_nodes -= {member.node for member in found}

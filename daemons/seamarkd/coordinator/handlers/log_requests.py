@@ -126,7 +126,7 @@ class LogRequests:
     def _listed(self, number: int, listing: Listing) -> list[Effect]:
         del self._open[number]
         silent = dict.fromkeys(sorted(listing.waiting), "its agent does not answer")
-        files = sorted(listing.files.values(), key=lambda one: (one.rank, one.generation, one.written_at))
+        files = sorted(listing.files.values(), key=lambda file: (file.rank, file.generation, file.written_at))
         answer = LogList(listing.request, listing.job, files, missing=listing.missing | silent)
         return [Send(listing.route, answer)]
 
@@ -152,6 +152,8 @@ class LogRequests:
 
 def _nodes(job: Job) -> list[str]:
     """The nodes that have or may have logs of a job: those of its slots, and those that it has left."""
-    failures = [one for incident in job.incidents.incidents for one in (*incident.failures, *incident.consequences)]
-    left = {one.node for one in failures if one.node} | job.former_nodes
+    failures = [
+        failure for incident in job.incidents.incidents for failure in (*incident.failures, *incident.consequences)
+    ]
+    left = {failure.node for failure in failures if failure.node} | job.former_nodes
     return list(dict.fromkeys([*(slot.node for slot in job.slots), *sorted(left)]))

@@ -102,7 +102,7 @@ class NodeHistory:
     def _forget_old(self, now: float) -> None:
         """Forgets nodes that left so long ago that none of their faults counts any more."""
         oldest = now + self.unix_offset - DAYS_COUNTED * DAY
-        for name in [name for name, one in self.records.items() if one.state == "left" and one.since < oldest]:
+        for name in [name for name, record in self.records.items() if record.state == "left" and record.since < oldest]:
             self.forget(name)
 
     def lost(self, now: float, name: str, job: str) -> None:
@@ -189,7 +189,7 @@ class NodeHistory:
 
     def lost_slots(self) -> dict[str, int]:
         """By lost node, how many slots it had."""
-        return {name: one.slots for name, one in self.records.items() if one.state == "lost"}
+        return {name: record.slots for name, record in self.records.items() if record.state == "lost"}
 
     def described(self, now: float, status: NodeStatus) -> NodeStatus:
         """The status of a node with its state, reason, time and faults."""
@@ -203,8 +203,8 @@ class NodeHistory:
         """The nodes that are lost, and those that have left lately."""
         lately = now + self.unix_offset - LEFT_SHOWN
         found = [
-            (one.state == "left", name, one.slots)
-            for name, one in self.records.items()
-            if one.state == "lost" or (one.state == "left" and one.since >= lately)
+            (record.state == "left", name, record.slots)
+            for name, record in self.records.items()
+            if record.state == "lost" or (record.state == "left" and record.since >= lately)
         ]
         return [self.described(now, NodeStatus(name, slots, 0)) for _, name, slots in sorted(found)[:LISTED]]

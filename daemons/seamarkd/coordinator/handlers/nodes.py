@@ -210,7 +210,7 @@ class Nodes:
         history.update(now)
         name, node = request.node, cluster.nodes.get(request.node)
         if node is None and not history.is_known(name):
-            absent = listed([one.node for one in history.absent(now)]) or "none"
+            absent = listed([record.node for record in history.absent(now)]) or "none"
             sentence = f"there is no node {name} here; these are lost or have left: {absent}"
             return [Send(route, Refused(request.request, "UNKNOWN_NODE", sentence))]
         if node is not None and not history.is_absent(name) and cluster.beats(now, name):

@@ -135,8 +135,8 @@ class Reachability:
         late = [request for request, question in self._questions.items() if now >= question.until]
         effects = [effect for request in late for effect in self._conclude(now, request)]
         # A node that comes back gets a new chance.
-        cluster.links = {one for one in cluster.links if cluster.nodes.keys() >= set(one)}
-        self._worked = {one for one in self._worked if cluster.nodes.keys() >= set(one)}
+        cluster.links = {pair for pair in cluster.links if cluster.nodes.keys() >= set(pair)}
+        self._worked = {pair for pair in self._worked if cluster.nodes.keys() >= set(pair)}
         if cluster.links and now >= self._recheck_at:
             self._recheck_at = now + RECHECK
             effects += self._ask(now, "", far_ends(cluster.links))
@@ -147,7 +147,7 @@ class Reachability:
         told = question.probes.keys() - question.silent
         # A node that is dead can't be reached either. The lighthouse reports its loss.
         alive = told | {name for name, node in cluster.nodes.items() if now - node.last_beat < HEARD}
-        broken = {one for one in question.broken if alive.issuperset(one)}
+        broken = {pair for pair in question.broken if alive.issuperset(pair)}
         probed = {link(node, other) for node in told for other in question.probes[node]}
         open_ends = {link(node, other) for node in question.silent for other in question.probes[node]}
         found = broken - cluster.links
@@ -156,7 +156,7 @@ class Reachability:
             self._recheck_at = now + RECHECK
         cluster.links = (cluster.links - (probed - open_ends)) | (broken - unproven)
         # The agents of the first release don't probe. A firewall may open their ports for the head alone.
-        both_ways = {one for one in probed - open_ends if question.probes.keys() >= set(one)}
+        both_ways = {pair for pair in probed - open_ends if question.probes.keys() >= set(pair)}
         self._worked |= both_ways - question.broken
         job = cluster.jobs.get(question.job)
         if job is None or job.state not in ("STARTING", "RUNNING", "RESTARTING"):

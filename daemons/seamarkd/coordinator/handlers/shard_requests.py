@@ -121,10 +121,10 @@ class ShardRequests:
         kept = resumed_datasets(earlier, resume, independent=job.spec.independent)
         if not kept:
             return []
-        names = {one.spec.name for one in kept}
-        decisions = [one for one in earlier.decisions if one.dataset in names]
+        names = {dataset.spec.name for dataset in kept}
+        decisions = [decision for decision in earlier.decisions if decision.dataset in names]
         self._numbers.skip_past(highest_id(kept, decisions), self._first_id())
-        job.unopened = {one.spec.name: may_change(one, earlier.state, resume) for one in kept}
+        job.unopened = {dataset.spec.name: may_change(dataset, earlier.state, resume) for dataset in kept}
         job.inputs = {name: text for name, text in earlier.inputs.items() if name in names}
         shards = self.of(job)
         shards.previous.prepare(kept, job.unopened, job.inputs)
@@ -257,7 +257,11 @@ def _nodes_with_workers(job: Job) -> frozenset[str]:
 
 def select_decisions(now: float, request: DecisionsRequest, decisions: Iterable[ShardDecision]) -> Decisions:
     """The latest decisions about the data set and the shard that were asked for."""
-    wanted = [one for one in decisions if request.dataset in ("", one.dataset) and request.shard in (-1, one.shard)]
+    wanted = [
+        decision
+        for decision in decisions
+        if request.dataset in ("", decision.dataset) and request.shard in (-1, decision.shard)
+    ]
     return Decisions(request.request, request.job, now, wanted[-DECISION_LIMIT:])
 
 
@@ -272,4 +276,4 @@ def invalid_options(spec: JobSpec) -> str:
 
 def _options(spec: JobSpec) -> tuple[RuntimeConfig, tuple[Pattern, ...]]:
     config = RuntimeConfig.from_dict(json.loads(spec.runtime)) if spec.runtime else RuntimeConfig()
-    return config, job_patterns((one.regex, one.kind) for one in spec.failure_patterns)
+    return config, job_patterns((pattern.regex, pattern.kind) for pattern in spec.failure_patterns)

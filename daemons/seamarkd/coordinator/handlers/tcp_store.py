@@ -50,9 +50,11 @@ class TcpStores:
         nodes = dict.fromkeys([job.store_node, *(slot.node for slot in job.slots)])
         cut_off = unreachable(cluster.links, among=slots_by_node(job))
         alive = [
-            one for one in nodes if cluster.beats(now, one) and not cluster.nodes[one].draining and one not in cut_off
+            node
+            for node in nodes
+            if cluster.beats(now, node) and not cluster.nodes[node].draining and node not in cut_off
         ]
-        willing = [one for one in alive if one not in job.store_refusals]
+        willing = [node for node in alive if node not in job.store_refusals]
         job.store_check_at = now + MOVE_RETRY
         job.next_store_node = willing[0] if willing else job.store_node
         if not willing:

@@ -182,7 +182,7 @@ class UserRequests:
     def incidents(self, now: float, route: bytes, job: Job, request: IncidentsRequest) -> list[Effect]:
         """The latest incidents of a job."""
         found = _latest(job.incidents.incidents)
-        dates = [job.incident_dates.get(one.number, -1.0) for one in found]
+        dates = [job.incident_dates.get(incident.number, -1.0) for incident in found]
         return [Send(route, Incidents(request.request, request.job, found, dates))]
 
     def stop(self, now: float, route: bytes, job: Job, request: StopJob) -> list[Effect]:
@@ -285,4 +285,4 @@ def _option(argument: str) -> tuple[str, str]:
 def _of_the_host(option: str, values: tuple[str, str], nodes: int) -> bool:
     """Whether these are names, addresses or numbers of two hosts. ``--rank 8`` may also be the size of a matrix."""
     numbers = [value for value in values if value.isdecimal()]
-    return OF_THE_HOST.search(option) is not None and all(len(one) < 7 and int(one) < nodes for one in numbers)
+    return OF_THE_HOST.search(option) is not None and all(len(number) < 7 and int(number) < nodes for number in numbers)

@@ -184,8 +184,8 @@ class WorkerReports:
     def shared_state(self, now: float, job: Job, report: SharedState) -> list[Effect]:
         """The workers have changed their shared state (``call.state_dict``), or have a note or a save to report."""
         if report.notice or (report.text and not report.version):
-            is_news = add_note(job.notes, report.notice) if report.notice else _take_save(job, report.text)
-            return [persist(job), *self._cluster.notify_followers(job)] if is_news else []
+            is_new = add_note(job.notes, report.notice) if report.notice else _take_save(job, report.text)
+            return [persist(job), *self._cluster.notify_followers(job)] if is_new else []
         if report.version <= job.state_version:
             return []
         job.state_version, job.state_text = report.version, report.text

@@ -170,7 +170,7 @@ def is_fault(incident: Incident) -> bool:
 def described(fault: FaultCost, job: Job, root: Failure) -> FaultCost:
     """The record with the present root cause of its incident. A better one may be reported late."""
     host = root.node or (job.store_node if root.cause.kind == "store" else "")
-    cause, text = (shortened(one, LONGEST_TEXT) for one in (cause_word(root.cause), first_line(root.cause.text)))
+    cause, text = (shortened(words, LONGEST_TEXT) for words in (cause_word(root.cause), first_line(root.cause.text)))
     return replace(fault, cause=cause, text=text, host=host, rank=root.rank)
 
 

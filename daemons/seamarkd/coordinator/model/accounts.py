@@ -1,7 +1,7 @@
 """Keeps the accounts of all jobs: what their ranks do at each moment, and what their faults cost.
 
-The book looks at a job after each message about it, and each second. This takes the same microseconds for a job with
-ten thousand ranks. ``accounting.py`` counts the time. The shell stores what ``take_unsaved`` returns.
+It looks at a job after each message about it, and each second. This takes the same microseconds for a job with ten
+thousand ranks. ``accounting.py`` counts the time. The shell stores what ``take_unsaved`` returns.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ OPEN = "open/"
 """Before the name of a job in the key of its running account. All other keys begin with a digit."""
 
 
-class JobBook(Struct):
+class JobAccount(Struct):
     """The account of one run of a job.
 
     Attributes:
@@ -100,7 +100,7 @@ class JobBook(Struct):
     apart: dict[str, str] = field(default_factory=dict)
 
 
-class AccountBook:
+class Accounts:
     """The accounts of all jobs that run.
 
     Attributes:
@@ -111,8 +111,8 @@ class AccountBook:
     def __init__(self) -> None:
         self.unix_offset = 0.0
         self.boot = ""
-        self._books: dict[str, JobBook] = {}
-        self._kept: dict[str, JobBook] = {}
+        self._open_accounts: dict[str, JobAccount] = {}
+        self._kept: dict[str, JobAccount] = {}
         """Accounts of an earlier coordinator whose jobs were not seen yet."""
         self._unsaved: dict[str, bytes | None] = {}
         self._urgent: set[str] = set()
@@ -138,194 +138,198 @@ class AccountBook:
             log.exception("seamark report may show wrong times and costs for job %s", job)
 
     def _look(self, now: float, job: Job, message: Message | None) -> None:
-        book = self._books.get(job.spec.name)
-        if book is None or book.run != _run(job):
-            if book is not None:
-                self._close(book)
-            book = self._open(now, job)
-            if book is None:
+        account = self._open_accounts.get(job.spec.name)
+        if account is None or account.run != _run(job):
+            if account is not None:
+                self._close(account)
+            account = self._open(now, job)
+            if account is None:
                 return
-        if isinstance(message, JobProgress) and _is_no_news(now, book, message):
+        if isinstance(message, JobProgress) and _changes_nothing(now, account, message):
             return
-        book.sheet.advance(now, now + self.unix_offset)
+        account.sheet.advance(now, now + self.unix_offset)
         match message:
             case Timeline(whereabouts=None):
                 if message.stamps.first_step >= 0:
-                    self._first_step(job, book, message.iteration, message.stamps.repeated_steps)
+                    self._first_step(job, account, message.iteration, message.stamps.repeated_steps)
             case JobProgress():
-                self._progress(now, job, book, message)
+                self._progress(now, job, account, message)
             case LeaseShard() if job.spec.independent:
-                self._works(job, book, message.member)
-                self._first_step(job, book, job.iteration, -1)
-            case WorkerStarted() if not book.stepped:
-                self._works(job, book, message.member)
+                self._works(job, account, message.member)
+                self._first_step(job, account, job.iteration, -1)
+            case WorkerStarted() if not account.stepped:
+                self._works(job, account, message.member)
             case _:
                 pass
-        for incident in job.incidents.take_news():
-            self._incident(now, job, book, incident)
+        for incident in job.incidents.take_unaccounted():
+            self._incident(now, job, account, incident)
         if job.state in ENDED:
-            self._close(book)
+            self._close(account)
             return
         if job.state != "PENDING":
-            book.began = True
-        if book.began and job.state in ("PENDING", "RESTARTING") and not book.interrupted:
+            account.began = True
+        if account.began and job.state in ("PENDING", "RESTARTING") and not account.interrupted:
             # If this is because of a fault, its incident follows, and gets the costs.
-            self._interrupt(now, job, book, "")
-        book.sheet.change(doing(job, book))
+            self._interrupt(now, job, account, "")
+        account.sheet.change(doing(job, account))
 
     def tick(self, now: float, jobs: Mapping[str, Job]) -> None:
         """Looks at all jobs."""
         for job in jobs.values():
-            if job.state not in ENDED or job.spec.name in self._books or job.spec.name in self._kept:
+            if job.state not in ENDED or job.spec.name in self._open_accounts or job.spec.name in self._kept:
                 self.look(now, job)
 
-    def _first_step(self, job: Job, book: JobBook, iteration: int, repeated: int) -> None:
+    def _first_step(self, job: Job, account: JobAccount, iteration: int, repeated: int) -> None:
         """A rank has made its first step since the start or a fault."""
         unanswered = job.incidents.unanswered if job.wrapped else -2
         if iteration <= unanswered or iteration < job.iteration:
             return  # of an iteration that a fault has ended
-        book.step_iteration = max(book.step_iteration, iteration)
-        book.unheard = 0.0
-        if book.stepped and not book.interrupted:
+        account.step_iteration = max(account.step_iteration, iteration)
+        account.unheard = 0.0
+        if account.stepped and not account.interrupted:
             return
-        book.sheet.clear_up("recovering" if book.stepped else "starting")
-        again, book.stepped, book.interrupted = book.interrupted, True, False
+        account.sheet.clear_up("recovering" if account.stepped else "starting")
+        again, account.stepped, account.interrupted = account.interrupted, True, False
         if not again:
             return
-        steps = repeated if repeated >= 0 else book.repeated
-        book.sheet.to_repeat = max(0, steps) * book.pace * max(1, len(job.slots))
-        book.saved_steps = book.steps
-        self._charge(book)
-        if book.charged in book.records:
-            book.records[book.charged] = replace(book.records[book.charged], steps=steps)
-            self._urgent.add(book.job)
+        steps = repeated if repeated >= 0 else account.repeated
+        account.sheet.to_repeat = max(0, steps) * account.pace * max(1, len(job.slots))
+        account.saved_steps = account.steps
+        self._charge(account)
+        if account.charged in account.records:
+            account.records[account.charged] = replace(account.records[account.charged], steps=steps)
+            self._urgent.add(account.job)
 
-    def _progress(self, now: float, job: Job, book: JobBook, report: JobProgress) -> None:
+    def _progress(self, now: float, job: Job, account: JobAccount, report: JobProgress) -> None:
         for member, seconds in report.saving.items():
-            self._saved(job, book, member, seconds)
-        for member in [one for one in book.apart if report.step.get(one, 0) > 0]:
-            self._works(job, book, member)
-        self._count_steps(now, job, book, report)
+            self._saved(job, account, member, seconds)
+        for member in [member for member in account.apart if report.step.get(member, 0) > 0]:
+            self._works(job, account, member)
+        self._count_steps(now, job, account, report)
         checkpoint = max(report.checkpoint.values(), default=0)
-        if checkpoint > book.checkpoint:
-            book.checkpoint, book.saved_steps = checkpoint, book.steps
+        if checkpoint > account.checkpoint:
+            account.checkpoint, account.saved_steps = checkpoint, account.steps
 
-    def _count_steps(self, now: float, job: Job, book: JobBook, report: JobProgress) -> None:
-        steps = report.step.get(book.pacer, -1)
+    def _count_steps(self, now: float, job: Job, account: JobAccount, report: JobProgress) -> None:
+        steps = report.step.get(account.pacer, -1)
         if steps < 0:
-            if not report.step or now - book.paced_at < PACER_SILENT:
+            if not report.step or now - account.paced_at < PACER_SILENT:
                 return
-            since_saved = book.steps - book.saved_steps
-            book.pacer, steps = max(report.step.items(), key=lambda one: one[1])
-            book.steps, book.saved_steps, book.paced_at = steps, max(0, steps - since_saved), now
-        if steps < book.steps:  # a new process
-            book.steps = book.saved_steps = 0
-        if steps > book.steps:
-            made, passed = steps - book.steps, now - book.paced_at
-            if passed > 0 and book.steps and not book.interrupted:
-                book.pace = passed / made if not book.pace else 0.8 * book.pace + 0.2 * passed / made
-            book.steps, book.paced_at = steps, now
+            since_saved = account.steps - account.saved_steps
+            account.pacer, steps = max(report.step.items(), key=lambda item: item[1])
+            account.steps, account.saved_steps, account.paced_at = steps, max(0, steps - since_saved), now
+        if steps < account.steps:  # a new process
+            account.steps = account.saved_steps = 0
+        if steps > account.steps:
+            made, passed = steps - account.steps, now - account.paced_at
+            if passed > 0 and account.steps and not account.interrupted:
+                account.pace = passed / made if not account.pace else 0.8 * account.pace + 0.2 * passed / made
+            account.steps, account.paced_at = steps, now
             if job.state == "RUNNING" and (not job.wrapped or now - job.iteration_started_at > STALE):
-                self._first_step(job, book, job.iteration, -1)
+                self._first_step(job, account, job.iteration, -1)
 
-    def _saved(self, job: Job, book: JobBook, member: str, seconds: float) -> None:
+    def _saved(self, job: Job, account: JobAccount, member: str, seconds: float) -> None:
         """A rank has saved checkpoints for so many seconds since its start. The others wait for it."""
-        if not job.spec.independent and book.saving and member not in book.saving:
-            if next(iter(book.saving)) in job.processes:
+        if not job.spec.independent and account.saving and member not in account.saving:
+            if next(iter(account.saving)) in job.processes:
                 return
-            book.saving.clear()
-        known = book.saving.get(member, 0.0)
+            account.saving.clear()
+        known = account.saving.get(member, 0.0)
         ranks = 1 if job.spec.independent else max(1, len(job.slots))
-        book.sheet.move((seconds - known if seconds >= known else seconds) * ranks, "checkpointing")
-        book.saving[member] = seconds
+        account.sheet.move((seconds - known if seconds >= known else seconds) * ranks, "checkpointing")
+        account.saving[member] = seconds
 
-    def _works(self, job: Job, book: JobBook, member: str) -> None:
+    def _works(self, job: Job, account: JobAccount, member: str) -> None:
         """A rank has got a shard or made a step, or runs, if the job has neither. If it failed alone, it is back."""
         process = job.processes.get(member)
-        if process is not None and book.apart.get(member, process.incarnation) != process.incarnation:
-            del book.apart[member]
-            self._urgent.add(book.job)
+        if process is not None and account.apart.get(member, process.incarnation) != process.incarnation:
+            del account.apart[member]
+            self._urgent.add(account.job)
 
-    def _incident(self, now: float, job: Job, book: JobBook, incident: Incident) -> None:
+    def _incident(self, now: float, job: Job, account: JobAccount, incident: Incident) -> None:
         root = incident.failures[0]
-        if incident.number <= book.incidents:
-            key = book.latest.get(incident.number, "")
-            if key in book.records and (new := described(book.records[key], job, root)) != book.records[key]:
-                book.records[key] = new
-                self._urgent.add(book.job)
+        if incident.number <= account.incidents:
+            key = account.latest.get(incident.number, "")
+            if key in account.records and (new := described(account.records[key], job, root)) != account.records[key]:
+                account.records[key] = new
+                self._urgent.add(account.job)
             return
-        book.incidents = incident.number
-        key = self._record(now, job, book, incident) if is_fault(incident) else ""
+        account.incidents = incident.number
+        key = self._record(now, job, account, incident) if is_fault(incident) else ""
         if job.spec.independent and not job.wrapped:
-            self._charge(book)
-            book.charged = key
-            book.apart[root.member] = root.incarnation
+            self._charge(account)
+            account.charged = key
+            account.apart[root.member] = root.incarnation
             return
-        self._interrupt(now, job, book, key)
-        book.sheet.move(min(book.still, stood_still(root) * len(job.slots)), "recovering")
-        book.still = 0.0
+        self._interrupt(now, job, account, key)
+        account.sheet.move(min(account.still, stood_still(root) * len(job.slots)), "recovering")
+        account.still = 0.0
 
-    def _record(self, now: float, job: Job, book: JobBook, incident: Incident) -> str:
+    def _record(self, now: float, job: Job, account: JobAccount, incident: Incident) -> str:
         """Adds the fault, and returns the key of its record."""
         at = now + self.unix_offset
-        fault = described(FaultCost(book.job, book.user, book.run, at, ""), job, incident.failures[0])
-        key = f"{_moment(at)}/f/{book.run}/{incident.number}"
+        fault = described(FaultCost(account.job, account.user, account.run, at, ""), job, incident.failures[0])
+        key = f"{_moment(at)}/f/{account.run}/{incident.number}"
         if incident.number > SINGLE_FAULTS:
-            equal = (one for one, old in book.records.items() if (old.cause, old.host) == (fault.cause, fault.host))
+            equal = (
+                earlier
+                for earlier, old in account.records.items()
+                if (old.cause, old.host) == (fault.cause, fault.host)
+            )
             key = next(equal, key)
-        if key in book.records:
-            known = book.records.pop(key)
+        if key in account.records:
+            known = account.records.pop(key)
             fault = replace(known, count=known.count + 1)
-        book.records[key] = fault
-        book.latest[incident.number] = key
-        while len(book.records) > LATEST:
-            gone = next(iter(book.records))
-            self._unsaved[gone] = to_json(book.records.pop(gone))
-        book.latest = {number: one for number, one in book.latest.items() if one in book.records}
-        self._urgent.add(book.job)
+        account.records[key] = fault
+        account.latest[incident.number] = key
+        while len(account.records) > LATEST:
+            gone = next(iter(account.records))
+            self._unsaved[gone] = to_json(account.records.pop(gone))
+        account.latest = {number: kept for number, kept in account.latest.items() if kept in account.records}
+        self._urgent.add(account.job)
         return key
 
-    def _interrupt(self, now: float, job: Job, book: JobBook, fault: str) -> None:
+    def _interrupt(self, now: float, job: Job, account: JobAccount, fault: str) -> None:
         """The ranks stop computing. The costs from now on are those of this fault; an empty text if there is none."""
-        if book.stepped:
-            self._without_step(book)
-        if book.charged or not book.interrupted:
-            self._charge(book)
-        book.charged = fault
+        if account.stepped:
+            self._without_step(account)
+        if account.charged or not account.interrupted:
+            self._charge(account)
+        account.charged = fault
         # The ranks may have been lost long ago, when no coordinator ran.
-        book.sheet.move(book.unheard, "recovering")
-        book.unheard = 0.0
-        if not book.interrupted:
-            book.repeated = max(0, book.steps - book.saved_steps) if book.checkpoint else -1
-            book.still = (now - job.last_step_at) * len(job.slots) if job.last_step_at > 0 else 0.0
-        book.interrupted = True
-        book.sheet.to_repeat = 0.0
+        account.sheet.move(account.unheard, "recovering")
+        account.unheard = 0.0
+        if not account.interrupted:
+            account.repeated = max(0, account.steps - account.saved_steps) if account.checkpoint else -1
+            account.still = (now - job.last_step_at) * len(job.slots) if job.last_step_at > 0 else 0.0
+        account.interrupted = True
+        account.sheet.to_repeat = 0.0
 
-    def _without_step(self, book: JobBook) -> None:
+    def _without_step(self, account: JobAccount) -> None:
         """The unclear time ends, and no rank has made a step in it."""
-        sheet = book.sheet
+        sheet = account.sheet
         unclear = sum(day.seconds.get("unclear", 0.0) for day in sheet.days)
         sheet.clear_up("productive")
-        if book.stepped and unclear:
+        if account.stepped and unclear:
             sheet.move(min(unclear, LONGEST_RECOVERY * sheet.days[-1].ranks), "recovering")
 
-    def _charge(self, book: JobBook) -> None:
+    def _charge(self, account: JobAccount) -> None:
         """Adds the costs since the last call to the record of their fault."""
-        cost = book.sheet.take_cost()
-        if cost and book.charged in book.records:
-            record = book.records[book.charged]
-            book.records[book.charged] = replace(record, rank_seconds=record.rank_seconds + cost)
+        cost = account.sheet.take_cost()
+        if cost and account.charged in account.records:
+            record = account.records[account.charged]
+            account.records[account.charged] = replace(record, rank_seconds=record.rank_seconds + cost)
 
     # --- begin and end of an account -------------------------------------------------------------------------
 
-    def _open(self, now: float, job: Job) -> JobBook | None:
+    def _open(self, now: float, job: Job) -> JobAccount | None:
         """The account of a job that is new, or whose last coordinator has ended. None if the job has ended too."""
         name, unix = job.spec.name, now + self.unix_offset
-        book = self._kept.pop(name, None)
-        if book is not None and book.run == _run(job):
-            self._resume(now, job, book)
+        account = self._kept.pop(name, None)
+        if account is not None and account.run == _run(job):
+            self._resume(now, job, account)
         elif job.state in ENDED:
-            if book is not None:
+            if account is not None:
                 self._unsaved[OPEN + name] = None
             return None
         else:
@@ -334,39 +338,41 @@ class AccountBook:
             # Accounts of a job that runs already begin now: an older release has started it, or its account was lost.
             is_new = job.generation < 0 or (job.generation == 0 and job.state == "STARTING")
             waited = now - job.submitted_at if is_new else 0.0
-            book = JobBook(name, user, _run(job), TimeSheet(now - waited, unix - waited), incidents=job.incidents.count)
-        book.boot = self.boot
-        self._books[name] = book
+            account = JobAccount(
+                name, user, _run(job), TimeSheet(now - waited, unix - waited), incidents=job.incidents.count
+            )
+        account.boot = self.boot
+        self._open_accounts[name] = account
         self._urgent.add(name)
-        return book
+        return account
 
-    def _resume(self, now: float, job: Job, book: JobBook) -> None:
+    def _resume(self, now: float, job: Job, account: JobAccount) -> None:
         """Counts the time without a coordinator. The ranks did the same as before, until the contrary is known."""
-        sheet, unix, fault = book.sheet, now + self.unix_offset, ""
-        same_clock = book.boot == self.boot and sheet.at <= now
+        sheet, unix, fault = account.sheet, now + self.unix_offset, ""
+        same_clock = account.boot == self.boot and sheet.at <= now
         sheet.at = sheet.at if same_clock else now - min(LONGEST_GAP, max(0.0, unix - sheet.unix))
-        for incident in [one for one in job.incidents.incidents if one.number > book.incidents]:
+        for incident in [incident for incident in job.incidents.incidents if incident.number > account.incidents]:
             # The last coordinator has stored the incident, and was killed before it stored the account.
-            book.incidents = incident.number
-            fault = self._record(sheet.at, job, book, incident) if is_fault(incident) else ""
+            account.incidents = incident.number
+            fault = self._record(sheet.at, job, account, incident) if is_fault(incident) else ""
         if job.state in ENDED:
             # It ended before the last coordinator did.
             now = job.ended_at if same_clock and sheet.at <= job.ended_at <= now else sheet.at
-        book.unheard = (now - sheet.at) * sheet.doing.get("productive", 0)
+        account.unheard = (now - sheet.at) * sheet.doing.get("productive", 0)
         sheet.advance(now, now + self.unix_offset)
-        book.steps, book.paced_at = 0, now  # the pace is measured from the next report on
+        account.steps, account.paced_at = 0, now  # the pace is measured from the next report on
         if job.state in ENDED:
             sheet.change({})
         elif fault and (job.state != "RUNNING" or (job.wrapped and job.incidents.unanswered > -2)):
-            self._interrupt(now, job, book, fault)
+            self._interrupt(now, job, account, fault)
 
-    def _close(self, book: JobBook) -> None:
+    def _close(self, account: JobAccount) -> None:
         """The job has ended."""
-        self._without_step(book)
-        self._write(book)
-        self._unsaved[OPEN + book.job] = None
-        self._books.pop(book.job, None)
-        self._urgent.add(book.job)
+        self._without_step(account)
+        self._write(account)
+        self._unsaved[OPEN + account.job] = None
+        self._open_accounts.pop(account.job, None)
+        self._urgent.add(account.job)
 
     # --- the database ----------------------------------------------------------------------------------------
 
@@ -380,27 +386,29 @@ class AccountBook:
                 self._unsaved[key] = None
                 continue
             try:
-                book = from_json(record, JobBook)
+                account = from_json(record, JobAccount)
             except msgspec.DecodeError:
                 continue
-            self._kept[book.job] = book
+            self._kept[account.job] = account
 
     def is_due(self, now: float) -> bool:
         """Whether records should be stored now."""
-        return bool(self._urgent) or (bool(self._books or self._unsaved) and now - self._saved_at >= SAVE_INTERVAL)
+        return bool(self._urgent) or (
+            bool(self._open_accounts or self._unsaved) and now - self._saved_at >= SAVE_INTERVAL
+        )
 
     def take_unsaved(self, now: float, *, all_jobs: bool = False) -> dict[str, bytes | None]:
         """By key, the records to store; None for one to delete. ``all_jobs``: also of jobs that are not due."""
         everything = all_jobs or now - self._saved_at >= SAVE_INTERVAL
         if everything:
             self._saved_at = now
-        for name in list(self._books) if everything else self._urgent & self._books.keys():
-            book = self._books[name]
+        for name in list(self._open_accounts) if everything else self._urgent & self._open_accounts.keys():
+            account = self._open_accounts[name]
             try:
-                book.sheet.advance(now, now + self.unix_offset)
-                self._write(book)
-                book.sheet.forget_days()
-                self._unsaved[OPEN + name] = to_json(book)
+                account.sheet.advance(now, now + self.unix_offset)
+                self._write(account)
+                account.sheet.forget_days()
+                self._unsaved[OPEN + name] = to_json(account)
             except Exception:
                 self._complain(now, name)
         self._urgent.clear()
@@ -411,53 +419,53 @@ class AccountBook:
         """The database did not take these records: a later call of ``take_unsaved`` returns them again."""
         self._unsaved = {**records, **self._unsaved}
 
-    def _write(self, book: JobBook) -> None:
-        self._charge(book)
-        self._unsaved |= {key: to_json(record) for key, record in book.records.items()}
-        for day in book.sheet.days:
-            self._unsaved[f"{_moment(day.began)}/t/{book.run}/{day.number}"] = to_json(_job_time(book, day))
+    def _write(self, account: JobAccount) -> None:
+        self._charge(account)
+        self._unsaved |= {key: to_json(record) for key, record in account.records.items()}
+        for day in account.sheet.days:
+            self._unsaved[f"{_moment(day.began)}/t/{account.run}/{day.number}"] = to_json(_job_time(account, day))
 
 
-def _is_no_news(now: float, book: JobBook, report: JobProgress) -> bool:
-    """Whether a report changes nothing. Of a thousand nodes, only that of the pacer has news in most seconds."""
+def _changes_nothing(now: float, account: JobAccount, report: JobProgress) -> bool:
+    """Whether a report changes nothing. In most seconds, only the report from the pacer's node changes something."""
     return (
-        book.pacer not in report.step
-        and now - book.paced_at < PACER_SILENT
+        account.pacer not in report.step
+        and now - account.paced_at < PACER_SILENT
         and not report.saving
-        and not book.apart
-        and max(report.checkpoint.values(), default=0) <= book.checkpoint
+        and not account.apart
+        and max(report.checkpoint.values(), default=0) <= account.checkpoint
     )
 
 
-def doing(job: Job, book: JobBook) -> dict[Doing, int]:
+def doing(job: Job, account: JobAccount) -> dict[Doing, int]:
     """What the ranks of a job do now, and how many of them."""
     width = max(1, job.most_ranks, len(job.slots))
-    stands: Doing = "blocked" if book.charged else "waiting"
+    stands: Doing = "blocked" if account.charged else "waiting"
     if job.state == "PENDING":
-        return {stands: width} if book.began else {"queued": 1}
+        return {stands: width} if account.began else {"queued": 1}
     if job.state == "STOPPING":
         return {"waiting": width}
     if job.state != "RUNNING":
-        return {"recovering" if book.interrupted else "starting": width}
+        return {"recovering" if account.interrupted else "starting": width}
     if len(job.slots) < job.spec.min_ranks and not job.finished:
         return {stands: width}
     idle = min(width, width - len(job.slots) + len(job.finished) + len(job.failed) + len(job.discarded))
-    apart = min(width - idle, len(book.apart))
-    if book.interrupted and job.wrapped and job.incidents.unanswered >= book.step_iteration:
+    apart = min(width - idle, len(account.apart))
+    if account.interrupted and job.wrapped and job.incidents.unanswered >= account.step_iteration:
         main: Doing = "recovering"
     else:
-        main = "productive" if book.stepped and not book.interrupted else "unclear"
+        main = "productive" if account.stepped and not account.interrupted else "unclear"
     if main == "recovering":
         return {main: width - idle, "waiting": idle}
     return {main: width - idle - apart, "recovering": apart, "waiting": idle}
 
 
-def _job_time(book: JobBook, day: Day) -> JobTime:
+def _job_time(account: JobAccount, day: Day) -> JobTime:
     spent = day.seconds
     return JobTime(
-        job=book.job,
-        user=book.user,
-        run=book.run,
+        job=account.job,
+        user=account.user,
+        run=account.run,
         day=day.began,
         ranks=day.ranks,
         queued=spent.get("queued", 0.0),

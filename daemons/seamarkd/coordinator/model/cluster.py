@@ -50,7 +50,7 @@ class Counts:
         cause = failure.cause
         if cause.kind not in self.faults or cause.communication or is_planned(failure):
             return
-        if cause.kind == "node" and sum(_same_node(failure, one) for one in incident.failures) > 1:
+        if cause.kind == "node" and sum(_same_node(failure, other) for other in incident.failures) > 1:
             return
         self.faults[cause.kind] += 1
 

@@ -80,7 +80,9 @@ class GpuUses:
         self._is_shared = any(job.user for job in living) or any(node.user for node in cluster.nodes.values())
         self.all = [use for uses in cluster.reserved_gpus.values() for use in uses]
         for job in living:
-            slots = job.slots if nodes is None or self._is_shared else [one for one in job.slots if one.node in nodes]
+            slots = (
+                job.slots if nodes is None or self._is_shared else [slot for slot in job.slots if slot.node in nodes]
+            )
             self.all += uses_of(cluster, job.spec, slots, job.gpus) if slots else ()
         self._jobs: dict[Place, list[str]] = defaultdict(list)
         for use in self.all:

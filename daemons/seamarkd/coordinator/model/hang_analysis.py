@@ -34,16 +34,16 @@ def blocking_ranks(told: Iterable[Whereabouts]) -> dict[int, MissedCollective | 
     Empty if no rank waits for another. If all ranks that are behind wait themselves, they wait for each other and are
     all returned. A rank that did not answer is stopped or in native code, so the others wait for it.
     """
-    known = {one.rank: one for one in told}
+    known = {report.rank: report for report in told}
     names = {
-        group: {last.number: last.name for one in known.values() if (last := (one.joined or {}).get(group))}
-        for group in {group for one in known.values() for group in one.joined or {}}
+        group: {last.number: last.name for report in known.values() if (last := (report.joined or {}).get(group))}
+        for group in {group for report in known.values() for group in report.joined or {}}
     }
     behind: dict[int, MissedCollective | None] = {
-        rank: missed for rank, one in known.items() if (missed := _missed(one, names)) is not None
+        rank: missed for rank, report in known.items() if (missed := _missed(report, names)) is not None
     }
-    busy = {rank: one for rank, one in sorted(known.items()) if not one.waits_in}
-    silent = [rank for rank, one in known.items() if one.joined is None]
+    busy = {rank: report for rank, report in sorted(known.items()) if not report.waits_in}
+    silent = [rank for rank, report in known.items() if report.joined is None]
     if len(silent) == len(known):
         return {}
     found = {rank: missed for rank, missed in behind.items() if rank in busy}
@@ -53,9 +53,9 @@ def blocking_ranks(told: Iterable[Whereabouts]) -> dict[int, MissedCollective | 
     return dict.fromkeys(busy) or behind
 
 
-def _missed(one: Whereabouts, names: Mapping[str, Mapping[int, str]]) -> MissedCollective | None:
+def _missed(report: Whereabouts, names: Mapping[str, Mapping[int, str]]) -> MissedCollective | None:
     """The first collective that other ranks have joined and this rank has not. ``names``: by group and number."""
-    for group, last in (one.joined or {}).items():
+    for group, last in (report.joined or {}).items():
         if max(names[group]) > last.number:
             return MissedCollective(group, last.number + 1, names[group].get(last.number + 1, ""))
     return None
@@ -63,12 +63,12 @@ def _missed(one: Whereabouts, names: Mapping[str, Mapping[int, str]]) -> MissedC
 
 def _common(told: Iterable[Whereabouts]) -> MissedCollective | None:
     """The collective in which all waiting ranks are, if it is the same one."""
-    waiting = [one for one in told if one.waits_in]
+    waiting = [report for report in told if report.waits_in]
     found = {
-        MissedCollective(group, last.number, one.waits_in)
-        for one in waiting
-        for group, last in (one.joined or {}).items()
-        if last.name in ("", one.waits_in)
+        MissedCollective(group, last.number, report.waits_in)
+        for report in waiting
+        for group, last in (report.joined or {}).items()
+        if last.name in ("", report.waits_in)
     }
     return found.pop() if len(found) == 1 else None
 
@@ -82,9 +82,9 @@ def explain_hang(
     """
     missing = blocking_ranks(told.values()) if missing is None else missing
     places: dict[tuple[bool, MissedCollective | None, str, tuple[str, ...]], list[int]] = {}
-    for rank, one in sorted(told.items()):
-        callers = tuple(one.stack[1 : 1 + MOST_CALLERS]) if rank in missing else ()
-        places.setdefault((rank not in missing, missing.get(rank), _at(one), callers), []).append(rank)
+    for rank, report in sorted(told.items()):
+        callers = tuple(report.stack[1 : 1 + MOST_CALLERS]) if rank in missing else ()
+        places.setdefault((rank not in missing, missing.get(rank), _at(report), callers), []).append(rank)
     lines = []
     for (_, missed, place, callers), ranks in sorted(places.items(), key=lambda found: (found[0][0], found[1])):
         several = len(ranks) > 1
@@ -100,9 +100,9 @@ def explain_hang(
     return lines[:MOST_LINES]
 
 
-def _at(one: Whereabouts) -> str:
+def _at(report: Whereabouts) -> str:
     """Where the rank is, as far as that is known."""
-    place = f"at {one.stack[0]}" if one.stack else "" if one.seen else "at an unknown place"
-    inside = f"in {one.waits_in}" if one.waits_in else ""
-    seen = f"({one.seen})" if place and one.seen else one.seen
+    place = f"at {report.stack[0]}" if report.stack else "" if report.seen else "at an unknown place"
+    inside = f"in {report.waits_in}" if report.waits_in else ""
+    seen = f"({report.seen})" if place and report.seen else report.seen
     return ", ".join(filter(None, (place, inside))) + (" " if place and seen else "") + seen

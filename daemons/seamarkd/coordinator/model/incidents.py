@@ -48,15 +48,15 @@ class IncidentLog:
         self._told_by: dict[tuple[int, int], tuple[str, str, str]] = {}
         """By iteration and rank: the member, incarnation and node of that rank."""
         self._changed: set[int] = set()
-        self._news: set[int] = set()
+        self._unaccounted: set[int] = set()
 
-    def take_news(self) -> list[Incident]:
+    def take_unaccounted(self) -> list[Incident]:
         """The incidents that are new or have changed since the last call, for the accounts."""
-        if not self._news:
+        if not self._unaccounted:
             return []
-        news = [incident for incident in self.incidents[-RECENT:] if incident.number in self._news]
-        self._news.clear()
-        return news
+        unaccounted = [incident for incident in self.incidents[-RECENT:] if incident.number in self._unaccounted]
+        self._unaccounted.clear()
+        return unaccounted
 
     @property
     def unanswered(self) -> int:
@@ -175,8 +175,8 @@ class IncidentLog:
             self._told_by[report.ended_iteration, rank] = (report.member, report.incarnation, node)
             while len(self._whereabouts) > RECENT:
                 oldest = next(iter(self._whereabouts))
-                for one in self._whereabouts.pop(oldest):
-                    self._told_by.pop((oldest, one), None)
+                for whereabouts in self._whereabouts.pop(oldest):
+                    self._told_by.pop((oldest, whereabouts), None)
             # The text is about all ranks. With thousands of them, it is not made again for each report.
             due = len(known) < EXPLAIN_INTERVAL or len(known) % EXPLAIN_INTERVAL == 0
             return due and self._explain(report.ended_iteration)
@@ -190,11 +190,11 @@ class IncidentLog:
 
     def recovered(self, iteration: int) -> Incident | None:
         """The incident before this iteration, if all ranks have made a step since."""
-        found = next((one for one in reversed(self.incidents) if one.next_iteration == iteration), None)
+        found = next((incident for incident in reversed(self.incidents) if incident.next_iteration == iteration), None)
         if found is None or len(found.stamps) < len(found.members):
             return None
         # The next fault may come before the first step of a rank.
-        return found if all(one.first_step >= 0 for one in found.stamps.values()) else None
+        return found if all(stamps.first_step >= 0 for stamps in found.stamps.values()) else None
 
     def _explain(self, iteration: int) -> bool:
         """Writes into the cause of a hang which ranks were waited for. False if there is no such incident.
@@ -205,15 +205,17 @@ class IncidentLog:
         known = self._whereabouts.get(iteration, {})
         for position in self._latest() if known else ():
             incident = self.incidents[position]
-            ended = [one for one in incident.failures if one.iteration == iteration]
-            hangs = [one for one in ended if one.cause.kind in ("hang", "stuck")]
+            ended = [failure for failure in incident.failures if failure.iteration == iteration]
+            hangs = [failure for failure in ended if failure.cause.kind in ("hang", "stuck")]
             if hangs:
                 # Only into the first: a rank that can't be interrupted is also reported as lost.
                 awaited = blocking_ranks(known.values())
                 texts = {hangs[0].incarnation: explain_hang(known, awaited)}
                 failures = [
-                    self._blamed(_with_text(one, texts.get(one.incarnation, [])), awaited) if one in hangs else one
-                    for one in incident.failures
+                    self._blamed(_with_text(failure, texts.get(failure.incarnation, [])), awaited)
+                    if failure in hangs
+                    else failure
+                    for failure in incident.failures
                 ]
                 self._change(position, replace(incident, failures=failures))
                 return True
@@ -236,8 +238,8 @@ class IncidentLog:
     def _continues(self, failure: Failure) -> bool:
         """Whether another rank was lost with the node of the latest incident."""
         known = self.incidents[-1].failures if self.incidents else []
-        same = any(one.cause.kind == failure.cause.kind == "node" and one.node == failure.node for one in known)
-        return same and all(one.member != failure.member for one in known)
+        same = any(other.cause.kind == failure.cause.kind == "node" and other.node == failure.node for other in known)
+        return same and all(other.member != failure.member for other in known)
 
     def _is_known(self, failure: Failure) -> bool:
         """Whether the event is repeated, by a snapshot or after a restart of either daemon.
@@ -262,7 +264,7 @@ class IncidentLog:
 
     def _note(self, number: int) -> None:
         self._changed.add(number)
-        self._news.add(number)
+        self._unaccounted.add(number)
 
     def _with_exit(self, failure: Failure) -> Failure:
         report = self._exits.get(failure.incarnation)

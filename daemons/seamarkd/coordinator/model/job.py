@@ -251,7 +251,7 @@ class Job(Struct):
     previous_runs: list[str] = field(default_factory=list)
     """Submission ids of the runs that this one continues, the latest last."""
     commands: dict[str, str] = field(default_factory=dict)
-    """By submission id: the host of a command, if the job's command is started on each host; see ``common_jobs.py``."""
+    """By submission id: the host of a command, if the job's command is started on each host (``user_requests.py``)."""
     copying_since: float = -1.0
     """Since when the ended job waits for its last copy; negative if it does not."""
     copy_error: str = ""
@@ -387,7 +387,7 @@ def members(job: Job) -> list[MemberStatus]:
     """The present state of the job's ranks. A rank that moves has no process on its new node yet."""
     none = Process("", 0, alive=False)
     found = [(slot, job.processes.get(slot.member, none)) for slot in job.slots]
-    found = [(slot, one if one.alive or one.node in ("", slot.node) else none) for slot, one in found]
+    found = [(slot, process if process.alive or process.node in ("", slot.node) else none) for slot, process in found]
     return [
         MemberStatus(
             member=slot.member,

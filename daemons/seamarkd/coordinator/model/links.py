@@ -21,9 +21,9 @@ MOST_LEAVING = 4
 """Nodes up to which the smallest set is searched for. Beyond it, a small one will do."""
 
 
-def link(one: str, other: str) -> Link:
+def link(first: str, other: str) -> Link:
     """The link between two nodes."""
-    return (one, other) if one < other else (other, one)
+    return (first, other) if first < other else (other, first)
 
 
 def may_be_a_link(cause: Cause) -> bool:
@@ -73,9 +73,9 @@ def leaving(nodes: Sequence[str], links: Collection[Link]) -> set[str]:
     inner = _between(nodes, links)
     if not inner:
         return set()
-    broken = Counter(node for one in links for node in one)
+    broken = Counter(node for pair in links for node in pair)
     order = {node: (broken[node], at) for at, node in enumerate(nodes)}
-    pairs = [(max(one, key=order.__getitem__), min(one, key=order.__getitem__)) for one in inner]
+    pairs = [(max(pair, key=order.__getitem__), min(pair, key=order.__getitem__)) for pair in inner]
     pairs.sort(key=lambda pair: order[pair[0]], reverse=True)
     for size in range(1, MOST_LEAVING + 1):
         found = _without(pairs, size)
@@ -110,9 +110,9 @@ def connected(nodes: Sequence[str], links: Collection[Link], staying: Collection
 def far_ends(links: Collection[Link]) -> dict[str, list[str]]:
     """By node: the nodes at the other ends of its links."""
     found: dict[str, list[str]] = {}
-    for one, other in sorted(links):
-        found.setdefault(one, []).append(other)
-        found.setdefault(other, []).append(one)
+    for first, other in sorted(links):
+        found.setdefault(first, []).append(other)
+        found.setdefault(other, []).append(first)
     return found
 
 
@@ -127,9 +127,9 @@ def unreachable(links: Collection[Link], among: Collection[str] | None = None) -
 
 def explained(nodes: Collection[str], links: Collection[Link]) -> str:
     """Says which of these nodes can't reach each other; empty if all can."""
-    return listed(f"{one} and {other} can't reach each other" for one, other in _between(nodes, links))
+    return listed(f"{first} and {other} can't reach each other" for first, other in _between(nodes, links))
 
 
 def _between(nodes: Collection[str], links: Collection[Link]) -> list[Link]:
     known = set(nodes)
-    return sorted(one for one in links if known.issuperset(one))
+    return sorted(pair for pair in links if known.issuperset(pair))

@@ -70,7 +70,9 @@ def begins_fault(incident: Incident, failure: Failure) -> bool:
 
     Errors that only say that a peer is gone are none. The loss of a node counts once, and not for each of its jobs.
     """
-    return _is_fault(failure) and sum(one.node == failure.node and _is_fault(one) for one in incident.failures) == 1
+    return (
+        _is_fault(failure) and sum(other.node == failure.node and _is_fault(other) for other in incident.failures) == 1
+    )
 
 
 def _is_fault(failure: Failure) -> bool:

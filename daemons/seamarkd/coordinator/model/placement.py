@@ -95,7 +95,7 @@ def waits_for(
     """
     if agent_away:
         return "waits for its user's agent: seamark up starts it"
-    most_first = sorted(free_slots.items(), key=lambda one: -one[1])
+    most_first = sorted(free_slots.items(), key=lambda item: -item[1])
     several = spec.min_nodes > 1
     slots = f"{spec.nproc_per_node} free slot{'s' * (spec.nproc_per_node > 1)}{' each' * several}"
     parts = [

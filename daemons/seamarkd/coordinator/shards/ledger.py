@@ -180,11 +180,11 @@ class Ledger:
     def samples_left_out(self, shard: int, batch: int) -> list[tuple[int, int]]:
         """The positions of a quarantined batch's samples in the epoch's order, as far as they are known."""
         start, _ = self.spec.places(shard)
-        return [(start + one.start, start + one.stop) for one in self.account(shard).left_out if one.batch == batch]
+        return [(start + span.start, start + span.stop) for span in self.account(shard).left_out if span.batch == batch]
 
     def in_state(self, state: ShardState) -> list[int]:
         """The shards in this state. Meant for QUARANTINED and FAILED, which are few."""
-        return [shard for shard, one in enumerate(self._states) if one == state]
+        return [shard for shard, present in enumerate(self._states) if present == state]
 
     def status(self) -> DatasetStatus:
         """The progress of the data set."""
@@ -200,7 +200,7 @@ class Ledger:
 
     def nothing_left(self, shard: int, start: int, stop: int) -> bool:
         """Whether all samples of a shard are quarantined, together with those from ``start`` to ``stop``."""
-        spans = [(start, stop), *((one.start, one.stop) for one in self.account(shard).left_out)]
+        spans = [(start, stop), *((span.start, span.stop) for span in self.account(shard).left_out)]
         reached = 0
         for first, end in sorted(spans):
             if first > reached:
@@ -247,7 +247,7 @@ class Ledger:
     def _take(self, now: float, holder: Holder, nodes: Callable[[], frozenset[str]]) -> int | None:
         self.end_backoffs(now)
         heaps = [heap for member in dict.fromkeys(("", holder.member)) if (heap := self._ready.get(member))]
-        for heap in sorted(heaps, key=lambda one: one[0]):
+        for heap in sorted(heaps, key=lambda heap: heap[0]):
             shard = self._first_allowed(heap, holder, nodes)
             if shard is not None:
                 return shard

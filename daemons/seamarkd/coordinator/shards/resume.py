@@ -51,7 +51,7 @@ def resumed_datasets(earlier: PreviousRun, resume: Resume, *, independent: bool)
     if resume == "never" or not (independent or resume == "always"):
         return []
     every = resumes_all(earlier.state, resume, independent=independent)
-    return [reopened(one) for one in earlier.datasets if every or earlier.inputs.get(one.spec.name)]
+    return [reopened(dataset) for dataset in earlier.datasets if every or earlier.inputs.get(dataset.spec.name)]
 
 
 def resumes_all(state: str, resume: Resume, *, independent: bool) -> bool:
@@ -72,14 +72,14 @@ def reopened(saved: SavedDataset) -> SavedDataset:
 def _retry_batches(known: Account, *, all_of_them: bool) -> Account:
     """Takes batches back in, so that they are tried again. The shard resumes from the first of them."""
     tried = known.budgets.tried
-    called_bad = {one.batch for one in tried if one.quarantined and not one.processes and not all_of_them}
-    again = [one for one in known.left_out if one.batch not in called_bad]
+    called_bad = {batch.batch for batch in tried if batch.quarantined and not batch.processes and not all_of_them}
+    again = [span for span in known.left_out if span.batch not in called_bad]
     return replace(
         known,
         skip=[batch for batch in known.skip if batch in called_bad],
-        left_out=[one for one in known.left_out if one.batch in called_bad],
-        progress=min([known.progress, *(one.batch for one in again)]),
-        samples=min([known.samples, *(one.start for one in again)]),
+        left_out=[span for span in known.left_out if span.batch in called_bad],
+        progress=min([known.progress, *(span.batch for span in again)]),
+        samples=min([known.samples, *(span.start for span in again)]),
     )
 
 
@@ -138,7 +138,7 @@ def notice(earlier: PreviousRun, datasets: list[SavedDataset], argv: list[str]) 
     # Other arguments may, for example, name another output directory.
     others = "" if argv == earlier.argv else ", with other arguments"
     before = f"the previous run of this name ({earlier.state.lower()}{others})"
-    counts = [(one.spec.name, count_done(one), one.spec.total) for one in datasets]
+    counts = [(dataset.spec.name, count_done(dataset), dataset.spec.total) for dataset in datasets]
     if all(done == total for _, done, total in counts):
         whole = ", ".join(f"all {total} shards of data set {name}" for name, _, total in counts)
         return f"{before} has done {whole}: if nothing has changed, nothing is left to do; {NO_RESUME}"
@@ -146,9 +146,9 @@ def notice(earlier: PreviousRun, datasets: list[SavedDataset], argv: list[str]) 
     return f"goes on with {before}: {parts} are done; {NO_RESUME}"
 
 
-def first_run(books: str) -> str:
+def first_run(copies: str) -> str:
     """Tells a user who may expect a previous run that there is none, because the name may be mistyped."""
-    where = f"{books} has no records of a run of this name" if books else "no run of this name is known here"
+    where = f"{copies} has no records of a run of this name" if copies else "no run of this name is known here"
     return f"{where}: this one begins with nothing done"
 
 
@@ -165,9 +165,9 @@ def not_resumed(earlier: PreviousRun, resume: Resume, *, independent: bool) -> s
 
 def highest_id(saved: list[SavedDataset], decisions: list[ShardDecision]) -> int:
     """The highest id in these records. The coordinator has to give higher ones."""
-    leases = [max((lease_id for _, lease_id in one.done), default=0) for one in saved]
-    leases += [max((row.lease_id for row in one.rows), default=0) for one in saved]
-    return max([0, *leases, *(one.number for one in saved), *(one.number for one in decisions)])
+    leases = [max((lease_id for _, lease_id in dataset.done), default=0) for dataset in saved]
+    leases += [max((row.lease_id for row in dataset.rows), default=0) for dataset in saved]
+    return max([0, *leases, *(dataset.number for dataset in saved), *(decision.number for decision in decisions)])
 
 
 class PreviousDatasets:
@@ -187,7 +187,7 @@ class PreviousDatasets:
     def prepare(self, datasets: Iterable[SavedDataset], unopened: dict[str, bool], inputs: dict[str, str]) -> None:
         """Takes the data sets that no rank has opened yet."""
         self.inputs = dict(inputs)
-        self._saved = {one.spec.name: one for one in datasets if one.spec.name in unopened}
+        self._saved = {dataset.spec.name: dataset for dataset in datasets if dataset.spec.name in unopened}
         self.unopened = {name: unopened[name] for name in self._saved}
 
     def refuse(self, spec: Dataset, inputs: str, *, opened: bool) -> str:

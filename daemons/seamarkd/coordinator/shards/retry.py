@@ -157,8 +157,8 @@ def decide(failure: Failure, budgets: Budgets, config: RuntimeConfig, rng: rando
 
 def _add_suspicion(failure: Failure, budgets: Budgets) -> Budgets:
     """Counts this failure against its batch, once for each process."""
-    known = next((one for one in budgets.tried if one.matches(failure)), FailedBatch(failure.batch, ()))
-    others = tuple(one for one in budgets.tried if one is not known)
+    known = next((batch for batch in budgets.tried if batch.matches(failure)), FailedBatch(failure.batch, ()))
+    others = tuple(batch for batch in budgets.tried if batch is not known)
     if failure.process in known.processes or known.quarantined or len(others) >= MAX_FAILED_BATCHES:
         return budgets
     updated = replace(
@@ -176,14 +176,14 @@ def _quarantine(failure: Failure, budgets: Budgets, config: RuntimeConfig) -> De
 
     If the node may be the cause, because processes crashed there before, the batch has to fail on another node too.
     """
-    known = next((one for one in budgets.tried if one.matches(failure)), None)
+    known = next((batch for batch in budgets.tried if batch.matches(failure)), None)
     needed = max(MIN_PROCESSES, config.poison_attempts)
     if known is None or known.quarantined or len(known.processes) < needed:
         return None
     if failure.verdict.kind == "hardware" and len(known.nodes) < MIN_PROCESSES:
         return None
     reason = f"{_name(failure)} failed in {len(known.processes)} processes, and is quarantined"
-    tried = tuple(replace(one, quarantined=True) if one is known else one for one in budgets.tried)
+    tried = tuple(replace(batch, quarantined=True) if batch is known else batch for batch in budgets.tried)
     action = Quarantine(failure.batch, _because(reason, failure), failure.samples)
     return Decision(action, replace(budgets, tried=tried))
 
@@ -216,10 +216,10 @@ def _charged(
 
 def _poisoned(failure: Failure, budgets: Budgets, config: RuntimeConfig, now: float) -> Decision:
     name = _name(failure)
-    before = next((one for one in budgets.tried if one.matches(failure)), FailedBatch(failure.batch, ()))
+    before = next((batch for batch in budgets.tried if batch.matches(failure)), FailedBatch(failure.batch, ()))
     if before.quarantined:
         return _give_up(f"poison_input: {name} is quarantined, but was run again", failure, budgets)
-    others = tuple(one for one in budgets.tried if one is not before)
+    others = tuple(batch for batch in budgets.tried if batch is not before)
     if len(others) >= MAX_FAILED_BATCHES:
         return _give_up(f"poison_input: more than {MAX_FAILED_BATCHES} batches of this shard failed", failure, budgets)
     workers = (*before.workers, failure.worker)

@@ -217,7 +217,7 @@ class JobShards:
             held, waiting = ledger.held_by(request.consumer), [request.consumer]
         else:
             held = [lease for lease in ledger.leases() if lease.holder.incarnation == request.incarnation]
-            waiting = [one for one in self._waiting if one.partition("#")[0] == request.incarnation]
+            waiting = [consumer for consumer in self._waiting if consumer.partition("#")[0] == request.incarnation]
         for lease in held:
             ledger.requeue(lease, now)
         for consumer in waiting:
@@ -241,9 +241,13 @@ class JobShards:
 
     def _complete(self, now: float, ledger: Ledger, request: CompleteShard, holder: Holder, hold: str) -> list[Answer]:
         done = [CompletedShard(request.shard, request.lease_id, request.digest), *request.others]
-        found = [ledger.valid_lease(request.incarnation, one.shard, one.lease_id) for one in done]
+        found = [ledger.valid_lease(request.incarnation, completed.shard, completed.lease_id) for completed in done]
         held_by = {lease.holder.consumer for lease in found if lease is not None}
-        ended = [one.lease_id for one, lease in zip(done, found, strict=True) if not self._done(ledger, one, lease)]
+        ended = [
+            completed.lease_id
+            for completed, lease in zip(done, found, strict=True)
+            if not self._done(ledger, completed, lease)
+        ]
         if ended and not request.others:
             return [self._stale(ledger, request, holder.node)]
         leases = self._next_leases(now, ledger, request, holder) if request.more and not hold else []
@@ -259,11 +263,14 @@ class JobShards:
             answers += self._serve(now, ledger)
         return answers
 
-    def _done(self, ledger: Ledger, one: CompletedShard, lease: Lease | None) -> bool:
+    def _done(self, ledger: Ledger, completed: CompletedShard, lease: Lease | None) -> bool:
         """Completes a shard under a valid lease. False if there is none and the shard was not completed before."""
         if lease is None:
-            return ledger.last_lease(one.shard) == one.lease_id and ledger.state(one.shard) == ShardState.DONE
-        ledger.complete_shard(lease, one.digest)
+            return (
+                ledger.last_lease(completed.shard) == completed.lease_id
+                and ledger.state(completed.shard) == ShardState.DONE
+            )
+        ledger.complete_shard(lease, completed.digest)
         self.progress_count += 1
         return True
 
@@ -281,7 +288,7 @@ class JobShards:
         return leases
 
     def _leased(self, ledger: Ledger, request: LeaseShard | CompleteShard, leases: list[Lease]) -> ShardAnswer:
-        first, *further = [_lease_message(ledger, one, exact=request.exact) for one in leases]
+        first, *further = [_lease_message(ledger, lease, exact=request.exact) for lease in leases]
         return replace(self._answer(request, "leased", first), further=further)
 
     def _stale(
@@ -348,7 +355,7 @@ class JobShards:
         if self.paused:
             return []
         answers: list[Answer] = []
-        for waiting in sorted(self._waiting_for(ledger), key=lambda one: _rank(one.holder.member)):
+        for waiting in sorted(self._waiting_for(ledger), key=lambda waiting: _rank(waiting.holder.member)):
             request, holder = waiting.request, waiting.holder
             lease = ledger.lease(now, holder, self._numbers(), self._nodes, request.after)
             if lease is not None:
@@ -357,19 +364,23 @@ class JobShards:
         return answers
 
     def _waiting_for(self, ledger: Ledger) -> list[WaitingConsumer]:
-        return [one for one in self._waiting.values() if one.request.dataset == ledger.spec.name]
+        return [waiting for waiting in self._waiting.values() if waiting.request.dataset == ledger.spec.name]
 
     def _finish_waiting(self, ledger: Ledger) -> list[Answer]:
         return self._dismiss(self._waiting_for(ledger), "done", "")
 
     def drain(self, node: str) -> list[Answer]:
         """The host shuts down: consumers that wait there get no more shards."""
-        return self._dismiss([one for one in self._waiting.values() if one.holder.node == node], "drain", HOST_DRAINS)
+        return self._dismiss(
+            [waiting for waiting in self._waiting.values() if waiting.holder.node == node], "drain", HOST_DRAINS
+        )
 
     def _dismiss(self, consumers: list[WaitingConsumer], kind: str, reason: str) -> list[Answer]:
         for waiting in consumers:
             del self._waiting[waiting.holder.consumer]
-        return [Answer(one.holder.node, self._answer(one.request, kind, reason=reason)) for one in consumers]
+        return [
+            Answer(waiting.holder.node, self._answer(waiting.request, kind, reason=reason)) for waiting in consumers
+        ]
 
     # --- failed, lost and restored workers -------------------------------------------------------------------
 
@@ -388,9 +399,9 @@ class JobShards:
         """
         gone = set(incarnations)
         self._unconfirmed -= gone
-        for consumer in [one for one in self._waiting if one.partition("#")[0] in gone]:
+        for consumer in [consumer for consumer in self._waiting if consumer.partition("#")[0] in gone]:
             del self._waiting[consumer]
-        for consumer in [one for one in self._answers if one.partition("#")[0] in gone]:
+        for consumer in [consumer for consumer in self._answers if consumer.partition("#")[0] in gone]:
             del self._answers[consumer]
             self._changes.answers[consumer] = None
         return self._end_leases(now, gone, evidence)
@@ -428,7 +439,9 @@ class JobShards:
         if not self._unconfirmed:
             return []
         holders = (lease.holder for lease in self._leases())
-        old = {one.incarnation for one in holders if one.member == member and one.incarnation != incarnation}
+        old = {
+            holder.incarnation for holder in holders if holder.member == member and holder.incarnation != incarnation
+        }
         return self.lost(now, old & self._unconfirmed, Evidence(text="it ended while no coordinator was running"))
 
     def end_unconfirmed(self, now: float) -> list[Answer]:
@@ -442,10 +455,10 @@ class JobShards:
 
     def restore(self, now: float, saved: SavedShards) -> None:
         """Restores the state after a restart of the coordinator. Leases stay valid until ``end_unconfirmed``."""
-        for one in saved.datasets:
-            if one.spec.name not in self.previous.unopened:
-                self._restore(now, one)
-        self._answers = {one.consumer: one for one in saved.answers}
+        for dataset in saved.datasets:
+            if dataset.spec.name not in self.previous.unopened:
+                self._restore(now, dataset)
+        self._answers = {answer.consumer: answer for answer in saved.answers}
         self.decisions.extend(saved.decisions)
         self.any_leased = True
 

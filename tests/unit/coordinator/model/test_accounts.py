@@ -127,7 +127,7 @@ def wrong_account() -> Ledger:
     """The account of the running job raises an error whenever it is used."""
     bench = Ledger()
     bench.begin()
-    bench.core.accounts._books["job"].sheet = None  # type: ignore[assignment]
+    bench.core.accounts._open_accounts["job"].sheet = None  # type: ignore[assignment]
     return bench
 
 
@@ -356,7 +356,7 @@ def test_an_account_without_its_run_is_deleted(name: str) -> None:
 def test_the_user_is_the_one_in_the_status(submitter: str, user: str) -> None:
     bench = Ledger(env={"USER": "login"})
     bench.job.submitter = submitter
-    bench.core.accounts._books.clear()
+    bench.core.accounts._open_accounts.clear()
     bench.begin()
     bench.store()
     assert {from_json(one, JobTime).user for key, one in bench.stored.items() if "/t/" in key} == {user}
