@@ -26,7 +26,7 @@ from seamarkd.coordinator.shards.service import JobShards
 INCARNATION = "i0"
 
 
-class Door:
+class ShardServer:
     """An agent and a coordinator in one thread: what comes is decided on by the coordinator's rules."""
 
     def __init__(self, address: str) -> None:
@@ -86,20 +86,20 @@ class Door:
     def _page(self, request: ShardsRequest) -> ShardsPage:
         ledger = self.shards._ledgers[request.dataset]
         found = [(shard, ledger.state(shard).name, ledger.last_lease(shard)) for shard in range(ledger.spec.total)]
-        entries = [ShardEntry(*one, "", "", 0, [], "") for one in found]
+        entries = [ShardEntry(*fields, "", "", 0, [], "") for fields in found]
         return ShardsPage(request.request, "job", request.consumer, ledger.spec, entries, -1)
 
     def wait_reports(self, count: int) -> list[ReportFailure]:
         until = time.monotonic() + 30.0
         while time.monotonic() < until:
-            found = [one for one in self.heard.copy() if isinstance(one, ReportFailure)]
+            found = [message for message in self.heard.copy() if isinstance(message, ReportFailure)]
             if len(found) >= count:
                 return found
             time.sleep(0.001)
         raise AssertionError(f"fewer than {count} reports: {self.heard}")
 
     def leases(self) -> list[LeaseShard]:
-        return [one for one in self.heard.copy() if isinstance(one, LeaseShard)]
+        return [message for message in self.heard.copy() if isinstance(message, LeaseShard)]
 
     def close(self) -> None:
         self._ended.set()

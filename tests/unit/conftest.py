@@ -8,11 +8,11 @@ import pytest
 
 from seamark import sharding
 from seamark.sharded.leases import open_shards
-from support.shard_socket import INCARNATION, Door
+from support.shard_socket import INCARNATION, ShardServer
 
 
 @pytest.fixture
-def door(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Iterator[Door]:
+def shard_server(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Iterator[ShardServer]:
     address = f"ipc://{tmp_path_factory.mktemp('d')}/agent"
     environ = {
         "SEAMARK_ADDRESS": address,
@@ -26,9 +26,9 @@ def door(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPat
     for name, value in environ.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(sharding, "watch_exceptions", lambda: None)
-    made = Door(address)
+    made = ShardServer(address)
     yield made
     made.mute = False
-    for one in open_shards():
-        one.abandon()
+    for shards in open_shards():
+        shards.abandon()
     made.close()

@@ -90,7 +90,7 @@ def test_a_saved_payload_comes_back(tmp_path: Path) -> None:
     assert loaded == payload
 
 
-def test_the_marker_says_what_the_file_is(tmp_path: Path) -> None:
+def test_the_marker_records_the_size_digest_and_time_of_the_checkpoint(tmp_path: Path) -> None:
     (path,) = saved(tmp_path, 7)
     found = checkpoints.latest(tmp_path)
     assert found is not None
@@ -149,7 +149,7 @@ def test_the_agent_learns_of_the_newest_checkpoint(tmp_path: Path, monkeypatch: 
 
 
 @pytest.mark.parametrize("error", [RuntimeError("can't start new thread"), OSError(errno.ENOMEM, "no memory")])
-def test_a_checkpoint_needs_no_agent_that_learns_of_it(
+def test_a_save_succeeds_although_the_agent_cannot_be_notified(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, error: Exception
 ) -> None:
     def start(_: threading.Thread) -> None:
@@ -163,7 +163,7 @@ def test_a_checkpoint_needs_no_agent_that_learns_of_it(
 
 
 @pytest.mark.parametrize(("step", "keep"), [(-1, 2), (1, 0), (1, -3)])
-def test_numbers_that_make_no_sense_are_refused(tmp_path: Path, step: int, keep: int) -> None:
+def test_invalid_numbers_are_refused(tmp_path: Path, step: int, keep: int) -> None:
     with pytest.raises(ValueError, match=f"step={step} and keep={keep}"):
         checkpoints.save(tmp_path, step, {}, keep=keep)
 
@@ -305,7 +305,7 @@ def test_a_damaged_checkpoint_is_refused_and_named(
     assert [found.step for found in checkpoints.list_valid(tmp_path)] == [10]
 
 
-def test_when_nothing_valid_is_left_it_is_said(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_warning_says_when_no_valid_checkpoint_is_left(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     for path in saved(tmp_path, 1, 2):
         halve(path)
     assert checkpoints.latest(tmp_path) is None
@@ -341,7 +341,7 @@ marker_like = st.fixed_dictionaries(
 @given(
     content=st.binary(max_size=600) | st.one_of(json_values, marker_like).map(lambda value: json.dumps(value).encode())
 )
-def test_no_marker_that_save_did_not_write_is_believed(
+def test_a_marker_with_arbitrary_content_makes_the_checkpoint_invalid(
     content: bytes, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     directory = tmp_path_factory.getbasetemp() / "any_marker"
@@ -357,7 +357,9 @@ def test_no_marker_that_save_did_not_write_is_believed(
     ("damage", "reason"),
     [(Path.unlink, "No such file"), (halve, "bytes, not"), (flip(2), "can't be loaded by torch")],
 )
-def test_loading_what_changed_since_it_was_found(tmp_path: Path, damage: Callable[[Path], None], reason: str) -> None:
+def test_loading_a_checkpoint_that_changed_since_it_was_found_raises(
+    tmp_path: Path, damage: Callable[[Path], None], reason: str
+) -> None:
     (path,) = saved(tmp_path, 1)
     found = checkpoints.latest(tmp_path)
     assert found is not None
@@ -366,7 +368,7 @@ def test_loading_what_changed_since_it_was_found(tmp_path: Path, damage: Callabl
         checkpoints.load(found)
 
 
-def test_nothing_in_a_checkpoint_is_run(tmp_path: Path) -> None:
+def test_loading_a_checkpoint_runs_no_code_from_it(tmp_path: Path) -> None:
     class Mischief:
         def __reduce__(self) -> tuple[Any, ...]:
             return os.mkdir, (str(tmp_path / "was here"),)
@@ -395,7 +397,9 @@ def hashed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return files
 
 
-def test_what_this_process_wrote_or_read_is_not_hashed_again(tmp_path: Path, hashed: list[str]) -> None:
+def test_a_checkpoint_is_hashed_again_only_in_a_new_process_or_after_a_change(
+    tmp_path: Path, hashed: list[str]
+) -> None:
     (path,) = saved(tmp_path, 1)
     assert latest_step(tmp_path) == 1
     assert hashed == []
@@ -408,14 +412,14 @@ def test_what_this_process_wrote_or_read_is_not_hashed_again(tmp_path: Path, has
     assert hashed == ["step_00000001.pt"] * 2
 
 
-def test_verify_always_reads(tmp_path: Path, hashed: list[str]) -> None:
+def test_verify_always_hashes_the_file(tmp_path: Path, hashed: list[str]) -> None:
     (path,) = saved(tmp_path, 1)
     checkpoints.verify(path)
     checkpoints.verify(path)
     assert hashed == ["step_00000001.pt"] * 2
 
 
-def test_few_digests_are_remembered(tmp_path: Path, hashed: list[str]) -> None:
+def test_the_digest_cache_is_bounded(tmp_path: Path, hashed: list[str]) -> None:
     saved(tmp_path, *range(digests.REMEMBERED + 5), keep=1)
     assert len(digests._digests) == digests.REMEMBERED
 
@@ -605,15 +609,15 @@ def save_replacing(root: Path, without_fsync: int | None = None) -> list[Call]:
     return calls
 
 
-def test_the_order_of_calls(tmp_path: Path) -> None:
+def test_a_save_that_replaces_a_checkpoint_makes_its_system_calls_in_order(tmp_path: Path) -> None:
     assert save_replacing(tmp_path) == SAVE_REPLACING_STEP_1
 
 
-def test_the_order_of_calls_of_the_first_save(tmp_path: Path) -> None:
+def test_the_first_save_makes_its_system_calls_in_order(tmp_path: Path) -> None:
     assert save_first(tmp_path) == FIRST_SAVE
 
 
-def test_no_power_cut_breaks_a_promise() -> None:
+def test_a_power_cut_at_any_point_of_a_save_loses_no_acknowledged_checkpoint() -> None:
     assert broken_promises(FIRST_SAVE, acknowledged_before=None, acknowledged_after=2) == set()
     assert broken_promises(SAVE_REPLACING_STEP_1, acknowledged_before=1, acknowledged_after=2) == set()
 
@@ -690,7 +694,7 @@ def test_twenty_kills_at_random_moments_lose_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("calls", range(1, len(SAVE_REPLACING_STEP_1) + 1))
-def test_killed_after_each_call(tmp_path: Path, calls: int) -> None:
+def test_a_kill_after_any_system_call_of_a_save_leaves_a_valid_checkpoint(tmp_path: Path, calls: int) -> None:
     saved(tmp_path, 1)
 
     def save_and_die() -> None:
@@ -707,7 +711,9 @@ def test_killed_after_each_call(tmp_path: Path, calls: int) -> None:
     assert unfinished(tmp_path) == set()
 
 
-def test_a_reader_slower_than_the_writer_always_finds_one(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_reader_always_finds_a_checkpoint_while_a_writer_replaces_them(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     saved(tmp_path, 0)
     pid = forked(lambda: saved(tmp_path, *range(1, 10_000), keep=1))
     try:
@@ -760,7 +766,7 @@ def test_a_disk_too_full_for_a_name_leaves_the_earlier_checkpoint(
     assert_intact(tmp_path, 1)
 
 
-def test_a_file_in_the_place_of_the_directory(tmp_path: Path) -> None:
+def test_a_save_raises_if_the_directory_is_a_file(tmp_path: Path) -> None:
     (tmp_path / "checkpoints").write_text("")
     with pytest.raises(CheckpointError, match="could not be written.*permissions of the directory"):
         checkpoints.save(tmp_path / "checkpoints", 1, {})
@@ -825,7 +831,7 @@ def killed_saves(directory: Path, *steps: int) -> None:
         (directory / ".seamark-unfinished" / f"step_{step:08d}.pt.tmp").write_text("x")
 
 
-def test_clean_says_what_it_did(tmp_path: Path) -> None:
+def test_clean_reports_each_file_that_it_removes(tmp_path: Path) -> None:
     saved(tmp_path, 1, 2, 3, 4)
     (tmp_path / "step_00000002.pt").unlink()
     (tmp_path / "step_00000003.done").unlink()
@@ -910,7 +916,7 @@ HALF_WAY: dict[str, tuple[set[str], set[str]]] = {
 
 
 @pytest.mark.parametrize("moment", HALF_WAY)
-def test_what_a_living_writer_writes_is_left_alone_and_what_a_dead_one_wrote_is_not(
+def test_unfinished_files_are_removed_only_after_their_writer_has_died(
     tmp_path: Path, moment: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     named, written = HALF_WAY[moment]
@@ -928,7 +934,7 @@ def test_what_a_living_writer_writes_is_left_alone_and_what_a_dead_one_wrote_is_
     assert caplog.records == []
 
 
-def test_a_checkpoint_that_is_published_and_killed_then_is_never_written_to(tmp_path: Path) -> None:
+def test_a_checkpoint_whose_writer_died_right_after_publishing_it_is_not_overwritten(tmp_path: Path) -> None:
     """It has two names at that moment."""
     with half_way(tmp_path, "unlink .pt.tmp", 1, 2):
         assert unfinished(tmp_path) == {"step_00000002.pt.tmp"}
@@ -972,7 +978,7 @@ def test_without_locks_nothing_is_removed_and_saving_goes_on(tmp_path: Path, mon
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may write every file")
-def test_what_was_made_read_only_is_left_by_cleaning_and_removed_when_it_is_too_old(tmp_path: Path) -> None:
+def test_read_only_files_are_left_by_clean_but_removed_by_rotation(tmp_path: Path) -> None:
     for path in saved(tmp_path, 1):
         path.chmod(0o400)
     saved(tmp_path, 2, keep=1)
@@ -982,7 +988,7 @@ def test_what_was_made_read_only_is_left_by_cleaning_and_removed_when_it_is_too_
     assert checkpoints.clean(tmp_path) == []
 
 
-def test_few_of_those_set_aside_stay(tmp_path: Path) -> None:
+def test_only_the_two_newest_quarantined_checkpoints_are_kept(tmp_path: Path) -> None:
     for step in (1, 2, 3):
         by_disk(halve)(*saved(tmp_path, step))
         checkpoints.prepare(tmp_path)
@@ -1009,14 +1015,14 @@ def test_a_damaged_newest_checkpoint_is_set_aside_and_the_next_older_one_is_name
     assert checkpoints.prepare(tmp_path) == []
 
 
-def test_only_damaged_ones_leave_none(tmp_path: Path) -> None:
+def test_prepare_reports_when_all_checkpoints_are_damaged(tmp_path: Path) -> None:
     by_disk(flip(2000))(*saved(tmp_path, 1))
     assert checkpoints.prepare(tmp_path)[-1] == f"{tmp_path} holds no valid checkpoint."
     assert checkpoints.prepare(tmp_path / "missing") == []
 
 
 @pytest.mark.parametrize("damage", ["marker garbage", "format newer", "marker a directory"])
-def test_what_can_t_be_judged_is_named_and_left(tmp_path: Path, damage: str) -> None:
+def test_a_checkpoint_with_an_unreadable_marker_is_reported_and_left_in_place(tmp_path: Path, damage: str) -> None:
     suffix, inflict, reason = DAMAGES[damage]
     _, bad = saved(tmp_path, 10, 20)
     inflict(bad.with_suffix(suffix))
@@ -1027,7 +1033,7 @@ def test_what_can_t_be_judged_is_named_and_left(tmp_path: Path, damage: str) -> 
     assert names(tmp_path) == before
 
 
-def test_a_limit_ends_the_reading_and_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prepare_stops_at_its_time_limit_and_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     flip(2000)(*saved(tmp_path, 1))
     monkeypatch.setattr(digests, "_digests", {})
     (said,) = checkpoints.prepare(tmp_path, seconds=-1.0)
@@ -1042,7 +1048,9 @@ def shared_digests(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest
     return path
 
 
-def test_one_process_of_a_host_reads_for_all(tmp_path: Path, shared_digests: Path, hashed: list[str]) -> None:
+def test_one_process_of_a_host_hashes_the_checkpoints_for_all(
+    tmp_path: Path, shared_digests: Path, hashed: list[str]
+) -> None:
     pid = forked(lambda: saved(tmp_path, 1, 2))
     assert os.waitpid(pid, 0)[1] == 0
     assert checkpoints.prepare(tmp_path) == []
@@ -1055,7 +1063,7 @@ def test_one_process_of_a_host_reads_for_all(tmp_path: Path, shared_digests: Pat
     assert hashed == []
 
 
-def test_the_shared_file_stays_small_and_what_it_should_not_hold_is_passed_over(
+def test_the_shared_digest_file_stays_small_and_its_invalid_lines_are_ignored(
     tmp_path: Path, shared_digests: Path, hashed: list[str]
 ) -> None:
     shared_digests.write_bytes(b"\xff[\n{}\n[]\n[1, 2]\n5\n" * 10_000)
@@ -1068,7 +1076,7 @@ def test_the_shared_file_stays_small_and_what_it_should_not_hold_is_passed_over(
     assert hashed == []
 
 
-def test_a_process_that_waits_for_another_one_s_reading_gives_up_in_time(tmp_path: Path, shared_digests: Path) -> None:
+def test_the_wait_for_the_hashing_of_another_process_times_out(tmp_path: Path, shared_digests: Path) -> None:
     saved(tmp_path, 1)
     with shared_digests.open("a") as held:
         fcntl.flock(held, fcntl.LOCK_EX)
@@ -1076,7 +1084,7 @@ def test_a_process_that_waits_for_another_one_s_reading_gives_up_in_time(tmp_pat
     assert "unread after 0.05 s" in said
 
 
-def test_several_hosts_may_do_it_at_once(tmp_path: Path) -> None:
+def test_several_hosts_can_prepare_one_directory_at_once(tmp_path: Path) -> None:
     directory = tmp_path / "run"
     for _ in range(10):
         saved(directory, 1, 2, 3)

@@ -47,6 +47,8 @@ def test_a_signal_without_a_handler_ends_the_command() -> None:
         assert process.wait(30.0) == 143
 
 
-def test_any_other_process_does_not_fork() -> None:
-    code = "from seamark.container_init import fork_below_init; import os; one = os.getpid(); fork_below_init(); "
-    subprocess.run([sys.executable, "-c", f"{code}assert os.getpid() == one"], check=True)
+def test_a_process_other_than_pid_1_does_not_fork() -> None:
+    code = "from seamark.container_init import fork_below_init; import os; print(os.getpid(), flush=True); "
+    output = subprocess.check_output([sys.executable, "-c", f"{code}fork_below_init(); print(os.getpid())"], text=True)
+    before, after = output.split()
+    assert after == before

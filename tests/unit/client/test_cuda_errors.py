@@ -1,4 +1,4 @@
-"""Which errors cost a process its CUDA context, by what torch, NCCL and Triton say."""
+"""Which error messages of torch, NCCL and Triton mean that a process has lost its CUDA context."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ HINT = "\nCUDA kernel errors might be asynchronously reported at some other API 
 incorrect.\nFor debugging consider passing CUDA_LAUNCH_BLOCKING=1"
 
 
-def test_the_texts_are_those_of_the_cuda_runtime() -> None:
+def test_the_known_error_texts_match_the_cuda_runtime() -> None:
     found = list(Path(torch.__file__).parents[1].glob("nvidia/**/libcudart.so.1[3-9]"))
     if not found:
         pytest.skip("torch came without the CUDA runtime")
@@ -26,7 +26,7 @@ def test_the_texts_are_those_of_the_cuda_runtime() -> None:
 
 
 @pytest.mark.parametrize("text", CONTEXT_LOST)
-def test_each_of_them_is_known_as_torch_tells_it(text: str) -> None:
+def test_each_fatal_cuda_error_is_recognized_in_the_message_of_torch(text: str) -> None:
     assert loses_context(RuntimeError(f"CUDA error: {text}{HINT}"))
 
 
@@ -39,7 +39,7 @@ def test_each_of_them_is_known_as_torch_tells_it(text: str) -> None:
         "cudaErrorIllegalAddress: an illegal memory access was encountered",
     ],
 )
-def test_others_pass_the_text_on(message: str) -> None:
+def test_a_fatal_cuda_error_is_recognized_in_messages_of_nccl_and_triton(message: str) -> None:
     error = ValueError("the batch could not be worked on")
     error.__cause__ = RuntimeError(message)
     assert loses_context(error)

@@ -1,4 +1,4 @@
-"""Where a suite listens that was told no address, whichever release started it, and whose a listener is."""
+"""The default addresses of a suite, whichever release started it, and which user owns a listener."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ OF_0_1_0 = {"SUPERVISOR_ENABLED": "1", "SEAMARK_RUN": "/run/seamark", "SEAMARK_S
 HEAD = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n"
 
 
-def test_a_daemon_stays_where_the_release_that_started_it_had_it() -> None:
+def test_a_daemon_keeps_the_default_address_of_the_release_that_started_it() -> None:
     assert default_addresses(Path("/run/seamark"), OF_0_1_0) == TCP_OF_0_1_0
     assert load(None, OF_0_1_0, {}).coordinator.address == "tcp://127.0.0.1:29712"
     later = load(None, OF_0_1_0 | {"SEAMARK_SOCKETS": "private"}, {})
@@ -38,7 +38,7 @@ def test_an_agent_finds_its_records_again_once_its_suite_is_on_sockets() -> None
         assert lasting_name(address, run) == address
 
 
-def test_a_host_is_known_to_have_had_a_suite(tmp_path: Path) -> None:
+def test_an_earlier_suite_on_the_host_is_detected_from_its_files(tmp_path: Path) -> None:
     run, own = Path("/run/seamark"), "ipc:///run/seamark/suite/coordinator"
     (tmp_path / "standalone").mkdir()
     (tmp_path / "lighthouse.epoch").touch()
@@ -51,7 +51,7 @@ def test_a_host_is_known_to_have_had_a_suite(tmp_path: Path) -> None:
         (tmp_path / name).unlink()
 
 
-def test_a_supervisord_is_known_by_its_directories() -> None:
+def test_the_supervisord_of_a_suite_is_recognized_by_its_directories() -> None:
     run, state = Path("/tmp/seamark-7"), Path("/home/u/.local/state/seamark")
     assert is_of_suite({"SEAMARK_RUN": str(run)}, run, state)
     assert not is_of_suite({"SEAMARK_RUN": "/tmp/seamark-8", "SEAMARK_STATE": str(state)}, run, state)
@@ -61,7 +61,7 @@ def test_a_supervisord_is_known_by_its_directories() -> None:
     assert not is_of_suite({}, run, state)
 
 
-def test_whose_a_listening_port_is(tmp_path: Path) -> None:
+def test_a_port_counts_as_foreign_only_if_another_user_listens_on_it(tmp_path: Path) -> None:
     own, other = os.geteuid(), os.geteuid() + 1
 
     def held(*rows: tuple[str, int]) -> bool:
@@ -75,12 +75,12 @@ def test_whose_a_listening_port_is(tmp_path: Path) -> None:
     assert not held()
 
 
-def test_the_kernel_s_own_table_is_read() -> None:
+def test_an_own_listener_is_not_foreign_in_the_real_tcp_table() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         assert not held_by_others(listener.getsockname()[1])
 
 
-def test_where_everybody_can_write_the_directory_is_made_before_another_user_does(tmp_path: Path) -> None:
+def test_the_run_directory_is_created_at_once_in_a_world_writable_parent(tmp_path: Path) -> None:
     for name, mode in (("open", 0o1777), ("closed", 0o755)):
         (tmp_path / name).mkdir()
         (tmp_path / name).chmod(mode)

@@ -1,4 +1,4 @@
-"""Of which kind an exception is: torch's own, the built-in ones, the script's; alone or with what caused it."""
+"""The failure kind of an exception: torch's, the built-in ones and the script's, alone or with a cause."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ CUDA_HINT = "\nCUDA kernel errors might be asynchronously reported at some other
     ],
     ids=lambda value: repr(value)[:60],
 )
-def test_what_is_known_of_exceptions(error: BaseException, kind: str) -> None:
+def test_known_exceptions_have_their_failure_kind(error: BaseException, kind: str) -> None:
     assert kind_of(error) == kind
 
 
@@ -88,17 +88,17 @@ def raised(error: BaseException, cause: BaseException | None, *, handled: BaseEx
         (ExceptionGroup("none", [ValueError("bad")]), ""),
     ],
 )
-def test_the_nearest_cause_that_says_something_counts(error: BaseException, kind: str) -> None:
+def test_the_nearest_exception_with_a_known_kind_in_the_chain_decides(error: BaseException, kind: str) -> None:
     assert kind_of(error) == kind
 
 
-def test_causes_that_run_in_a_circle_come_to_an_end() -> None:
+def test_a_cycle_of_causes_does_not_loop_forever() -> None:
     first, second = ValueError("1"), ValueError("2")
     first.__cause__, second.__cause__ = second, first
     assert kind_of(first) == ""
 
 
-def test_an_exception_that_can_t_be_shown_is_still_looked_at() -> None:
+def test_an_exception_whose_str_raises_has_no_kind() -> None:
     class Mute(RuntimeError):
         def __str__(self) -> str:
             raise KeyError("no words")
@@ -115,7 +115,7 @@ class Corrupted(BadSample):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_script_s_own_exceptions_are_what_it_says(kind: str) -> None:
+def test_map_failure_gives_a_kind_to_an_exception_class_and_its_subclasses(kind: str) -> None:
     assert kind_of(BadSample()) == ""
     seamark.map_failure(BadSample, kind)
     assert kind_of(BadSample()) == kind_of(Corrupted()) == kind
@@ -123,7 +123,7 @@ def test_the_script_s_own_exceptions_are_what_it_says(kind: str) -> None:
     assert kind_of(raised(RuntimeError("in worker 3"), BadSample())) == kind
 
 
-def test_the_nearest_ancestor_counts_and_a_mapping_goes_before_what_is_known() -> None:
+def test_the_nearest_mapped_base_class_decides_and_overrides_the_built_in_kinds() -> None:
     map_failure(Exception, "unknown")
     map_failure(BadSample, "poison_input")
     assert kind_of(Corrupted()) == "poison_input"
@@ -142,7 +142,7 @@ def test_only_exception_classes_are_mapped(wrong: Any) -> None:
 
 
 @pytest.mark.parametrize("wrong", ["OOM", "", None, 3])
-def test_only_to_kinds(wrong: Any) -> None:
+def test_map_failure_refuses_an_unknown_kind(wrong: Any) -> None:
     with pytest.raises(
         ValueError, match="is not a kind of failure: choose one of spot_preemption, poison_input, oom, "
     ):
@@ -150,7 +150,7 @@ def test_only_to_kinds(wrong: Any) -> None:
     assert kind_of(ValueError()) == ""
 
 
-def test_it_works_without_torch() -> None:
+def test_failure_kinds_work_without_importing_torch() -> None:
     code = (
         "import seamark, sys; from seamark.failures.exceptions import kind_of; seamark.map_failure(KeyError, 'oom');"
         "print(kind_of(KeyError()), kind_of(MemoryError()), 'torch' in sys.modules)"

@@ -1,4 +1,4 @@
-"""The client that reports heartbeats and sections, and what the agent makes of its page."""
+"""The client that reports heartbeats and sections, and the agent's verdicts on its progress page."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_a_rank_without_heartbeats_is_ended(client: RankMonitorClient, agent: Ag
     assert agent.verdict_within(2_710).startswith("hard: it did not call ping() for 2700")
 
 
-def test_the_first_heartbeat_has_an_hour(agent: Agent) -> None:
+def test_the_timeout_for_the_first_heartbeat_is_an_hour(agent: Agent) -> None:
     assert agent.verdict_within(3_610).startswith("hard: it did not call ping() the first time")
 
 
@@ -140,7 +140,9 @@ def test_a_restarted_process_has_the_timeouts_of_its_checkpoint(client: RankMoni
         client.load_state_dict({"current_timeouts": {"heartbeat": {"subsequent": "soon"}}})
 
 
-def test_timeouts_are_calculated_only_from_what_was_seen(client: RankMonitorClient, agent: Agent) -> None:
+def test_timeouts_are_calculated_only_from_observed_heartbeats_and_sections(
+    client: RankMonitorClient, agent: Agent
+) -> None:
     client.send_heartbeat()
     client.start_section("step")
     assert not client.calculate_and_set_hb_timeouts(skip_if_not_ready=True)
@@ -207,11 +209,13 @@ def test_within_a_wrapped_function_the_timeouts_of_the_wrapper_count(client: Ran
     assert client.calculate_and_set_section_timeouts()
     client.start_section("step")
     assert page.timeouts == Timeouts(idle=60.0)
-    assert [one.timeout for one in page.sections] == [0.0]
+    assert [section.timeout for section in page.sections] == [0.0]
     page.wrapped = False
 
 
-def test_calls_in_the_wrong_order(client: RankMonitorClient, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_calls_in_the_wrong_order_raise_errors_that_name_the_mistake(
+    client: RankMonitorClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert client.is_initialized
     with pytest.raises(RankMonitorClientError, match="called before"):
         client.init_workload_monitoring()

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from seamark.integrations.first_checkpoint import check_first_checkpoint
+from seamark.integrations.first_checkpoint import NOTE, check_first_checkpoint
 
 
 def test_a_training_continues_with_the_script_that_began_it(tmp_path: Path) -> None:
@@ -25,9 +25,12 @@ def test_a_new_training_forgets_how_the_last_one_began(tmp_path: Path) -> None:
         check_first_checkpoint(tmp_path, tmp_path / "step_5.ckpt", "pretrained", "ckpt_path")
 
 
-def test_the_newest_checkpoint_can_be_named(tmp_path: Path) -> None:
+def test_the_newest_checkpoint_can_be_passed_explicitly_and_stays_accepted_later(tmp_path: Path) -> None:
     check_first_checkpoint(tmp_path, tmp_path / "step_5.ckpt", tmp_path / "step_5.ckpt", "ckpt_path")
     check_first_checkpoint(tmp_path, tmp_path / "step_9.ckpt", tmp_path / "step_5.ckpt", "ckpt_path")
+    assert (tmp_path / NOTE).read_text() == str(tmp_path / "step_5.ckpt")
+    with pytest.raises(ValueError, match="would not be used"):
+        check_first_checkpoint(tmp_path, tmp_path / "step_9.ckpt", tmp_path / "step_7.ckpt", "ckpt_path")
 
 
 def test_after_a_fault_a_script_may_find_a_checkpoint_that_was_not_there_at_first(tmp_path: Path) -> None:

@@ -265,7 +265,9 @@ def written_over(path: Path) -> bytes:
     return theirs
 
 
-def test_it_is_passed_over_with_a_warning_and_survives(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_overwritten_checkpoint_is_skipped_with_a_warning_and_never_removed(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     _, path = saved(tmp_path, 1, 2)
     theirs = written_over(path)
     found = checkpoints.latest(tmp_path)
@@ -308,7 +310,7 @@ def by_first_release(directory: Path, *steps: int) -> list[Path]:
     return paths
 
 
-def test_its_checkpoints_are_read_and_removed_as_one_s_own(tmp_path: Path, hashed: list[str]) -> None:
+def test_checkpoints_of_the_first_release_are_read_and_rotated(tmp_path: Path, hashed: list[str]) -> None:
     by_first_release(tmp_path, 1, 2, 3)
     assert [found.step for found in checkpoints.list_valid(tmp_path)] == [3, 2, 1]
     saved(tmp_path, 3)
@@ -319,7 +321,9 @@ def test_its_checkpoints_are_read_and_removed_as_one_s_own(tmp_path: Path, hashe
 
 
 @pytest.mark.parametrize("precision", [1, 100, 1_000_000_000])
-def test_a_damaged_checkpoint_is_known_by_its_time_also_from_an_archive(tmp_path: Path, precision: int) -> None:
+def test_a_damaged_checkpoint_is_recognized_by_its_mtime_even_if_that_was_rounded(
+    tmp_path: Path, precision: int
+) -> None:
     (path,) = saved(tmp_path, 1)
     mtime = path.stat().st_mtime_ns // precision * precision
     os.truncate(path, 10)
@@ -328,7 +332,7 @@ def test_a_damaged_checkpoint_is_known_by_its_time_also_from_an_archive(tmp_path
 
 
 @pytest.mark.parametrize("restored", [False, True], ids=["in place", "copied with its times"])
-def test_what_the_disk_did_to_one_does_not_stop_the_training(tmp_path: Path, restored: bool) -> None:
+def test_a_damaged_checkpoint_of_the_first_release_is_quarantined(tmp_path: Path, restored: bool) -> None:
     _, path = by_first_release(tmp_path, 1, 2)
     marker = path.with_suffix(".done")
     status = path.stat()
@@ -344,7 +348,7 @@ def test_what_the_disk_did_to_one_does_not_stop_the_training(tmp_path: Path, res
     saved(tmp_path, 2)
 
 
-def test_what_was_put_in_the_place_of_one_later_stays(tmp_path: Path) -> None:
+def test_a_file_that_replaced_a_checkpoint_of_the_first_release_is_kept(tmp_path: Path) -> None:
     written, moved = by_first_release(tmp_path, 1, 2)
     theirs = written_over(written)
     other = tmp_path / "older.pt"
@@ -357,7 +361,9 @@ def test_what_was_put_in_the_place_of_one_later_stays(tmp_path: Path) -> None:
     assert written.read_bytes() == moved.read_bytes() == theirs
 
 
-def test_what_its_killed_saves_left_is_named_once_and_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leftovers_of_killed_saves_of_the_first_release_are_reported_once_and_kept(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     directory = tmp_path / "run"
     saved(directory, 1)
     for name in ("step_00000002.pt", "step_00000003.pt.tmp", "step_00000003.done.tmp"):
@@ -388,13 +394,13 @@ def test_without_hard_links_nothing_is_replaced_either(tmp_path: Path, monkeypat
     assert before.items() <= sums(tmp_path).items()
 
 
-def test_all_who_may_write_in_the_directory_may_save_there(tmp_path: Path) -> None:
+def test_the_directory_for_unfinished_saves_inherits_the_permissions_of_its_parent(tmp_path: Path) -> None:
     tmp_path.chmod(0o2775)
     saved(tmp_path, 1)
     assert stat.S_IMODE((tmp_path / ".seamark-unfinished").stat().st_mode) == 0o2775
 
 
-def test_a_link_to_a_directory_of_seamark_s_is_not_followed(tmp_path: Path) -> None:
+def test_a_symlink_in_place_of_a_directory_of_seamark_is_not_followed(tmp_path: Path) -> None:
     saved(tmp_path / "other", 1)
     left = tmp_path / "other" / ".seamark-unfinished" / "step_00000009.pt.tmp"
     left.write_text("x")

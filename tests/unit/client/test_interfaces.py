@@ -46,7 +46,9 @@ DOCKER = Interface("docker0", ("172.17.0.1",), bridge=True)
         ([LO, Interface("tun0", ("10.99.0.1",), tunnel=True)], "10.99.0.1"),
     ],
 )
-def test_the_address_that_other_hosts_most_likely_reach(found: list[Interface], address: str | None) -> None:
+def test_the_own_address_is_the_one_that_other_hosts_most_likely_reach(
+    found: list[Interface], address: str | None
+) -> None:
     assert own_network_address(found) == address
 
 
@@ -64,7 +66,9 @@ def test_the_address_that_other_hosts_most_likely_reach(found: list[Interface], 
         ("localhost-7", ["127.0.1.1"], "10.77.0.11", "10.77.0.11"),
     ],
 )
-def test_a_name_that_means_loopback_here_alone(host: str, found: list[str], source: str | None, address: str) -> None:
+def test_a_host_name_that_resolves_to_loopback_is_replaced_by_a_reachable_address(
+    host: str, found: list[str], source: str | None, address: str
+) -> None:
     assert reachable(host, found, source) == address
 
 
@@ -80,22 +84,22 @@ def test_a_name_that_means_loopback_here_alone(host: str, found: list[str], sour
         ("localhost", ["127.0.0.1", "::1"], ["127.0.0.1"]),
     ],
 )
-def test_a_service_listens_where_its_name_leads(host: str, found: list[str], addresses: list[str]) -> None:
+def test_a_service_listens_on_the_addresses_of_its_host_name(host: str, found: list[str], addresses: list[str]) -> None:
     assert listening(host, found, {*LO.addresses, *ETH0.addresses}, "10.77.0.11") == addresses
 
 
-def test_hosts_of_endpoints() -> None:
+def test_the_host_is_parsed_from_an_endpoint() -> None:
     endpoints = ("tcp://d-01:29710", "tcp://[fd77::11]:29710", "tcp://*:1", "ipc:///run/agent")
     assert [host_of(endpoint) for endpoint in endpoints] == ["d-01", "fd77::11", "*", ""]
 
 
-def test_the_interface_of_an_address() -> None:
-    own = {one.name: one.addresses for one in (LO, ETH0, DOCKER)}
+def test_the_interface_is_found_by_its_address() -> None:
+    own = {interface.name: interface.addresses for interface in (LO, ETH0, DOCKER)}
     assert interface_with("fd77::11", own) == "eth0"
     assert interface_with("10.0.0.1", own) is None
 
 
-def test_this_host_as_it_is() -> None:
+def test_loopback_is_found_among_the_real_interfaces() -> None:
     assert {"127.0.0.1"} <= set(interfaces.interface_addresses()["lo"])
     assert interfaces.interface_towards("127.0.0.1") == "lo"
     assert interfaces.look_up("localhost")[0] == interfaces.address_of("localhost") == "127.0.0.1"
@@ -112,7 +116,7 @@ def test_an_unknown_name_stays_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None
     assert interfaces.listening_addresses("nowhere") == ["nowhere"]
 
 
-def test_a_name_may_become_known_later(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_name_is_looked_up_again_until_it_resolves_or_the_time_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
     answers = [[], ["10.77.0.12"]]
     monkeypatch.setattr(interfaces, "look_up", lambda host: answers.pop(0))
     assert interfaces.wait_for_name("d-02") == ["10.77.0.12"]
@@ -122,7 +126,7 @@ def test_a_name_may_become_known_later(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(("addresses", "needed"), [(("fd77::11",), True), (("10.77.0.11", "fd77::11"), False)])
-def test_an_unknown_name_is_asked_for_on_the_network_that_there_is(
+def test_an_unresolved_name_needs_ipv6_only_on_a_host_without_ipv4(
     monkeypatch: pytest.MonkeyPatch, addresses: tuple[str, ...], needed: bool
 ) -> None:
     monkeypatch.setattr(interfaces, "look_up", lambda host: [])
@@ -139,12 +143,12 @@ def test_torch_uses_the_interface_towards_the_other_hosts(tmp_path: Path) -> Non
     }
 
 
-def test_what_the_user_chose_goes_first(tmp_path: Path) -> None:
+def test_socket_interfaces_that_the_user_set_are_kept(tmp_path: Path) -> None:
     chosen = {"HOME": str(tmp_path), "GLOO_SOCKET_IFNAME": "ib0", "NCCL_SOCKET_IFNAME": "ib"}
     assert torch_sockets("eth0", chosen) == {"TP_SOCKET_IFNAME": "eth0"}
 
 
-def test_what_a_file_of_nccl_says_goes_first(tmp_path: Path) -> None:
+def test_a_socket_interface_in_the_nccl_config_file_is_kept(tmp_path: Path) -> None:
     (tmp_path / ".nccl.conf").write_text("NCCL_DEBUG=WARN\nNCCL_SOCKET_IFNAME==ib0\n")
     assert "NCCL_SOCKET_IFNAME" not in torch_sockets("eth0", {"HOME": str(tmp_path)})
     (tmp_path / "other").write_text("# NCCL_SOCKET_IFNAME=ib0\n")

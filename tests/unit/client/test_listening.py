@@ -31,8 +31,7 @@ from seamark.protocol.messages import (
     ReplicaQuorumEvent,
     Snapshot,
 )
-from seamarkd.lighthouse import events as ring
-from seamarkd.lighthouse.events import EventLog
+from seamarkd.lighthouse.events import RING, EventLog
 
 KILLED = Cause(kind="signal", status=9, text="killed by SIGKILL")
 
@@ -134,8 +133,8 @@ def begun(latest: int = 0, members: dict[str, str] | None = None, **options: boo
     return listener
 
 
-def test_the_ring_is_as_long_as_the_lighthouse_s() -> None:
-    assert tracker.RING == ring.RING
+def test_listener_and_lighthouse_agree_on_the_size_of_the_event_ring() -> None:
+    assert tracker.RING == RING
 
 
 # --- where it begins ---------------------------------------------------------------------------------------
@@ -149,13 +148,13 @@ def test_the_ring_is_as_long_as_the_lighthouse_s() -> None:
         (snapshot(2, lost(1), lost(2)), beat(2)),
     ],
 )
-def test_a_new_listener_begins_now(first: tuple[Event | Snapshot | EventBeat, ...]) -> None:
+def test_a_new_listener_skips_earlier_events(first: tuple[Event | Snapshot | EventBeat, ...]) -> None:
     listener = Listener()
     assert listener.tell(*first) == []
     assert listener.tell(lost(2), lost(3)) == [lost(3)]
 
 
-def test_an_event_that_comes_before_the_first_beat_is_now() -> None:
+def test_an_event_that_arrives_before_the_first_beat_is_delivered() -> None:
     assert Listener().tell(lost(3), beat(3), lost(3), lost(4)) == [lost(3), lost(4)]
 
 
@@ -166,13 +165,13 @@ def test_a_job_that_turns_up_later_is_heard_from_its_first_event() -> None:
     assert listener.tell(snapshot(2, lost(1), lost(2))) == [lost(1), lost(2)]
 
 
-def test_what_happened_between_the_first_beat_and_the_snapshot_is_new() -> None:
+def test_events_between_the_first_beat_and_the_snapshot_are_delivered() -> None:
     listener = Listener(beat(1))
     assert listener.asked == ["j"]
     assert listener.tell(snapshot(2, lost(1), lost(2))) == [lost(2)]
 
 
-def test_the_failures_in_force_go_first_if_they_are_asked_for() -> None:
+def test_include_current_delivers_the_current_failures_first() -> None:
     listener = Listener(include_current=True)
     assert listener.tell(beat(3), lost(5)) == []
     in_force = status({}, failures=(lost(1), lost(4)))
@@ -180,7 +179,7 @@ def test_the_failures_in_force_go_first_if_they_are_asked_for() -> None:
     assert listener.tell(lost(5), lost(6)) == [lost(6)]
 
 
-def test_a_lighthouse_without_events_holds_nothing_up() -> None:
+def test_include_current_does_not_wait_for_a_snapshot_if_there_are_no_events() -> None:
     assert Listener(beat(0), include_current=True).tell(lost(1)) == [lost(1)]
 
 
@@ -204,7 +203,7 @@ def test_a_late_event_closes_the_gap_as_well() -> None:
     assert listener.core.wanted == []
 
 
-def test_a_beat_that_is_ahead_is_a_lost_tail() -> None:
+def test_a_beat_with_a_higher_sequence_number_triggers_a_snapshot_request() -> None:
     listener = begun(2)
     assert listener.tell(beat(2)) == []
     assert listener.asked == []
@@ -213,14 +212,14 @@ def test_a_beat_that_is_ahead_is_a_lost_tail() -> None:
     assert listener.tell(snapshot(3, lost(3))) == [lost(3)]
 
 
-def test_numbers_that_are_no_failures_are_not_missed() -> None:
+def test_events_other_than_failures_are_not_reported_as_lost() -> None:
     listener = begun()
     assert listener.tell(replica_quorum(1, {"a": "1"}), quorum(2, {}), CompletedEvent("j", RANKS, 1, 3)) == []
     assert listener.tell(lost(7)) == []
     assert listener.tell(snapshot(7, quorum(6, {}), lost(7))) == [lost(7)]
 
 
-def test_what_the_ring_no_longer_holds_is_said_to_be_lost() -> None:
+def test_events_that_have_left_the_ring_are_reported_as_lost() -> None:
     listener = begun(10)
     kept = [lost(sequence) for sequence in range(21, 21 + tracker.RING)]
     last = kept[-1].sequence
@@ -229,7 +228,7 @@ def test_what_the_ring_no_longer_holds_is_said_to_be_lost() -> None:
     assert listener.tell(snapshot(last, *known, *kept)) == [EventsLost("j", 8), *kept]
 
 
-def test_a_full_ring_that_reaches_back_lost_nothing() -> None:
+def test_no_loss_is_reported_if_the_full_ring_covers_the_gap() -> None:
     listener = begun(20)
     kept = [lost(sequence) for sequence in range(21, 21 + tracker.RING)]
     assert listener.tell(snapshot(kept[-1].sequence, *kept)) == kept
@@ -246,14 +245,14 @@ def test_a_snapshot_that_events_have_overtaken_does_not_bring_the_dead_back() ->
 # --- who and what ------------------------------------------------------------------------------------------
 
 
-def test_other_jobs_and_groups_are_nobody_s_business() -> None:
+def test_events_of_other_jobs_and_groups_are_ignored() -> None:
     listener = Listener(beat(0), group=REPLICAS)
     assert listener.tell(lost(1, job="k"), EventBeat(1, {"j": 0, "k": 9}, {})) == []
     assert listener.core.wanted == ["j"]
     assert listener.tell(lost(1), lost(2, group=REPLICAS)) == [lost(2, group=REPLICAS)]
 
 
-def test_all_jobs_are_heard_each_by_its_own_numbers() -> None:
+def test_a_listener_for_all_jobs_tracks_the_sequence_numbers_of_each() -> None:
     listener = Listener(EventBeat(1, {"j": 4, "k": 0}, {}), job=None)
     assert listener.asked == ["j", "k"]
     assert listener.tell(lost(5), lost(1, job="k"), lost(1, job="new")) == [
@@ -279,16 +278,16 @@ def test_recoveries_are_delivered_if_asked_for_and_allow_another_loss() -> None:
     assert filled.tell(snapshot(3, first, back, again)) == [first, back, again]
 
 
-def test_a_loss_that_is_published_twice_is_one() -> None:
+def test_a_loss_that_is_published_twice_is_delivered_once() -> None:
     assert begun().tell(lost(1, "a"), lost(2, "a")) == [lost(1, "a")]
 
 
-def test_faults_of_one_iteration_are_one() -> None:
+def test_one_fault_is_delivered_per_iteration() -> None:
     listener = begun()
     assert listener.tell(faulted(1, 3), faulted(2, 3), faulted(3, 4)) == [faulted(1, 3), faulted(3, 4)]
 
 
-def test_a_fault_of_the_next_job_of_a_name_is_another() -> None:
+def test_faults_of_a_new_job_with_the_same_name_are_delivered_again() -> None:
     listener = begun()
     first = [quorum(1, {"j/0": "a"}), faulted(2, 0), quorum(3, {"j/0": "a"}, iteration=1), faulted(4, 1)]
     assert listener.tell(*first) == [first[1], first[3]]
@@ -302,7 +301,7 @@ def test_a_fault_of_the_next_job_of_a_name_is_another() -> None:
     assert listener.tell(*second) == [second[1], second[3]]
 
 
-def test_identities_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_record_of_delivered_failures_is_bounded_and_keeps_the_newest(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tracker, "SEEN_KEPT", 3)
     listener = begun()
     listener.tell(*(lost(sequence) for sequence in range(1, 6)))
@@ -310,7 +309,7 @@ def test_identities_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert listener.tell(*again) == []
 
 
-def test_what_waits_behind_a_gap_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_queue_behind_a_gap_is_bounded_and_a_snapshot_fills_in_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tracker, "WAITING_KEPT", 3)
     listener = begun()
     events = [lost(sequence) for sequence in range(1, 8)]
@@ -334,7 +333,7 @@ def away(out: list[object]) -> list[tuple[str, str]]:
     return found
 
 
-def test_a_new_lighthouse_is_asked_until_it_knows_and_then_compared() -> None:
+def test_losses_are_inferred_from_the_first_settled_snapshot_of_a_new_lighthouse() -> None:
     listener = begun(5, KNOWN)
     assert listener.tell(beat(epoch=2)) == []
     assert listener.asked == [], "it does not know the job yet"
@@ -352,7 +351,7 @@ def test_a_new_lighthouse_is_asked_until_it_knows_and_then_compared() -> None:
     assert listener.tell(settled, beat(0, epoch=2)) == []
 
 
-def test_a_loss_that_both_lighthouses_report_is_one() -> None:
+def test_a_loss_that_both_lighthouses_report_is_delivered_once() -> None:
     listener = begun(5, KNOWN)
     assert listener.tell(lost(6, "j/0", "a"), lost(1, "j/0", "a", epoch=2)) == [lost(6, "j/0", "a")]
     late = lost(2, "j/2", "c", epoch=2)
@@ -360,7 +359,7 @@ def test_a_loss_that_both_lighthouses_report_is_one() -> None:
     assert listener.tell(late) == []
 
 
-def test_a_loss_published_by_the_new_lighthouse_is_not_concluded_as_well() -> None:
+def test_a_loss_that_the_new_lighthouse_published_is_not_also_inferred() -> None:
     listener = begun(5, KNOWN)
     published = lost(1, "j/0", "a", epoch=2)
     answer = snapshot(1, published, groups=(status({"j/0": "new", "j/1": "b", "j/2": "c"}),), epoch=2)
@@ -377,32 +376,32 @@ def test_members_are_known_from_quorums_too() -> None:
     assert (out[0].failure.iteration, out[0].failure.rank) == (7, 0)
 
 
-def test_who_is_there_without_a_known_incarnation_is_not_called_lost() -> None:
+def test_a_member_without_a_known_incarnation_is_not_reported_as_lost() -> None:
     assert begun(0, KNOWN).tell(snapshot(0, groups=(status(dict.fromkeys(KNOWN, "")),), epoch=2)) == []
 
 
-def test_two_lighthouses_in_a_row() -> None:
+def test_losses_are_inferred_across_two_lighthouse_restarts() -> None:
     listener = begun(5, KNOWN)
     listener.tell(beat(0, epoch=2), quorum(1, KNOWN | {"j/2": "d"}, epoch=2))
     out = listener.tell(snapshot(0, groups=(status({"j/0": "a", "j/1": "b", "j/2": "e"}),), epoch=3))
     assert away(out) == [("j/2", "c"), ("j/2", "d")]
 
 
-def test_the_members_of_a_completed_job_are_not_missed() -> None:
+def test_the_members_of_a_completed_job_are_not_reported_as_lost() -> None:
     listener = begun(5, KNOWN)
     listener.tell(CompletedEvent("j", RANKS, 1, 6))
     assert listener.tell(snapshot(0, groups=(status({}),), epoch=2)) == []
     assert begun(5, KNOWN).tell(snapshot(0, groups=(status({}),), epoch=2, completed=True)) == []
 
 
-def test_an_older_lighthouse_says_nothing_any_more() -> None:
+def test_messages_of_an_older_lighthouse_epoch_are_ignored() -> None:
     listener = begun(5)
     listener.tell(beat(0, epoch=2))
     assert listener.tell(lost(6), snapshot(9, lost(9)), beat(9)) == []
     assert listener.tell(lost(1, epoch=2)) == [lost(1, epoch=2)]
 
 
-def test_a_gap_that_nobody_can_fill_any_more_is_said_to_be_one() -> None:
+def test_gaps_left_by_the_old_lighthouse_are_reported_as_lost_events() -> None:
     listener = begun()
     assert listener.tell(lost(2), lost(5), beat(6)) == []
     expected = [EventsLost("j", 1), lost(2), EventsLost("j", 2), lost(5), EventsLost("j", 1)]
@@ -472,7 +471,7 @@ class Lighthouse:
         if self.dead:
             member = self.chance.choice(sorted(self.dead))
             self.dead.discard(member)
-            incarnation = max(one for (name, one) in self.expected if name == member)
+            incarnation = max(expected for (name, expected) in self.expected if name == member)
             self.members[member] = incarnation
             self.wire.append(self.log.recovered(REPLICAS, member, incarnation))
 
@@ -495,12 +494,12 @@ class Reader:
 
     def take(self, message: Event | Snapshot | EventBeat) -> None:
         heard = self.core.take(message)
-        for one in heard.deliver:
-            if isinstance(one, EventsLost):
-                self.missed += one.count
+        for event in heard.deliver:
+            if isinstance(event, EventsLost):
+                self.missed += event.count
             else:
-                assert isinstance(one, FailureEvent)
-                self.delivered[one.failure.member, one.failure.incarnation] += 1
+                assert isinstance(event, FailureEvent)
+                self.delivered[event.failure.member, event.failure.incarnation] += 1
         if heard.ask and self.lighthouse.chance.random() < 0.7:
             self.lighthouse.wire.append(self.lighthouse.snapshot())
 
@@ -576,7 +575,7 @@ def test_each_loss_is_delivered_once_through_lighthouses_that_come_and_go(seed: 
     assert reader.missed == 0
 
 
-def test_who_joins_a_running_job_has_not_failed() -> None:
+def test_ranks_that_join_a_running_job_are_not_delivered_as_a_failure() -> None:
     listener = begun()
     joined = msgspec.structs.replace(faulted(1, 4).failure, cause=Cause(kind="joined", text="ranks 2, 3 joined"))
     assert listener.tell(FailureEvent("j", RANKS, 1, 1, joined)) == []

@@ -1,4 +1,4 @@
-"""A monitor's patience, what it reads of launchers, and when it refuses (``seamark.autorestart``)."""
+"""The monitor of ``seamark.autorestart``: its restart delays, the launchers' variables, and its refusals."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ SRUN = {
         ([SHORT_LIFE] * 3, [5.0, 5.0, 5.0]),
     ],
 )
-def test_delays_double_while_lives_are_short(lived: list[float], delays: list[float]) -> None:
+def test_restart_delays_double_while_the_process_keeps_dying_early(lived: list[float], delays: list[float]) -> None:
     lives, found = Lives(), []
     for seconds in lived:
         lives = lives.after(seconds)
@@ -52,11 +52,11 @@ def test_delays_double_while_lives_are_short(lived: list[float], delays: list[fl
     assert found == delays
 
 
-def test_a_first_delay_above_the_longest_stays() -> None:
+def test_an_initial_delay_above_the_maximum_is_kept() -> None:
     assert Lives(3).delay(90.0) == 90.0
 
 
-def test_ten_short_lives_in_a_row_are_too_many() -> None:
+def test_ten_early_deaths_in_a_row_exceed_the_limit() -> None:
     lives = Lives()
     for _ in range(MAX_SHORT_LIVES - 1):
         lives = lives.after(0.1)
@@ -88,7 +88,7 @@ def test_slurm_tells_how_many_tasks_each_host_has(change: dict[str, str], local_
         ({"SLURM_STEP_ID": None}, "SLURM_PROCID is not set: start this script with torchrun, srun"),
     ],
 )
-def test_what_slurm_does_not_write_is_named(change: dict[str, str | None], sentence: str) -> None:
+def test_malformed_slurm_variables_are_refused_by_name(change: dict[str, str | None], sentence: str) -> None:
     environ = {name: value for name, value in (SRUN | change).items() if value is not None}
     with pytest.raises(MonitorError, match=sentence):
         Place.read(environ)
@@ -122,7 +122,7 @@ def test_slurm_names_the_first_host_and_a_port_where_the_environment_does_not() 
         ("", ""),
     ],
 )
-def test_the_first_host_of_a_node_list(nodes: str, host: str) -> None:
+def test_the_first_host_is_parsed_from_a_slurm_node_list(nodes: str, host: str) -> None:
     assert first_host(nodes) == host
 
 
@@ -134,7 +134,9 @@ def test_steps_side_by_side_have_ports_of_their_own_below_those_that_linux_gives
 
 
 @pytest.mark.parametrize(("environ", "job", "generation"), [(TORCHRUN, "run-7", 2), (SRUN, "slurm-77.3", 0)])
-def test_a_place_is_read_from_either_launcher(environ: Mapping[str, str], job: str, generation: int) -> None:
+def test_rank_and_job_are_read_from_the_variables_of_torchrun_or_slurm(
+    environ: Mapping[str, str], job: str, generation: int
+) -> None:
     place = Place.read(environ)
     assert (place.rank, place.world_size, place.local_rank, place.local_world_size) == (5, 8, 1, 4)
     assert (place.job, place.generation, place.member) == (job, generation, f"{job}/5")
@@ -177,13 +179,13 @@ def test_rank_0_serves_the_lighthouse_unless_one_is_named() -> None:
         ({"SEAMARK_LIGHTHOUSE_ADDRESS": "tcp://127.0.0.1:1"}, "set both SEAMARK_LIGHTHOUSE_ADDRESS"),
     ],
 )
-def test_what_says_too_little_or_contradicts_itself_is_refused(change: dict[str, str | None], sentence: str) -> None:
+def test_missing_or_contradictory_launcher_variables_are_refused(change: dict[str, str | None], sentence: str) -> None:
     environ = {name: value for name, value in (TORCHRUN | change).items() if value is not None}
     with pytest.raises(MonitorError, match=sentence):
         Place.read(environ)
 
 
-def test_a_lighthouse_elsewhere_wants_a_name_for_the_job() -> None:
+def test_an_external_lighthouse_requires_a_job_name() -> None:
     environ = TORCHRUN | {
         "SEAMARK_LIGHTHOUSE_ADDRESS": "tcp://127.0.0.1:1",
         "SEAMARK_LIGHTHOUSE_EVENTS": "tcp://127.0.0.1:2",
@@ -205,9 +207,15 @@ def test_a_negative_number_of_restarts_is_refused(monkeypatch: pytest.MonkeyPatc
         fork_and_monitor(max_restarts=-1)
 
 
-def test_under_an_agent_nothing_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_under_an_agent_no_monitor_is_forked(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SEAMARK_ADDRESS", "ipc:///nowhere")
-    fork_and_monitor()
+    # A process of its own, in which a monitor could be forked: this one has torch and threads.
+    call = (
+        "import os; from seamark.autorestart import fork_and_monitor\n"
+        "print(os.getpid(), flush=True); fork_and_monitor(); print(os.getpid())"
+    )
+    before, after = subprocess.check_output([sys.executable, "-c", call], text=True, timeout=30).split()
+    assert after == before
 
 
 @pytest.mark.parametrize(

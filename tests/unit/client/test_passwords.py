@@ -27,17 +27,17 @@ URL = "https://ann:hunter2@proxy:3128/x"
         ("nothing", "nothing"),
     ],
 )
-def test_the_password_alone_is_replaced(text: str, expected: str) -> None:
+def test_only_the_password_of_a_url_is_masked(text: str, expected: str) -> None:
     assert without_passwords(text) == expected
 
 
-def test_a_failure_is_told_without_it() -> None:
+def test_a_failure_description_masks_passwords() -> None:
     assert "https://ann:***@proxy" in (text := describe(ValueError(f"no answer from {URL}")).text)
     assert "hunter2" not in text
 
 
 @pytest.mark.parametrize("formatter", [TextFormatter("agent"), JsonFormatter("agent")])
-def test_a_daemon_logs_none(formatter: logging.Formatter) -> None:
+def test_daemon_logs_mask_passwords(formatter: logging.Formatter) -> None:
     try:
         raise ValueError(URL)
     except ValueError:
@@ -48,7 +48,7 @@ def test_a_daemon_logs_none(formatter: logging.Formatter) -> None:
     assert line.count("ann:***@proxy") >= 3
 
 
-def test_a_setting_that_can_t_be_used_is_named_without_it() -> None:
+def test_the_error_for_an_invalid_setting_masks_passwords() -> None:
     with pytest.raises(SettingsError) as raised:
         load(None, {"SEAMARK_LIGHTHOUSE_ADDRESS": URL}, {})
     assert "ann:***@proxy" in str(raised.value)

@@ -44,7 +44,7 @@ def attach(page: ProgressPage) -> list[str]:
     return happened
 
 
-def test_it_is_saved_at_the_next_ping_and_the_process_ends(page: ProgressPage) -> None:
+def test_after_sigterm_the_next_ping_saves_and_exits_with_143(page: ProgressPage) -> None:
     happened = attach(page)
     seamark.on_preemption(lambda: happened.append("saved"))
     page.ping()
@@ -57,7 +57,7 @@ def test_it_is_saved_at_the_next_ping_and_the_process_ends(page: ProgressPage) -
     assert page.pings == 3
 
 
-def test_a_checkpoint_that_fails_keeps_nobody_from_ending(page: ProgressPage) -> None:
+def test_the_process_exits_although_the_emergency_checkpoint_fails(page: ProgressPage) -> None:
     attach(page)
     seamark.on_preemption(lambda: 1 / 0)
     os.kill(os.getpid(), signal.SIGTERM)
@@ -65,7 +65,7 @@ def test_a_checkpoint_that_fails_keeps_nobody_from_ending(page: ProgressPage) ->
         page.ping()
 
 
-def test_who_is_asked_before_the_wrapper_begins_saves_in_it(page: ProgressPage) -> None:
+def test_a_sigterm_before_the_wrapper_starts_is_handled_at_the_first_ping(page: ProgressPage) -> None:
     seamark.on_preemption(lambda: None)
     os.kill(os.getpid(), signal.SIGTERM)
     attach(page)
@@ -73,7 +73,7 @@ def test_who_is_asked_before_the_wrapper_begins_saves_in_it(page: ProgressPage) 
         page.ping()
 
 
-def test_a_loop_may_ask_by_itself(page: ProgressPage) -> None:
+def test_a_loop_can_poll_preempted_instead_of_registering_a_callback(page: ProgressPage) -> None:
     attach(page)
     assert not seamark.preempted()
     os.kill(os.getpid(), signal.SIGTERM)
@@ -104,7 +104,7 @@ def test_a_handler_that_the_script_had_is_called_too(page: ProgressPage) -> None
     assert (seen, seamark.preempted()) == ([signal.SIGTERM], True)
 
 
-def test_what_is_registered_after_the_signal_is_saved_too(page: ProgressPage) -> None:
+def test_a_callback_registered_after_the_signal_is_handled_at_the_next_ping(page: ProgressPage) -> None:
     attach(page)
     seamark.preempted()
     os.kill(os.getpid(), signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""RuntimeConfig: what is refused, in which words; that dictionaries lose nothing."""
+"""RuntimeConfig: its validation and error messages, and lossless conversion to dictionaries."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_every_number_has_limits() -> None:
 
 
 @given(configs)
-def test_dictionaries_json_and_the_wire_lose_nothing(config: RuntimeConfig) -> None:
+def test_a_config_survives_dict_json_msgpack_and_pickle_round_trips(config: RuntimeConfig) -> None:
     assert RuntimeConfig.from_dict(config.to_dict()) == config
     assert RuntimeConfig.from_dict(json.loads(json.dumps(config.to_dict()))) == config
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(config), type=RuntimeConfig) == config
@@ -69,7 +69,7 @@ def test_dictionaries_json_and_the_wire_lose_nothing(config: RuntimeConfig) -> N
     assert {type(getattr(config, name)) for name in FLOATS} == {float}
 
 
-def test_neither_direction_changes_anything() -> None:
+def test_a_config_is_immutable_and_shares_no_state_with_its_dicts() -> None:
     config = RuntimeConfig(oom_retries=5)
     values = config.to_dict()
     before = dict(values)
@@ -82,7 +82,7 @@ def test_neither_direction_changes_anything() -> None:
     assert len({RuntimeConfig(), RuntimeConfig(), config}) == 2
 
 
-def test_whole_seconds_are_seconds() -> None:
+def test_an_int_for_a_duration_is_stored_as_a_float() -> None:
     config = RuntimeConfig(attempt_timeout=60)
     assert repr(config.attempt_timeout) == "60.0"
     assert config == RuntimeConfig(attempt_timeout=60.0)
@@ -95,7 +95,7 @@ NUMBERS = [True, False, None, "3", [3], math.nan, math.inf, -math.inf, -1, -1e-9
 
 @pytest.mark.parametrize("value", NUMBERS, ids=lambda value: "huge" if value is HUGE else str(value))
 @pytest.mark.parametrize("name", FLOATS + INTS)
-def test_what_is_no_number_within_the_limits_is_refused(name: str, value: Any) -> None:
+def test_a_value_that_is_not_a_number_in_range_is_refused(name: str, value: Any) -> None:
     noun, least, most = LIMITS[name]
     allowed = f"{name}: must be {noun} from {least:g} to {most:.10g}, not "
     for made in (lambda: RuntimeConfig(**{name: value}), lambda: RuntimeConfig.from_dict({name: value})):
@@ -107,13 +107,13 @@ def test_what_is_no_number_within_the_limits_is_refused(name: str, value: Any) -
 
 
 @pytest.mark.parametrize("name", INTS)
-def test_a_fraction_is_no_number_of_retries(name: str) -> None:
+def test_a_float_for_an_integer_field_is_refused(name: str) -> None:
     with pytest.raises(ValueError, match=f"{name}: must be a whole number"):
         RuntimeConfig(**{name: 2.0})
 
 
 @pytest.mark.parametrize("name", FLOATS + INTS)
-def test_the_limits_themselves_are_allowed_and_what_is_beyond_is_not(name: str) -> None:
+def test_the_limits_are_inclusive(name: str) -> None:
     number = float if name in FLOATS else int
     for limit, beyond in zip(LIMITS[name][1:], (-math.inf, math.inf), strict=True):
         assert getattr(RuntimeConfig(**{name: number(limit)}), name) == limit
@@ -129,7 +129,7 @@ def test_a_switch_is_true_or_false(value: Any) -> None:
         RuntimeConfig(elastic_redistribution=value)
 
 
-def test_all_mistakes_are_said_at_once_and_the_nearest_name_with_them() -> None:
+def test_all_mistakes_are_reported_at_once_with_spelling_suggestions() -> None:
     with pytest.raises(ValueError, match="oom_retrys") as raised:
         RuntimeConfig.from_dict({"oom_retrys": 3, "max_delay": math.nan, "colour": "red", 7: 1, "oom_retries": True})  # type: ignore[dict-item]
     lines = str(raised.value).splitlines()
@@ -148,7 +148,7 @@ def test_an_older_version_is_read_with_defaults_for_what_it_lacks(monkeypatch: p
 
 
 @pytest.mark.parametrize("version", [2, 0, -1, True, "1", None, 1.0])
-def test_a_newer_version_or_none_is_refused(version: Any) -> None:
+def test_a_newer_or_invalid_schema_version_is_refused(version: Any) -> None:
     with pytest.raises(ValueError, match="schema_version: must be a whole number from 1 to 1, not .*newer Seamark"):
         RuntimeConfig.from_dict({"schema_version": version, "from_the_future": 1})
 
@@ -156,7 +156,7 @@ def test_a_newer_version_or_none_is_refused(version: Any) -> None:
 @given(
     st.dictionaries(st.sampled_from([*FIELDS, "schema_version"]) | st.text(max_size=9), anything, max_size=5) | anything
 )
-def test_whatever_is_read_is_a_configuration_or_a_value_error(values: Any) -> None:
+def test_from_dict_returns_a_config_or_raises_value_error_for_any_input(values: Any) -> None:
     try:
         config = RuntimeConfig.from_dict(values)
     except ValueError as error:
@@ -170,7 +170,7 @@ def test_a_bad_value_on_the_wire_is_a_validation_error() -> None:
         msgspec.json.decode(b'{"poison_attempts": 0}', type=RuntimeConfig)
 
 
-def test_it_is_seamark_s_and_needs_neither_torch_nor_zeromq() -> None:
+def test_runtime_config_is_exported_and_imports_neither_torch_nor_zeromq() -> None:
     assert seamark.RuntimeConfig is RuntimeConfig
     code = "import seamark, sys; seamark.RuntimeConfig(); print(sorted({'torch', 'zmq', 'numpy'} & sys.modules.keys()))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

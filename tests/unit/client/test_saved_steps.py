@@ -76,5 +76,5 @@ def test_a_checkpoint_of_lightning_can_be_a_directory(tmp_path: Path) -> None:
 
 def test_seamark_imports_no_framework() -> None:
     names = "{'accelerate', 'lightning', 'tensorboard', 'torchdata', 'transformers'}"
-    script = f"import sys, seamark; seamark.Wrapper, seamark.unwrapped; assert not {names} & set(sys.modules)"
-    subprocess.run([sys.executable, "-c", script], check=True)
+    script = f"import sys, seamark; seamark.Wrapper, seamark.unwrapped; print(sorted({names} & set(sys.modules)))"
+    assert subprocess.check_output([sys.executable, "-c", script], text=True).strip() == "[]"

@@ -1,4 +1,4 @@
-"""Slices of time: asked for, inherited, given back; and nothing where the kernel knows none."""
+"""Time slices and real-time priority: how they are set, inherited and restored, also where the kernel refuses."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def on_a_thread(work: object) -> None:
 
 
 @needs_slices
-def test_what_is_started_has_the_slice_of_its_starter_and_the_starter_gets_its_own_back() -> None:
+def test_a_thread_inherits_the_short_time_slice_and_the_starter_restores_its_own() -> None:
     seen: list[int] = []
     usual = slice_ns()
     with prompt():
@@ -46,7 +46,7 @@ def test_what_is_started_has_the_slice_of_its_starter_and_the_starter_gets_its_o
 
 
 @needs_slices
-def test_a_process_that_a_prompt_thread_starts_unhurriedly_is_as_any_other() -> None:
+def test_a_process_started_in_an_unhurried_block_has_the_default_time_slice() -> None:
     seen: list[int] = []
     usual = slice_ns()
     told = "print(next(line.split()[-1] for line in open('/proc/self/sched') if line.startswith('se.slice')))"
@@ -62,7 +62,7 @@ def test_a_process_that_a_prompt_thread_starts_unhurriedly_is_as_any_other() -> 
 
 
 @needs_slices
-def test_what_a_thread_starts_that_is_prompt_alone_is_as_any_other() -> None:
+def test_a_short_time_slice_for_one_thread_alone_is_not_inherited() -> None:
     seen: list[int] = []
     usual = slice_ns()
 
@@ -75,14 +75,18 @@ def test_what_a_thread_starts_that_is_prompt_alone_is_as_any_other() -> None:
     assert seen == [usual, SHORT]
 
 
-def test_a_machine_without_these_calls_is_left_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
+@needs_slices
+def test_without_the_scheduling_system_calls_the_time_slice_is_unchanged(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scheduling, "_GET", -1)
+    usual = slice_ns()
     with prompt(), unhurried():
         be_prompt()
+        assert slice_ns() == usual
+    assert slice_ns() == usual
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may go first")
-def test_what_is_started_by_who_goes_first_goes_first_as_well() -> None:
+def test_new_threads_inherit_the_real_time_priority() -> None:
     seen: list[int] = []
 
     def daemon() -> None:
@@ -94,9 +98,15 @@ def test_what_is_started_by_who_goes_first_goes_first_as_well() -> None:
     assert os.sched_getscheduler(0) == os.SCHED_OTHER
 
 
-def test_who_may_not_go_first_goes_on_as_before(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(*_: object) -> None:
+def test_without_permission_for_real_time_priority_the_policy_is_unchanged(monkeypatch: pytest.MonkeyPatch) -> None:
+    asked = []
+
+    def refuse(_pid: int, policy: int, _parameters: object) -> None:
+        asked.append(policy)
         raise PermissionError
 
     monkeypatch.setattr(os, "sched_setscheduler", refuse)
+    before = os.sched_getscheduler(0)
     go_first()
+    assert asked == [os.SCHED_RR]
+    assert os.sched_getscheduler(0) == before

@@ -1,4 +1,4 @@
-"""What a worker's sections, phases and timeouts look like to who reads its progress page."""
+"""A worker's sections, phases and timeouts, as a reader of its progress page sees them."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ def pages(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[ProgressPage, Progr
 
 
 def names(page: ProgressPage) -> list[str]:
-    return [one.name for one in page.sections]
+    return [section.name for section in page.sections]
 
 
 def test_open_sections_are_seen_with_their_timeouts(pages: tuple[ProgressPage, ProgressPage]) -> None:
     _, read = pages
     with seamark.section("step"):
         with seamark.section("forward", timeout=1.5):
-            assert [(one.name, one.timeout) for one in read.sections] == [("step", 0.0), ("forward", 1.5)]
+            assert [(section.name, section.timeout) for section in read.sections] == [("step", 0.0), ("forward", 1.5)]
         assert names(read) == ["step"]
     assert names(read) == []
 
@@ -58,7 +58,9 @@ def test_a_section_that_is_left_by_an_exception_is_closed(pages: tuple[ProgressP
     assert names(read) == []
 
 
-def test_more_sections_than_there_is_room_for_harm_nobody(pages: tuple[ProgressPage, ProgressPage]) -> None:
+def test_sections_beyond_the_capacity_of_the_page_are_dropped_without_harm(
+    pages: tuple[ProgressPage, ProgressPage],
+) -> None:
     _, read = pages
     with ExitStack() as stack:
         for number in range(MAX_SECTIONS + 3):
@@ -133,11 +135,11 @@ def test_the_main_thread_answers_when_it_runs_python_and_not_while_it_is_blocked
     ("soft", "expected"),
     [(60.0, 1.0), (600.0, 1.0), (30.0, 0.5), (15.0, 0.25), (1.0, 0.25), (0.0, 1.0)],
 )
-def test_signs_come_as_often_as_the_soft_timeout_needs_them(soft: float, expected: float) -> None:
+def test_the_interval_of_liveness_signals_follows_the_soft_timeout(soft: float, expected: float) -> None:
     assert interval(soft) == expected
 
 
-def test_the_time_of_checkpoints_counts_once_in_the_main_thread(
+def test_saving_time_is_counted_once_and_only_in_the_main_thread(
     pages: tuple[ProgressPage, ProgressPage],
 ) -> None:
     written, read = pages

@@ -21,7 +21,7 @@ from seamark.timers import next_beat
         (14.2, 0.5, 14.5),  # beats that were missed are not made up for
     ],
 )
-def test_the_next_multiple_that_is_still_to_come(now: float, period: float, expected: float) -> None:
+def test_a_timer_fires_at_the_next_multiple_of_its_period(now: float, period: float, expected: float) -> None:
     assert next_beat(now, period) == pytest.approx(expected)
 
 
@@ -33,7 +33,7 @@ def test_a_timer_goes_on_and_keeps_its_rhythm(now: float, period: float) -> None
 
 
 @given(st.floats(0.0, 1e8))
-def test_who_has_half_the_period_fires_together_with_the_other(now: float) -> None:
+def test_timers_whose_periods_divide_each_other_fire_together(now: float) -> None:
     long = next_beat(now, 0.5)
     assert next_beat(long - 0.05, 0.25) == pytest.approx(long, abs=1e-6)
     assert next_beat(long - 0.05, 0.1) == pytest.approx(long, abs=1e-6)

@@ -37,7 +37,7 @@ class Model(nn.Module):
         self.best, self.mean = min(self.best, loss), self.mean + loss
 
 
-def test_only_what_changes_is_named(caplog) -> None:
+def test_only_callbacks_and_modules_with_changing_state_are_reported(caplog) -> None:
     name_unsaved([Prints(), nn.Linear(1, 1)], "save it", nn.Linear(1, 1))
     assert not caplog.text
     name_unsaved([Prints(), Counts(), Averages()], "save it", Model())

@@ -39,7 +39,7 @@ def killed(noise: float = 0.0) -> Trace:
 
 
 def at(run: Trace, rank: int, kills: int, number: int) -> Step:
-    return next(one for one in run.ranks[rank] if (one.kills, one.number) == (kills, number))
+    return next(recorded for recorded in run.ranks[rank] if (recorded.kills, recorded.number) == (kills, number))
 
 
 def verdict(run: Trace, tolerance: Tolerance = EXACT, reference: Trace | None = None) -> Verdict:
@@ -54,7 +54,7 @@ def test_kills_are_in_the_second_half_with_a_step_between_them(steps: int) -> No
     assert [kill.ranks for kill in plan_kills(steps, 1)] == [(0,), (0,)]
 
 
-def test_only_equal_bits_have_no_distance() -> None:
+def test_the_distance_is_zero_only_for_equal_bits() -> None:
     assert distance(tensor(2.0), tensor(2.0)) == distance(None, None) == 0.0
     assert distance(tensor(2.0), replace(tensor(2.0), exact="#other")) > 0.0
     assert distance(tensor(2.0), tensor(1.0)) == 0.5
@@ -69,7 +69,7 @@ def test_a_state_is_located_by_its_parameters() -> None:
 
 def test_trainings_that_begin_with_equal_parameters_are_told_apart() -> None:
     steps = [Step(n, 0, {"weight": tensor(1.0), "lr": plain(lr)}, {}) for n, lr in ((1, 0.1), (9, 0.01), (17, 0.001))]
-    assert [locate(one.before, steps, 17) for one in steps] == [1, 9, 17]
+    assert [locate(recorded.before, steps, 17) for recorded in steps] == [1, 9, 17]
 
 
 def test_repeated_steps_are_equal_and_counted() -> None:
@@ -91,13 +91,13 @@ def test_the_earliest_difference_of_any_rank_is_named() -> None:
     assert (found.is_equal, found.may_be_chance, len(kill_lines(run, found))) == (False, True, 1)
 
 
-def test_beginning_again_is_no_success_although_all_bits_are_equal() -> None:
+def test_a_restart_from_step_0_fails_although_all_bits_are_equal() -> None:
     run = Trace({0: [*calm().ranks[0][:11], step(0, 1)]}, KILLS[:1], Stop("again"))
     found = verdict(run)
     assert (found.is_equal, found.may_be_chance, found.lines[0][:9]) == (False, False, "NO RESUME")
 
 
-def test_a_run_without_all_its_kills_shows_nothing() -> None:
+def test_a_run_without_all_its_kills_is_inconclusive() -> None:
     assert verdict(calm()).lines[0].startswith("NOT SHOWN")
     assert verdict(replace(calm(), kills=KILLS)).lines[0].startswith("NOT SHOWN")
 
@@ -108,11 +108,11 @@ def test_a_rank_that_ends_early_differs() -> None:
     assert verdict(run).lines[0] == "DIFFERENT: rank 1 ends after 19 steps with kills, and 20 without."
 
 
-def test_a_failure_is_no_success() -> None:
+def test_a_run_that_fails_after_the_kill_is_reported_as_failed() -> None:
     assert judge(calm(), killed(), KILLS, ["why"], EXACT) == Verdict(["FAILED after the kill:", "why"])
 
 
-def test_noise_is_tolerated_but_no_other_learning_rate() -> None:
+def test_noise_is_tolerated_but_a_different_learning_rate_is_not() -> None:
     tolerance, run = tolerance_of(calm(), calm(noise=0.01)), killed(noise=0.03)
     assert verdict(run, tolerance).lines[0].startswith("EQUAL within the tolerance")
     assert not verdict(killed(noise=0.2), tolerance).is_equal
@@ -123,18 +123,18 @@ def test_noise_is_tolerated_but_no_other_learning_rate() -> None:
 def test_a_number_near_zero_gets_the_noise_that_it_has_in_other_steps() -> None:
     first, second, run = calm(), calm(noise=1e-4), killed()
     for trace, noise, near_zero in ((first, 0.0, 1e-9), (second, 1e-6, 1.001e-9), (run, -1e-6, -1e-6)):
-        for one in trace.ranks[0]:
-            one.before["average"] = tensor(near_zero if one.number == 12 else 1.0 + noise, "optimizer state")
+        for recorded in trace.ranks[0]:
+            recorded.before["average"] = tensor(near_zero if recorded.number == 12 else 1.0 + noise, "optimizer state")
     tolerance = tolerance_of(first, second)
     assert (verdict(run, tolerance, first).is_equal, tolerance.unchecked) == (True, [])
 
 
-def test_a_tolerance_that_would_hide_a_step_shows_nothing() -> None:
+def test_a_tolerance_that_would_hide_a_step_is_inconclusive() -> None:
     found = verdict(killed(), tolerance_of(calm(), calm(noise=0.5)))
     assert (found.is_equal, found.lines[0][:9]) == (False, "NOT SHOWN")
 
 
-def test_a_time_is_left_out_and_named() -> None:
+def test_a_value_that_measures_time_is_excluded_and_named() -> None:
     first, second, run = calm(), calm(), killed()
     for trace, seconds in ((first, 1.0), (second, 1.01), (run, 9.0)):
         trace.ranks[0][-1].before["seconds"] = plain(seconds, "tracked object")
@@ -145,11 +145,11 @@ def test_a_time_is_left_out_and_named() -> None:
 
 
 @pytest.mark.parametrize(("changes_in", "differs"), [(range(STEPS + 1), True), ([4, 9], False)])
-def test_another_model_counts_only_when_it_has_just_changed(changes_in: range | list[int], differs: bool) -> None:
+def test_a_second_model_is_compared_only_in_steps_that_change_it(changes_in: range | list[int], differs: bool) -> None:
     reference, run = calm(), killed()
-    for one in [*reference.ranks[0], *run.ranks[0]]:
-        value = 0 if one.kills else sum(number <= one.number for number in changes_in)
-        one.after["copy"] = tensor(value, "other model")
+    for recorded in [*reference.ranks[0], *run.ranks[0]]:
+        value = 0 if recorded.kills else sum(number <= recorded.number for number in changes_in)
+        recorded.after["copy"] = tensor(value, "other model")
     assert (first_difference(reference, run, EXACT) is not None) == differs
 
 

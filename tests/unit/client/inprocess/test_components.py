@@ -1,4 +1,4 @@
-"""The wrapper's components, each by itself: what they let pass, and what they say when they don't."""
+"""The wrapper's components, each tested alone: what they accept, and their error messages."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ STATE = replace(State.from_env({"RANK": "1", "WORLD_SIZE": "4"}), iteration=0, a
         (RetryController(min_active_world_size=4), {"active_world_size": 2}, "2 ranks would take part"),
     ],
 )
-def test_retry_controller(controller, state, verdict):
+def test_the_retry_controller_aborts_the_job_when_a_limit_is_reached(controller, state, verdict):
     if not verdict:
         assert controller(replace(STATE, **state)) == replace(STATE, **state)
         return
@@ -81,7 +81,7 @@ def test_finalize_that_takes_too_long_is_given_up_and_one_that_raises_says_what(
         ThreadedFinalize(5.0, fail)(STATE)
 
 
-def test_a_rank_that_raised_too_often_is_not_fit():
+def test_a_rank_that_raised_too_often_fails_the_health_check():
     check = FaultCounter(max_rank_faults=1)
     check(STATE)
     check(replace(STATE, fn_exception=ValueError("once")))
@@ -90,7 +90,7 @@ def test_a_rank_that_raised_too_often_is_not_fit():
         check(replace(STATE, fn_exception=ValueError("twice")))
 
 
-def test_the_cuda_check_of_a_host_that_used_no_cuda_is_passed():
+def test_the_cuda_health_check_passes_if_cuda_was_not_used():
     assert CudaHealthCheck()(STATE) is STATE
 
 
@@ -102,7 +102,7 @@ def test_whatever_a_health_check_raises_is_a_health_check_error():
         Components(health_check=ask).clean_up(STATE)
 
 
-def test_a_spare_has_nothing_to_finalize():
+def test_a_spare_rank_is_not_finalized():
     called = []
     Components(finalize=called.append).clean_up(replace(STATE, mode=Mode.INACTIVE))
     assert called == []
@@ -137,7 +137,7 @@ def test_wrong_components_are_refused_at_the_call(make, sentence):
         make()
 
 
-def test_a_process_group_that_is_there_already_is_refused():
+def test_an_existing_process_group_is_refused():
     import torch.distributed as dist
 
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
@@ -173,14 +173,14 @@ def test_timeouts_are_seconds_or_timedeltas_or_none():
     assert seamark.Wrapper(timeout_safety_factor=5).timeouts.safety == 5.0
 
 
-def test_the_exceptions_are_the_references():
+def test_the_exception_hierarchy_matches_that_of_nvrx():
     assert issubclass(HealthCheckError, RestartError)
     assert issubclass(TimeoutError, RestartError)
     assert issubclass(inprocess.exceptions.RankDiscarded, RestartError)
     assert not issubclass(RestartAbort, Exception)
 
 
-def test_what_transformer_engine_keeps_of_a_process_group_is_freed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_abort_frees_the_buffers_and_fp8_state_of_transformer_engine(monkeypatch: pytest.MonkeyPatch) -> None:
     abort = AbortTransformerEngine()
     assert abort(STATE) is STATE
     assert not any(name.startswith("transformer_engine") for name in sys.modules)
@@ -194,7 +194,7 @@ def test_what_transformer_engine_keeps_of_a_process_group_is_freed(monkeypatch: 
     assert freed == ["buffers", "fp8"]
 
 
-def test_arguments_of_the_reference_wrapper_are_taken_and_misspelt_ones_are_not() -> None:
+def test_arguments_of_the_nvrx_wrapper_are_accepted_and_misspelt_ones_are_refused() -> None:
     interval = timedelta(seconds=1)
     seamark.Wrapper(monitor_process_logfile="/tmp/{rank}.log", monitor_process_pidfile="/tmp/{rank}.pid")
     seamark.Wrapper(store_kwargs={"port": 1}, heartbeat_interval=interval, last_call_wait=interval)
@@ -212,7 +212,9 @@ def test_arguments_of_the_reference_wrapper_are_taken_and_misspelt_ones_are_not(
         (None, False),
     ],
 )
-def test_a_minimum_above_the_launcher_s_is_refused_with_both(component: object, refused: bool) -> None:
+def test_a_minimum_world_size_above_that_of_the_launcher_is_refused_with_both_numbers(
+    component: object, refused: bool
+) -> None:
     if not refused:
         check_minimum(component, 4)
         return
@@ -220,7 +222,7 @@ def test_a_minimum_above_the_launcher_s_is_refused_with_both(component: object, 
         check_minimum(component, 4)
 
 
-def test_a_call_that_can_t_be_made_is_refused_before_anybody_waits() -> None:
+def test_a_call_with_missing_arguments_raises_type_error_before_it_connects() -> None:
     def bare(call):  # type: ignore[no-untyped-def]
         return call
 

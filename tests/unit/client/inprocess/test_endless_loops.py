@@ -1,4 +1,4 @@
-"""Loops that get nowhere are told from those that compute."""
+"""Endless idle loops are distinguished from loops that compute."""
 
 from __future__ import annotations
 
@@ -94,23 +94,23 @@ def compiled(body: str) -> CodeType:
 
 def where(code: CodeType, name: str) -> int:
     """The offset of the last instruction that loads this name."""
-    return max(one.offset for one in dis.get_instructions(code) if one.argval == name)
+    return max(instruction.offset for instruction in dis.get_instructions(code) if instruction.argval == name)
 
 
 @pytest.mark.parametrize("name", NOWHERE)
-def test_a_loop_that_gets_nowhere(name: str) -> None:
+def test_a_loop_that_makes_no_progress_is_detected(name: str) -> None:
     code = compiled(NOWHERE[name])
-    jump = next(one.offset for one in dis.get_instructions(code) if "BACKWARD" in one.opname)
+    jump = next(instruction.offset for instruction in dis.get_instructions(code) if "BACKWARD" in instruction.opname)
     assert gets_nowhere([(code, jump)])
 
 
 @pytest.mark.parametrize("name", WORK)
-def test_a_loop_that_computes(name: str) -> None:
+def test_a_loop_that_computes_is_not_taken_for_an_idle_loop(name: str) -> None:
     code = compiled(WORK[name])
     assert not gets_nowhere([(code, where(code, "work"))])
 
 
-def test_only_of_functions_that_ask_the_loop_around_them_counts() -> None:
+def test_the_loop_of_a_caller_counts_only_if_the_inner_function_polls() -> None:
     for_ever, evaluates, helper = compiled("while True: work(x)"), compiled(WORK["evaluates"]), compiled("return x")
     outer = (for_ever, where(for_ever, "work"))
     assert gets_nowhere([outer])
@@ -120,7 +120,7 @@ def test_only_of_functions_that_ask_the_loop_around_them_counts() -> None:
     assert not gets_nowhere([])
 
 
-def test_a_running_thread_is_judged() -> None:
+def test_the_idle_loop_of_a_running_thread_is_detected_at_several_instructions() -> None:
     asked, over = threading.Event(), threading.Event()
 
     def loops() -> None:

@@ -1,4 +1,4 @@
-"""What refuses to save once an iteration is spoiled. The tests on GPUs show when it is."""
+"""Saves are refused once an iteration is spoiled. The GPU tests show when that happens."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_an_atomic_block_does_not_begin_in_an_iteration_that_was_given_up(interr
         interrupter.run(0, function)
 
 
-def test_a_block_within_a_block_is_a_part_of_it(interrupter: Interrupter) -> None:
+def test_a_nested_atomic_block_belongs_to_the_outer_one(interrupter: Interrupter) -> None:
     done = []
 
     def function() -> None:
@@ -52,7 +52,7 @@ def test_a_block_within_a_block_is_a_part_of_it(interrupter: Interrupter) -> Non
     assert done == ["inner", True]
 
 
-def test_without_nccl_a_fault_spoils_nothing(interrupter: Interrupter, tmp_path: Path) -> None:
+def test_without_nccl_a_checkpoint_can_be_saved_after_a_fault(interrupter: Interrupter, tmp_path: Path) -> None:
     interrupter.abort(0)
     assert checkpoints.save(tmp_path, 1, "right").exists()
 

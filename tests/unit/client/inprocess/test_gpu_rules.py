@@ -1,4 +1,4 @@
-"""What is decided for GPUs, as far as it needs none: settings, versions and patience."""
+"""The rules for GPUs that can be tested without one: NCCL's settings and versions, and timeouts."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from seamark.hangs import stillness as clock  # noqa: E402
+from seamark.hangs import stillness  # noqa: E402
 from seamark.hangs.stillness import Stillness  # noqa: E402
 from seamark.inprocess import nccl  # noqa: E402
 from seamark.store import counters  # noqa: E402
 
 
-def test_settings_for_nccl_never_go_before_the_users_own(tmp_path: Path) -> None:
+def test_nccl_defaults_never_override_the_settings_of_the_user(tmp_path: Path) -> None:
     home = {"HOME": str(tmp_path)}
     assert nccl.settings(home) == nccl.SETTINGS
     said = {"NCCL_ASYNC_ERROR_HANDLING": "1", "TORCH_NCCL_DUMP_ON_TIMEOUT": "1"}
@@ -32,7 +32,7 @@ def test_settings_for_nccl_never_go_before_the_users_own(tmp_path: Path) -> None
     assert "NCCL_NVLS_ENABLE" not in nccl.settings(home)
 
 
-def test_what_a_watchdog_has_left_in_the_store_does_not_reach_the_next_iteration() -> None:
+def test_the_dump_key_of_the_nccl_watchdog_is_deleted_before_the_next_iteration() -> None:
     store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True, timeout=timedelta(seconds=20))
     store.set(nccl.DUMP_KEY, "0")
     counters.announce(store, iteration=1, restarts=1, ranks=2)
@@ -43,7 +43,7 @@ def test_what_a_watchdog_has_left_in_the_store_does_not_reach_the_next_iteration
 
 
 @pytest.mark.parametrize(("own", "expected"), [({}, "0"), ({"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}, "1")])
-def test_the_default_of_torchrun_is_not_the_choice_of_the_user(
+def test_the_nccl_error_handling_of_torchrun_is_overridden_unless_the_user_set_it(
     own: dict[str, str], expected: str, tmp_path: Path
 ) -> None:
     script = tmp_path / "script.py"
@@ -58,7 +58,7 @@ def test_the_default_of_torchrun_is_not_the_choice_of_the_user(
     assert done.stdout == f"handling {expected}\n"
 
 
-def test_under_seamark_run_the_error_handling_is_the_choice_of_the_user(tmp_path: Path) -> None:
+def test_under_seamark_run_the_nccl_error_handling_of_the_user_is_kept(tmp_path: Path) -> None:
     env = {"HOME": str(tmp_path), "TORCHELASTIC_RUN_ID": "job", "SEAMARK_ADDRESS": "ipc://agent"}
     assert "TORCH_NCCL_ASYNC_ERROR_HANDLING" not in nccl.settings(env | {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"})
 
@@ -71,10 +71,10 @@ def test_an_old_nccl_is_named() -> None:
 @pytest.mark.parametrize(
     ("uses_gpu", "uses_nccl", "thread", "blocked_after"),
     [
-        (False, False, "sleeps", clock.STUCK_AFTER),
-        (True, False, "sleeps", clock.GPU_STUCK_AFTER),
-        (True, True, "sleeps", clock.GPU_STUCK_AFTER),
-        (True, True, "spins", clock.GPU_STUCK_AFTER),
+        (False, False, "sleeps", stillness.STUCK_AFTER),
+        (True, False, "sleeps", stillness.GPU_STUCK_AFTER),
+        (True, True, "sleeps", stillness.GPU_STUCK_AFTER),
+        (True, True, "spins", stillness.GPU_STUCK_AFTER),
         (True, False, "spins", None),
         (True, True, "answers", None),
         (True, True, "takes memory", None),
@@ -82,20 +82,20 @@ def test_an_old_nccl_is_named() -> None:
         (True, True, "waits for Python in the backward pass", None),
     ],
 )
-def test_how_long_a_thread_may_stay(
+def test_the_time_until_a_thread_counts_as_blocked_depends_on_its_activity_and_the_gpu(
     monkeypatch: pytest.MonkeyPatch, uses_gpu: bool, uses_nccl: bool, thread: str, blocked_after: float | None
 ) -> None:
     look = 0
-    monkeypatch.setattr(clock, "time", SimpleNamespace(monotonic=lambda: look / 10))
+    monkeypatch.setattr(stillness, "time", SimpleNamespace(monotonic=lambda: look / 10))
     # Whether it sleeps is another test's subject (test_stillness.py).
     monkeypatch.setattr(Stillness, "lasted", lambda self, handled: look / 10 if thread == "sleeps" else 0.0)
     state = "D" if thread == "waits for a disk" else "R"
     monkeypatch.setattr(Stillness, "_fields", lambda self: [state, *[str(look * (thread == "takes memory"))] * 12])
-    monkeypatch.setattr(clock, "places_in_backward", lambda: {look * ("backward" in thread)})
-    stillness = Stillness(os.getpid())
+    monkeypatch.setattr(stillness, "places_in_backward", lambda: {look * ("backward" in thread)})
+    watch = Stillness(os.getpid())
     found = None
     for look in range(200):
-        if stillness.is_blocked(look * (thread == "answers"), uses_gpu=uses_gpu, uses_nccl=uses_nccl):
+        if watch.is_blocked(look * (thread == "answers"), uses_gpu=uses_gpu, uses_nccl=uses_nccl):
             found = look / 10
             break
     assert found == blocked_after

@@ -1,4 +1,4 @@
-"""Interrupts arrive inside the function or not at all, and none is lost: shots at random moments."""
+"""Interrupts sent at random moments arrive inside the function or not at all, and none is lost."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ def _from_another_thread(lock: threading.RLock) -> bool:  # type: ignore[valid-t
     return bool(taken)
 
 
-def test_a_wait_for_a_lock_that_nobody_gives_back_is_interrupted(interrupter: Interrupter) -> None:
+def test_a_wait_for_a_lock_that_is_never_released_is_interrupted(interrupter: Interrupter) -> None:
     condition = threading.Condition(threading.Lock())
     condition.acquire()
 
@@ -246,6 +246,6 @@ def test_outside_the_main_thread_it_refuses_in_one_sentence() -> None:
     assert "main thread" in str(caught[0])
 
 
-def test_a_taken_signal_is_refused(interrupter: Interrupter) -> None:
+def test_an_interrupt_signal_that_is_already_in_use_is_refused(interrupter: Interrupter) -> None:
     with pytest.raises(RestartError, match="interrupt_signal"):
         Interrupter()

@@ -1,4 +1,4 @@
-"""Nothing piles up in a process whose function runs again and again."""
+"""Log handlers and writers do not pile up in a process whose function restarts many times."""
 
 from __future__ import annotations
 

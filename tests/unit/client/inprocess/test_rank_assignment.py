@@ -1,4 +1,4 @@
-"""Rank assignment as tables: who was started, who is left, and what becomes of their ranks."""
+"""Rank assignment as tables: the ranks at the start, the survivors, and their new ranks."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def new_ranks(assignment, left, world_size=8, hosts=None):
         pytest.param(Compose(ActivateAllRanks(), ShiftRanks()), (2, 5), {2: 0, 5: 1}, id="composed"),
     ],
 )
-def test_gaps_are_closed(assignment, left, expected):
+def test_gaps_between_the_surviving_ranks_are_closed(assignment, left, expected):
     assert new_ranks(assignment, left)[0] == expected
 
 
@@ -69,7 +69,7 @@ def test_gaps_are_closed(assignment, left, expected):
         pytest.param(Compose(ActivateAllRanks(), MaxActiveWorldSize(2)), 8, None, id="all after all"),
     ],
 )
-def test_some_take_part_and_others_are_spares(active, left, takes_part):
+def test_ranks_beyond_the_active_world_size_are_spares(active, left, takes_part):
     _, ranks = new_ranks(Compose(active, ShiftRanks()), range(left))
     assert ranks.active_world_size == takes_part
 
@@ -102,14 +102,14 @@ def test_the_snippet_of_the_launchers_documentation_works_as_pasted():
     assert not ranks.discarded
 
 
-def test_a_key_is_looked_up_by_the_member_itself():
+def test_each_member_computes_its_own_group_key():
     assignment = FilterGroupedByKey(lambda rank, world_size: (rank * 2) // world_size, condition=bool)
     assert keys_of(assignment, 5, 8)[assignment.key] == "1"
     with pytest.raises(KeyError, match="RACK"):
         keys_of(FilterGroupedByKey("RACK", condition=bool), 0, 1, {})
 
 
-def test_members_that_assign_differently_are_found_out():
+def test_members_with_different_rank_assignments_abort_the_job():
     mine, theirs = MaxActiveWorldSize(2), MaxActiveWorldSize(3)
     mixed = [*places((0, 1), mine), *places((2,), theirs)]
     with pytest.raises(RestartAbort, match="give all of them the same script"):
@@ -117,7 +117,7 @@ def test_members_that_assign_differently_are_found_out():
 
 
 @pytest.mark.parametrize(
-    ("one", "other", "alike"),
+    ("first", "other", "alike"),
     [
         (ShiftRanks(), FillGaps(), False),
         (Compose(ShiftRanks(), MaxActiveWorldSize(2)), Compose(MaxActiveWorldSize(2), ShiftRanks()), False),
@@ -126,8 +126,8 @@ def test_members_that_assign_differently_are_found_out():
         (FilterGroupedByKey("A", lambda n: n == 8), FilterGroupedByKey("A", lambda n: n == 8), True),
     ],
 )
-def test_what_an_assignment_is_known_by(one, other, alike):
-    known = [keys_of(assignment, 0, 1, {"A": "x"})["assignment"] for assignment in (one, other)]
+def test_only_equal_rank_assignments_have_the_same_fingerprint(first, other, alike):
+    known = [keys_of(assignment, 0, 1, {"A": "x"})["assignment"] for assignment in (first, other)]
     assert (known[0] == known[1]) is alike
 
 
@@ -138,7 +138,7 @@ def test_what_an_assignment_is_known_by(one, other, alike):
         (Compose(ActiveWorldSizeDivisibleBy(4), ShiftRanks()), (0, 1, 2), "lets none of 3 ranks take part"),
     ],
 )
-def test_an_assignment_that_leads_nowhere_ends_the_job(assignment, left, sentence):
+def test_an_assignment_without_a_valid_result_aborts_the_job(assignment, left, sentence):
     with pytest.raises(RestartAbort) as ended:
         new_ranks(assignment, left, 3)
     assert ended.value.code == 130
@@ -155,7 +155,7 @@ def test_an_assignment_that_leads_nowhere_ends_the_job(assignment, left, sentenc
         (lambda: Compose(ShiftRanks(), 3), "Compose takes functions of one argument, not 3"),
     ],
 )
-def test_wrong_components_are_refused_where_they_are_made(make, sentence):
+def test_invalid_arguments_are_refused_when_the_assignment_is_constructed(make, sentence):
     with pytest.raises((ValueError, TypeError), match=sentence):
         make()
 
@@ -189,7 +189,7 @@ def host_of(state):
     return f"host{state.rank // 4}"
 
 
-def test_a_filter_of_nvrx_gets_a_state_and_a_text_names_one_group_of_all():
+def test_an_nvrx_filter_takes_a_function_of_the_state_or_a_constant_key_for_all_ranks():
     by_host = Compose(ShiftRanks(), FilterCountGroupedByKey(host_of, lambda count: count == 4, timeout=60))
     after, ranks = new_ranks(by_host, (0, 1, 3, 4, 5, 6, 7))
     assert after == {4: 0, 5: 1, 6: 2, 7: 3}
@@ -223,13 +223,13 @@ def tree(root=(1, None), host=(1, None), **more):
         ),
     ],
 )
-def test_a_tree_of_hosts(assignment, left, expected, active):
+def test_a_tree_assignment_gives_ranks_by_host_and_discards_the_rest(assignment, left, expected, active):
     after, ranks = new_ranks(assignment, left)
     assert (after, ranks.active_world_size) == (expected, active)
     assert set(ranks.discarded) == {f"m{rank}" for rank in left} - {f"m{rank}" for rank in expected}
 
 
-def test_a_tree_that_can_not_work():
+def test_an_impossible_tree_assignment_is_refused():
     with pytest.raises(ValueError, match="at least one Layer"):
         Tree([])
     with pytest.raises(ValueError, match="min_ranks=0"):

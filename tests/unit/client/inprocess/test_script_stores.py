@@ -1,4 +1,4 @@
-"""Which stores of a script are the job's own."""
+"""Which TCPStores of a script are connected to the job's store."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def job_store() -> dist.TCPStore:
     return dist.TCPStore(HOST, port, is_master=True, wait_for_workers=False)
 
 
-def test_a_plain_script_gets_torch_as_it_is() -> None:
+def test_tcpstore_is_not_patched_for_a_plain_script() -> None:
     before = dist.TCPStore.__init__
     seamark.Wrapper()
     assert dist.TCPStore.__init__ is before

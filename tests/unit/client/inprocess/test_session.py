@@ -1,4 +1,4 @@
-"""A worker's conversation with its agent: a monitor thread that fails leaves nobody waiting."""
+"""A worker's connection to its agent: no call waits for ever after the monitor thread has failed."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def errors(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR]
 
 
-def test_without_a_descriptor_for_its_socket_a_call_ends(
+def test_a_call_raises_if_no_file_descriptor_is_left_for_the_socket(
     agent: zmq.Socket[bytes], caplog: pytest.LogCaptureFixture
 ) -> None:
     with descriptors(1):
@@ -77,7 +77,7 @@ def test_without_a_descriptor_for_its_socket_a_call_ends(
     assert errors(caplog) == [str(error)]
 
 
-def test_who_waits_for_an_answer_is_told_that_the_monitor_thread_has_failed(agent: zmq.Socket[bytes]) -> None:
+def test_a_waiting_call_raises_when_the_monitor_thread_fails(agent: zmq.Socket[bytes]) -> None:
     def fail() -> None:
         raise LookupError("no such thing")
 
@@ -118,7 +118,7 @@ def test_a_function_is_interrupted_once_the_monitor_thread_has_failed(agent: zmq
         interrupter.close()
 
 
-def test_freeing_the_function_is_tried_again_where_it_is_what_failed(agent: zmq.Socket[bytes]) -> None:
+def test_an_attempt_to_interrupt_the_function_is_repeated_if_it_raises(agent: zmq.Socket[bytes]) -> None:
     freed: list[int] = []
 
     def free(iteration: int) -> bool:
@@ -148,7 +148,7 @@ def test_a_job_is_aborted_however_long_the_reason_is(agent: zmq.Socket[bytes]) -
     assert message.reason.endswith("characters left out ...]")
 
 
-def test_what_is_posted_after_the_end_is_written_to_nobodys_file(agent: zmq.Socket[bytes]) -> None:
+def test_a_message_after_close_is_not_written_to_a_reused_file_descriptor(agent: zmq.Socket[bytes]) -> None:
     session = Session(worker(agent), lambda iteration: True, lambda: None, TURN)
     session.close()
     # One of these has the number that the session's own had.

@@ -1,4 +1,4 @@
-"""A store client in reserve."""
+"""The TCPStore client that is connected in advance."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def clients() -> list[str]:
     return [thread.name for thread in threading.enumerate() if thread.name.startswith("seamark-store")]
 
 
-def test_a_store_that_refuses_connections_is_one_sentence() -> None:
+def test_a_refused_connection_raises_a_one_line_error() -> None:
     with socket.socket() as taken:
         # Bound and not listening: whoever connects is refused, and nobody else gets the port.
         taken.bind(("127.0.0.1", 0))
@@ -52,7 +52,7 @@ def test_a_store_that_refuses_connections_is_one_sentence() -> None:
     assert is_communication_error(error.value), "somebody else's end is the cause"
 
 
-def test_a_store_that_does_not_answer_is_not_waited_for(silent: StoreAddress) -> None:
+def test_connecting_to_a_silent_store_times_out(silent: StoreAddress) -> None:
     spare = SpareStore(0.5)
     with pytest.raises(StoreUnreachableError, match=f"127.0.0.1:{silent.port}: no answer within 0.5 s"):
         spare.take(silent)
@@ -60,7 +60,7 @@ def test_a_store_that_does_not_answer_is_not_waited_for(silent: StoreAddress) ->
     assert not clients()
 
 
-def test_a_spare_of_a_store_that_is_gone_keeps_nobody_from_another(silent: StoreAddress) -> None:
+def test_a_spare_client_of_a_dead_store_does_not_delay_the_connection_to_a_new_store(silent: StoreAddress) -> None:
     from torch.distributed import TCPStore
 
     server = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
@@ -74,7 +74,7 @@ def test_a_spare_of_a_store_that_is_gone_keeps_nobody_from_another(silent: Store
     assert not clients()
 
 
-def test_who_waits_for_a_store_is_freed_by_the_end_of_its_iteration(silent: StoreAddress) -> None:
+def test_the_end_of_an_iteration_ends_the_wait_for_a_store(silent: StoreAddress) -> None:
     spare = SpareStore(LONG)
     failed: list[BaseException] = []
 
@@ -93,7 +93,7 @@ def test_who_waits_for_a_store_is_freed_by_the_end_of_its_iteration(silent: Stor
         spare.take(silent, unwanted=lambda: True)
 
 
-def test_without_a_descriptor_to_spare_it_is_one_sentence() -> None:
+def test_running_out_of_file_descriptors_raises_a_store_error_and_a_later_attempt_works() -> None:
     from torch.distributed import TCPStore
 
     server = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
@@ -107,7 +107,7 @@ def test_without_a_descriptor_to_spare_it_is_one_sentence() -> None:
     spare.close()
 
 
-def test_the_end_of_an_iteration_frees_who_has_a_spare_of_the_store_before(
+def test_the_end_of_an_iteration_ends_the_wait_while_an_old_spare_client_still_connects(
     listener: socket.socket, silent: StoreAddress
 ) -> None:
     """That spare goes on connecting to the same port: neither it nor its end disturbs another."""
@@ -158,7 +158,7 @@ def test_a_group_across_replicas_does_not_wait_for_a_silent_store(silent: StoreA
     group.close()
 
 
-def test_a_group_across_replicas_leaves_nobody_behind_who_calls_a_store_that_is_gone() -> None:
+def test_a_group_across_replicas_leaves_no_client_that_connects_to_a_dead_store() -> None:
     before = len(clients())
     looked, lost = threading.Event(), threading.Event()
     group = ReconfigurableGroup()

@@ -1,4 +1,4 @@
-"""A rank tells where it is, and writes its stacks where somebody reads them."""
+"""A rank reports where it is, and writes its stacks to the log."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from seamark.hangs import stacks
 from seamark.protocol.messages import Whereabouts
 
 
-def test_a_log_that_nobody_reads_holds_up_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_stderr_pipe_does_not_block_the_stack_report(monkeypatch: pytest.MonkeyPatch) -> None:
     reader, writer = os.pipe()
     os.set_blocking(writer, False)
     with pytest.raises(BlockingIOError):
@@ -23,7 +23,7 @@ def test_a_log_that_nobody_reads_holds_up_nobody(monkeypatch: pytest.MonkeyPatch
     stacks.explain("hangs", 3, told.put)
     whereabouts = told.get(timeout=20.0)
     assert whereabouts.rank == 3
-    assert any("in test_a_log_that_nobody_reads" in call for call in whereabouts.stack)
+    assert any("in test_a_full_stderr_pipe" in call for call in whereabouts.stack)
     # The thread that writes ends with its reader.
     os.close(reader)
     os.close(writer)

@@ -33,13 +33,13 @@ def shared(client: Any, known: str = "", incarnation: str = "first") -> tuple[St
     return made, told
 
 
-def test_what_one_puts_all_get(store: Any) -> None:
-    (one, told), (other, _) = shared(client_of(store)), shared(client_of(store))
-    assert dict(one) == {}
-    one["seen"] = {"samples": [1, 2.5, None, True], "name": "ä"}
+def test_all_ranks_see_the_values_that_one_rank_sets(store: Any) -> None:
+    (writer, told), (other, _) = shared(client_of(store)), shared(client_of(store))
+    assert dict(writer) == {}
+    writer["seen"] = {"samples": [1, 2.5, None, True], "name": "ä"}
     other["epoch"] = 3
-    assert dict(one) == dict(other) == {"seen": {"samples": [1, 2.5, None, True], "name": "ä"}, "epoch": 3}
-    del one["seen"]
+    assert dict(writer) == dict(other) == {"seen": {"samples": [1, 2.5, None, True], "name": "ä"}, "epoch": 3}
+    del writer["seen"]
     assert list(other) == ["epoch"]
     assert [version for version, _ in told] == [1, 3]
     assert json.loads(told[-1][1])["values"] == {"epoch": 3}
@@ -47,7 +47,7 @@ def test_what_one_puts_all_get(store: Any) -> None:
         other["seen"]
 
 
-def test_no_change_is_lost_however_many_change_at_once(store: Any) -> None:
+def test_concurrent_changes_are_all_kept(store: Any) -> None:
     changers = [shared(client_of(store))[0] for _ in range(4)]
 
     def change(number: int) -> None:
@@ -62,21 +62,21 @@ def test_no_change_is_lost_however_many_change_at_once(store: Any) -> None:
     assert len(changers[0]) == 100
 
 
-def test_a_new_store_is_given_the_latest_that_anybody_knows(store: Any) -> None:
+def test_a_new_store_gets_the_newest_version_that_any_rank_has(store: Any) -> None:
     from torch.distributed import TCPStore
 
-    (one, told), (other, _) = shared(client_of(store)), shared(client_of(store))
-    one["step"] = 1
+    (writer, told), (other, _) = shared(client_of(store)), shared(client_of(store))
+    writer["step"] = 1
     _, early = told[-1]
     other["step"] = 2
     fresh = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    one.bind(client_of(fresh), "second")
+    writer.bind(client_of(fresh), "second")
     other.bind(client_of(fresh), "second")
     late, _ = shared(client_of(fresh), known=early, incarnation="second")
-    assert one["step"] == other["step"] == late["step"] == 2
+    assert writer["step"] == other["step"] == late["step"] == 2
 
 
-def test_a_process_that_starts_on_an_empty_store_brings_what_it_was_given(store: Any) -> None:
+def test_a_new_process_restores_the_known_values_into_an_empty_store(store: Any) -> None:
     text = json.dumps({"version": 7, "values": {"step": 70}}, separators=(",", ":"))
     given, told = shared(client_of(store), known=text)
     assert given["step"] == 70
@@ -85,29 +85,29 @@ def test_a_process_that_starts_on_an_empty_store_brings_what_it_was_given(store:
 
 
 @pytest.mark.parametrize("value", [(1, 2), {1: 2}, {1, 2}, b"bytes", float("nan"), object()])
-def test_what_json_does_not_give_back_is_refused(store: Any, value: object) -> None:
-    one, _ = shared(client_of(store))
+def test_a_value_that_does_not_survive_json_is_refused(store: Any, value: object) -> None:
+    values, _ = shared(client_of(store))
     with pytest.raises(TypeError, match=r"call.state_dict\['key'\]"):
-        one["key"] = value
+        values["key"] = value
 
 
-def test_too_much_is_refused_and_changes_nothing(store: Any) -> None:
-    one, told = shared(client_of(store))
-    one["small"] = 1
+def test_a_value_above_the_size_limit_is_refused_and_changes_nothing(store: Any) -> None:
+    values, told = shared(client_of(store))
+    values["small"] = 1
     with pytest.raises(ValueError, match=f"{MAX_BYTES} are allowed"):
-        one["large"] = "x" * MAX_BYTES
-    assert dict(one) == {"small": 1}
+        values["large"] = "x" * MAX_BYTES
+    assert dict(values) == {"small": 1}
     assert len(told) == 1
 
 
-def test_between_iterations_it_is_out_of_reach(store: Any) -> None:
-    one, _ = shared(client_of(store))
-    one.unbind()
+def test_access_between_iterations_raises(store: Any) -> None:
+    values, _ = shared(client_of(store))
+    values.unbind()
     with pytest.raises(RuntimeError, match="can only be used within the wrapped function"):
-        one["key"]
+        values["key"]
 
 
-def test_the_keys_of_earlier_iterations_go(store: Any) -> None:
+def test_the_store_keys_of_earlier_iterations_are_deleted(store: Any) -> None:
     if not hasattr(store, "list_keys"):
         pytest.skip("before torch 2.11 a store can't be asked what it holds")
     for iteration in (0, 1, 99, 100):

@@ -1,4 +1,4 @@
-"""A process that sleeps without a sign of life is told from one that computes or answers."""
+"""A process that sleeps without a sign of life is distinguished from one that computes or answers."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def sleeper() -> Iterator[int]:
     thread.join()
 
 
-def test_a_sleeping_thread_is_still_until_it_answers(clock: list[float], sleeper: int) -> None:
+def test_a_sleeping_thread_counts_as_idle_until_it_answers_a_signal(clock: list[float], sleeper: int) -> None:
     stillness = Stillness(sleeper)
     while stillness.lasted(0) == 0.0:
         clock[0] += 0.1
@@ -43,14 +43,16 @@ def test_a_sleeping_thread_is_still_until_it_answers(clock: list[float], sleeper
     assert stillness.lasted(1) == 0.0
 
 
-def test_a_running_thread_is_not_still(clock: list[float]) -> None:
+def test_a_running_thread_does_not_count_as_idle(clock: list[float]) -> None:
     stillness = Stillness(threading.get_native_id())
     for _ in range(5):
         clock[0] += 1.0
         assert stillness.lasted(0) == 0.0
 
 
-def test_a_thread_that_may_wait_for_another_one_that_works_is_not_still(clock: list[float], sleeper: int) -> None:
+def test_a_sleeping_thread_does_not_count_as_idle_while_another_thread_computes(
+    clock: list[float], sleeper: int
+) -> None:
     end = threading.Event()
 
     def work() -> None:

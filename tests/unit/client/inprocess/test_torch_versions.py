@@ -1,4 +1,4 @@
-"""Which versions of torch Seamark works with, and what is said where one does not do."""
+"""The supported versions of torch, and the error for an unsupported one."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from seamarkd.cli.checks.host import PACKAGES
 from support.checkout import ROOT
 
 
-def test_the_proof_and_doctor_take_the_oldest_version_from_setup_cfg() -> None:
+def test_the_version_script_and_doctor_agree_with_setup_cfg_on_the_oldest_torch() -> None:
     config = configparser.ConfigParser()
     config.read(ROOT / "setup.cfg")
     (wanted,) = [line for line in config["options"]["install_requires"].split() if line.startswith("torch")]
@@ -26,7 +26,7 @@ def test_the_proof_and_doctor_take_the_oldest_version_from_setup_cfg() -> None:
     assert script.ends_of(script.requirements()["torch"]) == [f"torch=={oldest}", wanted]
 
 
-def test_a_torch_that_lacks_something_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_torch_without_a_required_function_is_refused_by_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
     check_torch()
     monkeypatch.delattr("torch.serialization.get_unsafe_globals_in_checkpoint")
     sentence = r"does not work with torch \d.*, which has no torch\.serialization\.get_unsafe_globals_in"

@@ -1,4 +1,4 @@
-"""A function gets its call without the wrapper, too."""
+"""A function gets its ``call`` argument without the wrapper, too."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_the_call_has_the_rank_of_the_launcher(monkeypatch: pytest.MonkeyPatch) 
     assert train(2) == (3, 4, 0)
 
 
-def test_nothing_is_left_after_the_function() -> None:
+def test_the_signal_handler_is_removed_after_the_function_raises() -> None:
     with pytest.raises(TypeError):
         train("no number")  # type: ignore[arg-type]
     assert signal.getsignal(DEFAULT_SIGNAL) is signal.SIG_DFL

@@ -1,4 +1,4 @@
-"""What the ranks conclude from each other's introductions."""
+"""How the ranks agree on a step and its sources from the state that each reports."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ PARTS = [(0,), (1,), (0,), (1,)]
 
 
 def ranks(*memories: InMemory, committed: int = 0) -> list[Introduction]:
-    return [Introduction(one, committed, "host", 100 + rank, f"id-{rank}") for rank, one in enumerate(memories)]
+    return [Introduction(memory, committed, "host", 100 + rank, f"id-{rank}") for rank, memory in enumerate(memories)]
 
 
 def kept(rank: int, phase: Phase = Phase.WHOLE) -> InMemory:
@@ -25,17 +25,19 @@ def test_a_new_process_gets_the_part_of_its_rank() -> None:
 
 
 @pytest.mark.parametrize(("lost", "noted", "step"), [(1, 7, 8), (0, 7, 7), (0, 8, 8), (0, 20, 7)])
-def test_an_update_that_no_survivor_has_begun_needs_rank_0_or_its_note(lost: int, noted: int, step: int) -> None:
+def test_an_update_that_no_survivor_began_counts_only_if_rank_0_survives_or_recorded_it(
+    lost: int, noted: int, step: int
+) -> None:
     memories = [InMemory() if rank == lost else kept(rank, Phase.READY) for rank in range(4)]
     assert agree(ranks(*memories, committed=noted)).plan.step == step
 
 
-def test_without_a_state_the_hosts_know_the_committed_steps() -> None:
+def test_the_committed_step_is_known_although_no_rank_has_a_state() -> None:
     found = agree(ranks(InMemory(), InMemory(), committed=12))
     assert (found.plan.step, found.parts, found.committed) == (None, [], 12)
 
 
-def test_a_lost_part_is_named_as_its_directory_is() -> None:
+def test_a_lost_part_of_the_model_is_named_by_its_shard_number() -> None:
     plan = agree(ranks(kept(0), InMemory(), kept(2), InMemory())).plan
     assert plan.why == "no rank has part 1 of the model at step 7 in memory"
 

@@ -1,4 +1,4 @@
-"""Objects that are built for a state to load: no random weights are drawn, unless something else depends on them."""
+"""Objects that are built to load a state skip random initialization, unless something else depends on it."""
 
 from __future__ import annotations
 
@@ -90,14 +90,16 @@ def counted(build: Callable[[], dict[str, Any]]) -> tuple[Callable[[], dict[str,
 
 
 @pytest.mark.parametrize("build", [usual, tied])
-def test_what_is_loaded_is_not_drawn(build: Callable[[], dict[str, Any]]) -> None:
+def test_a_model_that_will_be_loaded_is_built_once_and_gets_the_loaded_weights(
+    build: Callable[[], dict[str, Any]],
+) -> None:
     called, calls = counted(build)
     trained = TrainingState(called())
     made = build_to_load(called)
     assert len(calls) == 2, "one call for each state"
     made.load(trained.packed())
-    for (name, _, one), (_, _, other) in zip(made._all_parameters(), trained._all_parameters(), strict=True):
-        assert torch.equal(one, other), name
+    for (name, _, parameter), (_, _, other) in zip(made._all_parameters(), trained._all_parameters(), strict=True):
+        assert torch.equal(parameter, other), name
 
 
 @pytest.mark.parametrize(
@@ -111,7 +113,9 @@ def test_what_is_loaded_is_not_drawn(build: Callable[[], dict[str, Any]]) -> Non
         with_a_decision,
     ],
 )
-def test_what_is_not_loaded_has_its_values(build: Callable[[], dict[str, Any]]) -> None:
+def test_a_model_is_built_again_if_other_values_depend_on_its_initial_weights(
+    build: Callable[[], dict[str, Any]],
+) -> None:
     called, calls = counted(build)
     called()
     expected = OUTSIDE["x"].clone()
@@ -120,7 +124,7 @@ def test_what_is_not_loaded_has_its_values(build: Callable[[], dict[str, Any]]) 
     assert torch.equal(OUTSIDE["x"], expected)
 
 
-def test_an_error_of_the_function_is_its_own() -> None:
+def test_an_error_of_the_build_function_is_raised_unchanged() -> None:
     with pytest.raises(KeyError, match="no such file"):
         build_to_load(lambda: {}["no such file"])
 
@@ -162,11 +166,11 @@ def test_parameters_are_read_into_their_own_memory(ranks: None) -> None:
     memory["model"]["place"] = memory["model"]["place"].T  # not contiguous: read elsewhere, and copied
     state = transfer.Arrival(0, memory).state()
     sender.join()
-    own = [key for key, one in state["model"].items() if one.data_ptr() == memory["model"][key].data_ptr()]
+    own = [key for key, tensor in state["model"].items() if tensor.data_ptr() == memory["model"][key].data_ptr()]
     assert own == [key for key in memory["model"] if key != "place"]
     new.load(state)
-    for (name, _, one), (_, _, other) in zip(new._all_parameters(), trained._all_parameters(), strict=True):
-        assert torch.equal(one, other), name
+    for (name, _, parameter), (_, _, other) in zip(new._all_parameters(), trained._all_parameters(), strict=True):
+        assert torch.equal(parameter, other), name
 
 
 def test_a_process_that_has_ended_is_an_error() -> None:

@@ -74,33 +74,33 @@ def batches(make: Callable[[], Iterable[object]], position: Position = Position(
     return Batches(make(), position, 0, 1)
 
 
-def taken(one: Batches[object], count: int) -> list[object]:
-    return [batch.tolist() if isinstance(batch, torch.Tensor) else batch for batch in itertools.islice(one, count)]
+def taken(stream: Batches[object], count: int) -> list[object]:
+    return [batch.tolist() if isinstance(batch, torch.Tensor) else batch for batch in itertools.islice(stream, count)]
 
 
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("make", LOADERS.values(), ids=LOADERS)
 def test_a_position_continues_where_it_was_taken(make: Callable[[], Iterable[object]], caplog) -> None:
     expected = taken(batches(make), 12)
-    one = batches(make)
+    stream = batches(make)
     # Also the last batch of an epoch, and a position that nothing was taken from.
     for count in (0, 2, 1, 1, 3):
-        before = one.position().total
-        assert taken(one, count) == expected[before : before + count]
-        one = batches(make, one.position())
-    assert taken(one, 5) == expected[7:]
+        before = stream.position().total
+        assert taken(stream, count) == expected[before : before + count]
+        stream = batches(make, stream.position())
+    assert taken(stream, 5) == expected[7:]
     assert "live.data" not in caplog.text
 
 
 def test_each_epoch_has_another_order_and_each_sample_once() -> None:
-    one = batches(lambda: DataLoader(SAMPLES, batch_size=5, shuffle=True))
-    first, second = (list(itertools.chain.from_iterable(taken(one, 2))) for _ in range(2))
+    stream = batches(lambda: DataLoader(SAMPLES, batch_size=5, shuffle=True))
+    first, second = (list(itertools.chain.from_iterable(taken(stream, 2))) for _ in range(2))
     assert first != second
     assert sorted(first) == sorted(second) == SAMPLES
-    assert one.epoch == 1
+    assert stream.epoch == 1
 
 
-def test_the_random_numbers_of_a_step_do_not_depend_on_the_begin_of_an_epoch() -> None:
+def test_the_start_of_an_epoch_does_not_consume_the_random_numbers_of_a_step() -> None:
     torch.manual_seed(3)
     expected = torch.rand(1)
     torch.manual_seed(3)
@@ -149,14 +149,14 @@ class Augmented(list):
 @pytest.mark.parametrize("kind", [DataLoader, StatefulDataLoader])
 def test_a_fault_does_not_change_random_augmentations(kind: type[DataLoader]) -> None:
     def steps(faults: bool) -> list[object]:
-        one, found = None, []
+        stream, found = None, []
         for step in range(9):
-            if faults or one is None:
+            if faults or stream is None:
                 torch.manual_seed(0)
-                position = one.position() if one else Position()
-                one = batches(lambda: kind(Augmented(SAMPLES), batch_size=3, shuffle=True), position)
+                position = stream.position() if stream else Position()
+                stream = batches(lambda: kind(Augmented(SAMPLES), batch_size=3, shuffle=True), position)
             torch.manual_seed(step)
-            found += taken(one, 1)
+            found += taken(stream, 1)
         return found
 
     assert steps(faults=True) == steps(faults=False)
@@ -204,12 +204,12 @@ class OwnGenerator(list):
 
 def run(make: Callable[[], Iterable[object]], steps: int, *faults: int) -> list[object]:
     """The batches of these steps, with a new loader before some of them."""
-    one, found = batches(make), []
+    stream, found = batches(make), []
     for step in range(steps):
-        position = one.position()
+        position = stream.position()
         if step in faults:
-            one = batches(make, position)
-        found += taken(one, 1)
+            stream = batches(make, position)
+        found += taken(stream, 1)
     return found
 
 
@@ -237,7 +237,7 @@ def test_a_loader_with_a_good_state_loads_only_a_few_batches_again(caplog) -> No
         streams.append(Stream(1))
         return StatefulDataLoader(streams[-1])
 
-    assert run(make, 36, 35) == [[one] for one in MANY[:36]]
+    assert run(make, 36, 35) == [[sample] for sample in MANY[:36]]
     assert streams[-1].loaded <= 9
     assert not caplog.text
 
@@ -277,13 +277,13 @@ def test_a_position_of_release_0_2_0_continues(kind: type[DataLoader], call, cap
         return kind(MANY, batch_size=2, sampler=DistributedSampler(MANY, 1, 0))
 
     loader = make()
-    one = Batches(loader, Position(), 0, 0)
-    one.skip(27)
+    stream = Batches(loader, Position(), 0, 0)
+    stream.skip(27)
     positions = Positions(None, None)
     positions.saved = 27, [[(1, 7, 27, loader.state_dict() if kind is StatefulDataLoader else None, None)]]
     continued = positions.open(make(), 27, 0)
-    assert taken(continued, 2) == taken(one, 2)
-    assert taken(Batches(make(), continued.position(), 0, 0), 20) == taken(one, 20)
+    assert taken(continued, 2) == taken(stream, 2)
+    assert taken(Batches(make(), continued.position(), 0, 0), 20) == taken(stream, 20)
     assert not caplog.text
 
 
@@ -292,7 +292,7 @@ def test_a_position_of_release_0_2_0_continues(kind: type[DataLoader], call, cap
 @pytest.mark.parametrize(
     ("before", "steps", "after", "repeated"), [(1, 12, 2, 0), (4, 3, 2, 0), (2, 3, 4, 4), (4, 5, 1, 0), (1, 1, 4, 2)]
 )
-def test_other_ranks_leave_out_no_sample_and_count_the_repeated_ones(
+def test_a_new_world_size_skips_no_sample_and_reports_the_repeated_ones(
     kind: type[DataLoader], before: int, steps: int, after: int, repeated: int, caplog
 ) -> None:
     seen: list[int] = []
@@ -301,16 +301,18 @@ def test_other_ranks_leave_out_no_sample_and_count_the_repeated_ones(
         begin = position
         for rank in range(ranks):
             loader = kind(MANY, batch_size=2, sampler=DistributedSampler(MANY, ranks, rank))
-            one = Batches(loader, _fitted(begin, loader, Division.of(loader, ranks)), 0, rank)
-            for batch in itertools.takewhile(lambda _, one=one: one.epoch == 0, itertools.islice(one, count)):
+            stream = Batches(loader, _fitted(begin, loader, Division.of(loader, ranks)), 0, rank)
+            for batch in itertools.takewhile(
+                lambda _, stream=stream: stream.epoch == 0, itertools.islice(stream, count)
+            ):
                 seen += batch.tolist()
-            position = one.position()
+            position = stream.position()
     assert sorted(set(seen)) == MANY
     assert len(seen) == len(MANY) + repeated
     assert f"from {before} to {after}: in epoch 0 of live.data(), {repeated or 'no'} samples are rep" in caplog.text
 
 
-def test_other_ranks_with_an_order_of_their_own_are_told_the_most_that_is_lost(call, caplog) -> None:
+def test_a_new_world_size_without_a_distributed_sampler_reports_the_most_samples_lost(call, caplog) -> None:
     positions = Positions(None, None)
     positions.saved = 3, [[(0, 3, 3, None, None)]] * 2
     assert taken(positions.open(DataLoader(MANY, batch_size=2), 3, 0), 1) == [[12, 13]]
@@ -333,12 +335,12 @@ def test_the_seed_of_a_loader_decides_its_order(make: Callable[[int], DataLoader
 @pytest.mark.parametrize(
     "make",
     [
-        lambda one: torch.full((64, 3, 32, 32), one, dtype=torch.bfloat16).permute(0, 2, 3, 1),
-        lambda one: {"mask": [[1] * 500] * 32, "text": [f"sample {one}"], "none": None},
-        lambda one: [{"ids": [one] * 500}] * 1000,
-        lambda one: (np.array([one]), torch.empty(0), torch.eye(2).to_sparse(), torch.empty(2, device="meta")),
-        lambda one: np.array([[one], "x"], dtype=object),
-        lambda one: SimpleNamespace(inner=SimpleNamespace(x=torch.tensor(one)), other=object()),
+        lambda value: torch.full((64, 3, 32, 32), value, dtype=torch.bfloat16).permute(0, 2, 3, 1),
+        lambda value: {"mask": [[1] * 500] * 32, "text": [f"sample {value}"], "none": None},
+        lambda value: [{"ids": [value] * 500}] * 1000,
+        lambda value: (np.array([value]), torch.empty(0), torch.eye(2).to_sparse(), torch.empty(2, device="meta")),
+        lambda value: np.array([[value], "x"], dtype=object),
+        lambda value: SimpleNamespace(inner=SimpleNamespace(x=torch.tensor(value)), other=object()),
     ],
 )
 def test_the_digest_of_a_batch_depends_on_its_values_alone(make: Callable[[int], object]) -> None:

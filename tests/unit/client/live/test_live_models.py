@@ -147,8 +147,8 @@ def train(call, build, directory, *, until=4, fault_at=-1, update=lambda live: l
     return live
 
 
-def values_of(one):
-    return tree_map_only(torch.Tensor, torch.Tensor.tolist, one.state_dict())
+def values_of(stateful):
+    return tree_map_only(torch.Tensor, torch.Tensor.tolist, stateful.state_dict())
 
 
 @pytest.mark.parametrize("process", ["same", "new"])
@@ -186,7 +186,7 @@ class Chance(random.Random):
         self.setstate(state["state"])
 
 
-def test_an_object_gets_its_tuples_back(call, tmp_path: Path) -> None:
+def test_a_new_process_restores_an_object_whose_state_has_tuples(call, tmp_path: Path) -> None:
     first = train(call, lambda: {**objects_of(Plain), "chance": Chance(1)}, tmp_path)
     call.replace_process()
     again = train(call, lambda: {**objects_of(Plain), "chance": Chance(2)}, tmp_path)
@@ -196,7 +196,7 @@ def test_an_object_gets_its_tuples_back(call, tmp_path: Path) -> None:
 class Average:
     def __init__(self, model):
         self._parameters = list(model.parameters())
-        self.weights = [one.detach().clone() for one in self._parameters]
+        self.weights = [parameter.detach().clone() for parameter in self._parameters]
 
     def update(self):
         for average, parameter in zip(self.weights, self._parameters, strict=True):
@@ -278,12 +278,14 @@ def test_a_finished_training_can_run_again_and_go_on(call, tmp_path: Path, caplo
 @pytest.mark.parametrize(
     "schedule",
     [
-        lambda one: schedules.SequentialLR(one, [schedules.LinearLR(one), schedules.MultiStepLR(one, [1])], [3]),
-        lambda one: schedules.LambdaLR(one, lambda step: np.cos(step / 9)),
+        lambda optimizer: schedules.SequentialLR(
+            optimizer, [schedules.LinearLR(optimizer), schedules.MultiStepLR(optimizer, [1])], [3]
+        ),
+        lambda optimizer: schedules.LambdaLR(optimizer, lambda step: np.cos(step / 9)),
     ],
     ids=["a Counter", "numbers of numpy"],
 )
-def test_a_new_process_continues_a_schedule_with(call, tmp_path: Path, schedule) -> None:
+def test_a_new_process_continues_a_learning_rate_schedule(call, tmp_path: Path, schedule) -> None:
     def build():
         objects = objects_of(Plain)
         return {**objects, "schedule": schedule(objects["optimizer"])}
@@ -386,7 +388,7 @@ def test_a_loaded_optimizer_computes_as_the_one_that_was_saved(kind: str) -> Non
         optimizer.step()
         optimizer.zero_grad()
         tensors = [model.weight, *optimizer.state[model.weight].values()]
-        return [(one.dtype, one.stride(), one.tolist()) for one in tensors]
+        return [(tensor.dtype, tensor.stride(), tensor.tolist()) for tensor in tensors]
 
     sender, receiver = build(), build()
     step(sender)

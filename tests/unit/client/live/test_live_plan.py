@@ -29,7 +29,7 @@ HISTORIES = int(os.environ.get("SEAMARK_SEEDS", "10000"))
 def test_the_ranks_go_on_from_the_newest_step_that_a_survivor_has(
     reports: list[tuple[Phase, int]], step: int | None, updating: set[int], sources: dict[int, int]
 ) -> None:
-    plan = decide([Report(*one) for one in reports])
+    plan = decide([Report(*fields) for fields in reports])
     assert (plan.step, plan.updating, plan.sources) == (step, updating, sources)
 
 
@@ -105,14 +105,14 @@ class World:
     def recover(self, certain: bool) -> bool:
         """Carries out the plan, perhaps only in part because another fault comes. False: the state is lost."""
         parts = [self.part(rank) for rank in range(len(self.phase))]
-        reports = [Report(*one) for one in zip(self.phase, self.step, parts, parts, strict=True)]
+        reports = [Report(*fields) for fields in zip(self.phase, self.step, parts, parts, strict=True)]
         plan = decide(reports, gradients_are_certain=certain)
-        survivors = {one.shard for one in reports if one.phase >= READY}
+        survivors = {report.shard for report in reports if report.phase >= READY}
         if plan.step is None:
             assert len(survivors) < self.parts, f"every part has a survivor: {reports}"
             return False
         # On NCCL a step is repeated if all ranks that had committed it are lost.
-        committed = self.committed if certain else max(one.step for one in reports if one.phase >= READY)
+        committed = self.committed if certain else max(report.step for report in reports if report.phase >= READY)
         assert plan.step >= committed, f"a committed step is lost: {reports}"
         assert all(reports[rank].phase < READY for rank in plan.sources), f"a complete state is overwritten: {reports}"
         again = self.chance.random() < 0.3

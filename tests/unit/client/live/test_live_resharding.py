@@ -16,13 +16,13 @@ NAMES = [["model", key] for key in WHOLE]
 def part(number: int, count: int, dimension: int = 0) -> dict[str, Any]:
     """What one of so many ranks saves. As with FSDP2, the last ones may have less or nothing."""
     tensors, offsets = {}, {}
-    for key, one in WHOLE.items():
-        offsets[key], tensors[key] = [0] * one.dim(), one
-        if one.dim() > dimension:
-            size = -(-one.shape[dimension] // count)
-            begin = min(number * size, one.shape[dimension])
+    for key, tensor in WHOLE.items():
+        offsets[key], tensors[key] = [0] * tensor.dim(), tensor
+        if tensor.dim() > dimension:
+            size = -(-tensor.shape[dimension] // count)
+            begin = min(number * size, tensor.shape[dimension])
             offsets[key][dimension] = begin
-            tensors[key] = one.narrow(dimension, begin, min(size, one.shape[dimension] - begin))
+            tensors[key] = tensor.narrow(dimension, begin, min(size, tensor.shape[dimension] - begin))
     entries = {index: {"step": torch.tensor(8.0), "average": tensors[key] * 2} for index, key in enumerate(WHOLE)}
     return {
         "model": tensors,
@@ -52,12 +52,12 @@ def test_each_rank_gets_its_new_part(before: int, after: int) -> None:
         for dimension in (0, 1):
             wanted = part(number, after, dimension)
             new = NewPart(wanted)
-            for one in range(before):
-                new.add(part(one, before))
+            for old in range(before):
+                new.add(part(old, before))
             assert values(new.state()) == values(wanted)
 
 
-def test_a_part_that_is_missing_is_no_memory_with_arbitrary_values() -> None:
+def test_a_missing_part_raises_instead_of_leaving_uninitialized_memory() -> None:
     new = NewPart(part(0, 1))
     new.add(part(0, 2))
     with pytest.raises(RuntimeError, match=r"9 elements of model.weight are in no part"):

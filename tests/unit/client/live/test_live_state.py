@@ -94,7 +94,7 @@ def test_a_signal_ends_a_backward_pass_early(call: Any) -> None:
     assert layers[0].weight.grad is None
 
 
-def test_mistakes_are_named(call: Any) -> None:
+def test_misuse_of_the_live_loop_raises_errors_that_name_the_mistake(call: Any) -> None:
     live = live_of(call)
     with pytest.raises(RuntimeError, match=r"each step ended without live.commit"):
         for _ in live.steps(2):
@@ -183,12 +183,16 @@ def test_a_fault_undoes_what_the_interrupted_step_has_set(call: Any) -> None:
 
 
 SCHEDULES = {
-    "lambda": lambda one: schedules.LambdaLR(one, lambda step: 0.9**step),
-    "cycle": lambda one: schedules.OneCycleLR(one, 1.0, total_steps=20),
-    "cyclic": lambda one: schedules.CyclicLR(one, 0.1, 1.0, step_size_up=3, cycle_momentum=False),
-    "plateau": lambda one: schedules.ReduceLROnPlateau(one, patience=0),
-    "chained": lambda one: schedules.ChainedScheduler([schedules.StepLR(one, 2), schedules.ExponentialLR(one, 0.9)]),
-    "sequence": lambda one: schedules.SequentialLR(one, [schedules.ConstantLR(one), schedules.StepLR(one, 1)], [2]),
+    "lambda": lambda optimizer: schedules.LambdaLR(optimizer, lambda step: 0.9**step),
+    "cycle": lambda optimizer: schedules.OneCycleLR(optimizer, 1.0, total_steps=20),
+    "cyclic": lambda optimizer: schedules.CyclicLR(optimizer, 0.1, 1.0, step_size_up=3, cycle_momentum=False),
+    "plateau": lambda optimizer: schedules.ReduceLROnPlateau(optimizer, patience=0),
+    "chained": lambda optimizer: schedules.ChainedScheduler(
+        [schedules.StepLR(optimizer, 2), schedules.ExponentialLR(optimizer, 0.9)]
+    ),
+    "sequence": lambda optimizer: schedules.SequentialLR(
+        optimizer, [schedules.ConstantLR(optimizer), schedules.StepLR(optimizer, 1)], [2]
+    ),
 }
 
 
@@ -205,7 +209,7 @@ def test_each_schedule_of_torch_goes_on_where_the_step_began(call: Any, kind: st
         while len(found) < 6:
             live = Live(call.restarted(), build, "", every=9, seed=0)
             schedule = live.schedule
-            step_schedule = (lambda one=schedule: one.step(1.0)) if kind == "plateau" else schedule.step
+            step_schedule = (lambda plateau=schedule: plateau.step(1.0)) if kind == "plateau" else schedule.step
             for step in live.steps(6):
                 forward(live)
                 if step == fault_at:
@@ -257,7 +261,9 @@ def test_gradients_are_not_added_up_over_several_steps(call: Any) -> None:
         (lambda: {"model": nn.parallel.DistributedDataParallel(nn.Linear(1, 1))}, "wrap live.model after call.live"),
     ],
 )
-def test_what_build_must_not_return_is_named(call: Any, build: Callable[[], Any], said: str) -> None:
+def test_an_invalid_return_value_of_build_is_refused_with_the_reason(
+    call: Any, build: Callable[[], Any], said: str
+) -> None:
     with pytest.raises(TypeError, match=said):
         Live(call.restarted(), build, "", every=9, seed=0)
 
@@ -281,7 +287,7 @@ def test_a_second_commit_in_a_step_is_refused(call: Any) -> None:
             live.commit(live.optimizer.step)
 
 
-def test_each_step_has_random_numbers_of_its_own_which_a_repetition_has_again(call: Any) -> None:
+def test_each_step_has_its_own_random_numbers_and_repeats_them_after_a_restart(call: Any) -> None:
     live = live_of(call)
     drawn = []
     for _ in live.steps(3):

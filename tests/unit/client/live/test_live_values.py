@@ -108,7 +108,7 @@ def test_without_a_seed_a_loader_shuffles_as_in_the_plain_script(call, caplog, h
     assert "other batches" not in caplog.text
 
 
-def test_a_value_is_not_replaced_and_has_no_name_of_seamark(call) -> None:
+def test_a_value_cannot_be_rebound_or_use_a_reserved_name(call) -> None:
     live = Live(call, lambda: {"history": []}, "", every=9, seed=0)
     live.history += [1]
     with pytest.raises(AttributeError, match="change it in place"):
@@ -150,7 +150,7 @@ def history(*copies, by_commit=(), differing=()):
         pytest.param(history(1, 1, 1), history(), "taken, lost", id="the host is lost"),
     ],
 )
-def test_a_rank_that_is_behind_takes_only_what_was_equal(leader, behind, outcome) -> None:
+def test_a_lagging_rank_copies_a_value_from_the_leader_only_if_both_were_equal_before(leader, behind, outcome) -> None:
     plan = catch_up([leader, behind], 7, values={"x"})
     assert (plan.leader, plan.taken[0], plan.lost[0]) == (0, set(), set())
     assert (bool(plan.taken[1]), bool(plan.lost[1])) == ("taken" in outcome, "lost" in outcome)
@@ -279,7 +279,7 @@ def test_variables_that_carry_something_from_step_to_step_are_found(body, carrie
     trainer.best = 1.0
     variables = {"total": 0, "x": 1, "self": trainer, "losses": [], "counts": {}, "batches": iter(()), "kept": kept}
     variables |= {"log": io.StringIO(), "meter": Meter(), "evaluate": evaluate}
-    effects = loop_with(body, tmp_path).effects(variables, lambda one: one is kept)
+    effects = loop_with(body, tmp_path).effects(variables, lambda value: value is kept)
     assert (effects.carried, effects.writes_files) == (carried, "log.write" in body)
 
 

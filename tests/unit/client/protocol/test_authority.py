@@ -1,4 +1,4 @@
-"""Who may send what to whom: each pair of role and message at each receiver, and whom a key speaks for."""
+"""Which role may send which message to each receiver, and for which node a key may speak."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ from seamark.protocol.messages import (
 from support.job_specs import job_spec
 
 ROLES: tuple[Role, ...] = ("daemon", "node", "operator", "client", "worker", "guest")
-DOORS: tuple[Receiver, ...] = ("lighthouse", "coordinator", "agent", "manager")
-NOT_SENT_TO_A_DOOR = ""
+RECEIVERS: tuple[Receiver, ...] = ("lighthouse", "coordinator", "agent", "manager")
+NO_RECEIVER_ACCEPTS = ""
 EXPECTED = {
     "NodeHello": "lighthouse: node client guest; coordinator: node guest",
-    "Welcome": NOT_SENT_TO_A_DOOR,
-    "Refused": NOT_SENT_TO_A_DOOR,
+    "Welcome": NO_RECEIVER_ACCEPTS,
+    "Refused": NO_RECEIVER_ACCEPTS,
     "Beat": "lighthouse: node client guest; coordinator: node guest",
-    "BeatAnswer": NOT_SENT_TO_A_DOOR,
+    "BeatAnswer": NO_RECEIVER_ACCEPTS,
     "Acknowledged": "coordinator: node guest",
     "WorkerHello": "agent: worker",
     "DrainNode": "coordinator: operator guest",
@@ -48,34 +48,34 @@ EXPECTED = {
     "LastQuorum": "lighthouse: node client guest",
     "JobEnded": "lighthouse: daemon",
     "Join": "lighthouse: node client guest; agent: worker",
-    "QuorumAnswer": NOT_SENT_TO_A_DOOR,
-    "QuorumReset": NOT_SENT_TO_A_DOOR,
+    "QuorumAnswer": NO_RECEIVER_ACCEPTS,
+    "QuorumReset": NO_RECEIVER_ACCEPTS,
     "Complete": "lighthouse: node client guest; agent: worker",
-    "Completed": NOT_SENT_TO_A_DOOR,
+    "Completed": NO_RECEIVER_ACCEPTS,
     "AbortJob": "lighthouse: client; coordinator: node guest; agent: worker",
-    "JobAborted": NOT_SENT_TO_A_DOOR,
+    "JobAborted": NO_RECEIVER_ACCEPTS,
     "SharedState": "coordinator: node guest; agent: worker",
-    "FailureEvent": NOT_SENT_TO_A_DOOR,
-    "QuorumEvent": NOT_SENT_TO_A_DOOR,
-    "CompletedEvent": NOT_SENT_TO_A_DOOR,
-    "EventBeat": NOT_SENT_TO_A_DOOR,
+    "FailureEvent": NO_RECEIVER_ACCEPTS,
+    "QuorumEvent": NO_RECEIVER_ACCEPTS,
+    "CompletedEvent": NO_RECEIVER_ACCEPTS,
+    "EventBeat": NO_RECEIVER_ACCEPTS,
     "SnapshotRequest": "lighthouse: daemon node operator client guest; agent: worker",
-    "Snapshot": NOT_SENT_TO_A_DOOR,
-    "RecoveredEvent": NOT_SENT_TO_A_DOOR,
-    "ReplicaQuorumEvent": NOT_SENT_TO_A_DOOR,
+    "Snapshot": NO_RECEIVER_ACCEPTS,
+    "RecoveredEvent": NO_RECEIVER_ACCEPTS,
+    "ReplicaQuorumEvent": NO_RECEIVER_ACCEPTS,
     "SubmitJob": "coordinator: operator guest",
     "FollowJob": "coordinator: node operator guest",
-    "JobStatus": NOT_SENT_TO_A_DOOR,
+    "JobStatus": NO_RECEIVER_ACCEPTS,
     "StopJob": "coordinator: operator guest",
     "IncidentsRequest": "coordinator: node operator guest",
-    "Incidents": NOT_SENT_TO_A_DOOR,
+    "Incidents": NO_RECEIVER_ACCEPTS,
     "ReportRequest": "coordinator: node operator guest",
-    "Report": NOT_SENT_TO_A_DOOR,
+    "Report": NO_RECEIVER_ACCEPTS,
     "StatusRequest": "lighthouse: node operator guest; coordinator: node operator guest",
-    "CoordinatorStatus": NOT_SENT_TO_A_DOOR,
-    "LighthouseStatus": NOT_SENT_TO_A_DOOR,
+    "CoordinatorStatus": NO_RECEIVER_ACCEPTS,
+    "LighthouseStatus": NO_RECEIVER_ACCEPTS,
     "SignalJob": "coordinator: operator guest",
-    "PrepareJob": NOT_SENT_TO_A_DOOR,
+    "PrepareJob": NO_RECEIVER_ACCEPTS,
     "StoreReady": "coordinator: node guest",
     "PrepareFailed": "coordinator: node guest",
     "WorkerStarted": "coordinator: node guest",
@@ -83,20 +83,20 @@ EXPECTED = {
     "WorkerRegistered": "coordinator: node guest",
     "JobProgress": "coordinator: node guest",
     "Timeline": "coordinator: node guest; agent: worker",
-    "StopWorkers": NOT_SENT_TO_A_DOOR,
+    "StopWorkers": NO_RECEIVER_ACCEPTS,
     "WorkersStopped": "coordinator: node guest",
     "ReplicaBeat": "lighthouse: client guest",
     "ReplicaJoin": "lighthouse: client guest",
-    "ReplicaQuorum": NOT_SENT_TO_A_DOOR,
+    "ReplicaQuorum": NO_RECEIVER_ACCEPTS,
     "ReplicaWithdraw": "lighthouse: client guest",
     "ReplicaLeave": "lighthouse: client guest",
     "InjectFailure": "lighthouse: operator guest",
     "RankJoin": "manager: client",
-    "RankQuorum": NOT_SENT_TO_A_DOOR,
+    "RankQuorum": NO_RECEIVER_ACCEPTS,
     "CommitVote": "manager: client",
-    "CommitDecision": NOT_SENT_TO_A_DOOR,
+    "CommitDecision": NO_RECEIVER_ACCEPTS,
     "StateAddressRequest": "manager: client",
-    "StateAddress": NOT_SENT_TO_A_DOOR,
+    "StateAddress": NO_RECEIVER_ACCEPTS,
     "JobSignalled": "coordinator: node guest",
     "OpenShards": "coordinator: node guest; agent: worker",
     "LeaseShard": "coordinator: node guest; agent: worker",
@@ -105,15 +105,15 @@ EXPECTED = {
     "FailShard": "coordinator: node guest; agent: worker",
     "ReleaseShard": "coordinator: node guest; agent: worker",
     "ReportFailure": "coordinator: node guest; agent: worker",
-    "ShardAnswer": NOT_SENT_TO_A_DOOR,
+    "ShardAnswer": NO_RECEIVER_ACCEPTS,
     "ShardsRequest": "coordinator: node operator guest; agent: worker",
-    "ShardsPage": NOT_SENT_TO_A_DOOR,
+    "ShardsPage": NO_RECEIVER_ACCEPTS,
     "DecisionsRequest": "coordinator: node operator guest",
-    "Decisions": NOT_SENT_TO_A_DOOR,
+    "Decisions": NO_RECEIVER_ACCEPTS,
     "DatasetsRequest": "coordinator: operator guest",
-    "Datasets": NOT_SENT_TO_A_DOOR,
+    "Datasets": NO_RECEIVER_ACCEPTS,
     "NodeRefusals": "coordinator: node guest",
-    "ProbeNodes": NOT_SENT_TO_A_DOOR,
+    "ProbeNodes": NO_RECEIVER_ACCEPTS,
     "NodesProbed": "lighthouse: node guest; coordinator: node guest",
     "ListLogs": "coordinator: node operator guest",
     "LogList": "coordinator: node guest",
@@ -123,7 +123,7 @@ EXPECTED = {
 """Each message, and which roles may send it to which receiver."""
 
 
-def test_every_message_has_an_entry() -> None:
+def test_the_table_of_expected_permissions_lists_every_message() -> None:
     assert {kind.__name__ for kind in TYPES.values()} == set(EXPECTED)
 
 
@@ -134,7 +134,7 @@ def test_each_role_may_send_each_message_only_where_the_table_says_so(kind: type
         receiver, _, roles = entry.partition(": ")
         allowed |= {(receiver, role) for role in roles.split()}
     assert allowed == {
-        (receiver, role) for receiver in DOORS for role in ROLES if kind in MAY_SEND[receiver].get(role, ())
+        (receiver, role) for receiver in RECEIVERS for role in ROLES if kind in MAY_SEND[receiver].get(role, ())
     }
 
 
@@ -212,7 +212,9 @@ def client_roster(node: str) -> Roster:
         ("agent", "worker", "", Beat("a", "i", 1), "not_allowed"),
     ],
 )
-def test_who_may_send_what(receiver: Receiver, role: Role, name: str, message: Message, reason: str | None) -> None:
+def test_a_message_is_refused_if_the_role_or_node_of_its_key_does_not_allow_it(
+    receiver: Receiver, role: Role, name: str, message: Message, reason: str | None
+) -> None:
     refused = refusal(receiver, role, name, message)
     assert (refused.reason if refused else None) == reason
     if refused is not None:

@@ -37,7 +37,7 @@ EXAMPLES = {
 
 
 @pytest.mark.parametrize("reason", list(Reason))
-def test_each_reason_has_an_example(reason: Reason) -> None:
+def test_each_kind_of_protocol_error_is_raised_by_its_example(reason: Reason) -> None:
     assert reason_of(EXAMPLES[reason]) is reason
 
 
@@ -47,13 +47,13 @@ def test_an_unknown_version_names_both() -> None:
 
 
 @pytest.mark.parametrize("kind", TYPES.values(), ids=lambda kind: kind.__name__)
-def test_each_message_says_its_direction_and_its_answers_exist(kind: type[Message]) -> None:
+def test_each_message_declares_its_direction_and_existing_answer_types(kind: type[Message]) -> None:
     assert "->" in kind.direction
     for answer in filter(None, kind.answer.split(" | ")):
         assert hasattr(messages, answer)
 
 
-def test_a_number_is_one_messages() -> None:
+def test_two_messages_cannot_share_a_type_id() -> None:
     class Base(Message, frozen=True):
         pass
 
@@ -119,7 +119,7 @@ def test_a_field_of_another_type_is_refused_by_name(data: st.DataObject) -> None
 
 
 @given(st.data())
-def test_one_pass_decodes_what_two_do_and_refuses_what_two_refuse(data: st.DataObject) -> None:
+def test_the_decoders_for_small_and_large_bodies_agree(data: st.DataObject) -> None:
     kind = TYPES[data.draw(st.sampled_from(sorted(TYPES)))]
     fields = msgspec.to_builtins(data.draw(instances(kind)))
     if data.draw(st.booleans()):
@@ -172,7 +172,7 @@ def values(hint: typing.Any) -> st.SearchStrategy[typing.Any]:
         }
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if type(None) in arguments:
-        return st.none() | st.one_of(values(one) for one in arguments if one is not type(None))
+        return st.none() | st.one_of(values(argument) for argument in arguments if argument is not type(None))
     if origin is typing.Literal:
         return st.sampled_from(arguments)
     if origin is list:

@@ -1,4 +1,4 @@
-"""Whatever a caller puts into a message, a peer takes what is sent, or the caller is told the field and its limit."""
+"""A message of any size is either accepted by the peer, or refused in the sender with the field and its limit."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ FLOATS = st.sampled_from([-math.inf, -2.0, -1.0, 0.0, 1.0, 1e9, 1e13, math.inf, 
 
 @settings(max_examples=200, deadline=None)
 @given(st.data())
-def test_what_is_sent_is_taken_or_refused_in_the_caller(data: st.DataObject) -> None:
+def test_a_message_either_decodes_or_is_refused_by_the_encoder(data: st.DataObject) -> None:
     kind = TYPES[data.draw(st.sampled_from(sorted(TYPES)))]
     message = data.draw(largest(kind))
     if message.passed_on:
@@ -53,7 +53,7 @@ def test_what_is_sent_is_taken_or_refused_in_the_caller(data: st.DataObject) -> 
 
 @settings(max_examples=100, deadline=None)
 @given(st.data())
-def test_text_for_people_never_keeps_a_message_back(data: st.DataObject) -> None:
+def test_long_descriptive_text_never_makes_a_message_unsendable(data: st.DataObject) -> None:
     kind = TYPES[data.draw(st.sampled_from(sorted(TYPES)))]
     assert type(decode(encode(data.draw(largest(kind, only_for_people=True))))) is kind
 
@@ -71,13 +71,15 @@ def _values(hint: typing.Any, only_for_people: bool) -> st.SearchStrategy[typing
         hint, meta = typing.get_args(hint)
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if type(None) in arguments:
-        return st.none() | _values(next(one for one in arguments if one is not type(None)), only_for_people)
+        return st.none() | _values(
+            next(argument for argument in arguments if argument is not type(None)), only_for_people
+        )
     if origin is typing.Literal:
         return st.sampled_from(arguments)
     if origin is list:
         return st.lists(_values(arguments[0], only_for_people), min_size=meta.min_length or 0, max_size=2)
     if origin is dict:
-        return st.dictionaries(*(_values(one, only_for_people) for one in arguments), max_size=2)
+        return st.dictionaries(*(_values(argument, only_for_people) for argument in arguments), max_size=2)
     if hint is bool:
         return st.booleans()
     if hint in (int, float):
@@ -90,7 +92,7 @@ def _values(hint: typing.Any, only_for_people: bool) -> st.SearchStrategy[typing
     return largest(hint, only_for_people=only_for_people)
 
 
-def test_a_cut_says_how_much_is_missing() -> None:
+def test_truncated_text_says_how_much_is_missing() -> None:
     notice = "preemption notice /" + "long/" * 100 + "notice"
     hello = decode(encode(NodeHello("n", "i", "", 1, draining=notice)))
     assert isinstance(hello, NodeHello)
@@ -110,7 +112,7 @@ def test_a_cut_says_how_much_is_missing() -> None:
         (RankJoin(1, 0, 0, "", False, 0, 0, 0, 1.0, 1.0, data="x" * 16_385), "data may have 16,384 characters"),
     ],
 )
-def test_a_value_of_the_callers_is_refused_with_its_limit(message: Message, sentence: str) -> None:
+def test_an_oversized_field_is_refused_with_its_limit(message: Message, sentence: str) -> None:
     with pytest.raises(UnsendableError, match=sentence):
         encode(message)
 
@@ -128,7 +130,7 @@ def test_a_thousand_jobs_that_ended_with_long_errors_fit_into_one_answer() -> No
     assert all(job.result.startswith("RuntimeError: ") and "left out" in job.result for job in answer.jobs)
 
 
-def test_each_message_is_encoded_for_itself() -> None:
+def test_encoding_a_message_does_not_depend_on_earlier_messages() -> None:
     large = [Refused(number, "TIMEOUT", "", "x" * 200) for number in range(2)]
     causes = [MemberFaulted("j", "m", "i", 0, Cause("exception", text="é" * 16_384 * (n + 1)), 0.0) for n in range(2)]
     for message in [*large, *causes, *reversed(causes)]:

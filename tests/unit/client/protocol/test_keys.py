@@ -1,8 +1,7 @@
-"""Keys as files: what is taken, what is refused, and what a change of the directory changes."""
+"""Key files: which are accepted or refused, and how changes in their directory take effect."""
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import os
 import shutil
@@ -43,7 +42,7 @@ def test_a_key_is_never_overwritten(directory: Path) -> None:
     assert len(list(directory.iterdir())) == 2
 
 
-def test_the_secret_half_is_in_no_text_of_a_key(directory: Path) -> None:
+def test_str_and_repr_of_a_key_hide_its_secret(directory: Path) -> None:
     key = make(directory, "node", "a")
     assert key.secret not in f"{key} {key!r}"
 
@@ -58,7 +57,7 @@ def test_the_secret_half_is_in_no_text_of_a_key(directory: Path) -> None:
         (b"\xff", "is no key"),
     ],
 )
-def test_what_is_no_key_is_named(directory: Path, text: str | bytes, said: str) -> None:
+def test_an_invalid_key_file_is_refused_with_its_path(directory: Path, text: str | bytes, said: str) -> None:
     path = directory / "a.key"
     path.write_bytes(text if isinstance(text, bytes) else text.encode())
     path.chmod(0o600)
@@ -80,7 +79,7 @@ def test_files_and_directories_that_others_can_read_are_refused(directory: Path)
     assert own(directory, "node", "a").name == "a"
 
 
-def test_whose_key_is_mine(directory: Path) -> None:
+def test_the_own_key_is_chosen_by_role_and_name_or_the_error_says_what_to_do(directory: Path) -> None:
     with pytest.raises(KeysError, match="there is no key of role operator: on the head, seamark keys add operator "):
         own(directory, "operator")
     make(directory, "operator", "alice")
@@ -129,7 +128,7 @@ def test_added_and_revoked_keys_are_noticed(directory: Path) -> None:
         revoke(directory, "a")
 
 
-def test_a_name_that_is_given_again_gives_nothing_to_the_key_before(directory: Path) -> None:
+def test_reusing_a_name_does_not_restore_the_revoked_key(directory: Path) -> None:
     old = make(directory, "operator", "alice")
     allowed = AllowList(directory)
     revoke(directory, "alice")
@@ -160,7 +159,9 @@ def test_a_file_that_is_taken_away_counts_as_revoked(directory: Path) -> None:
     assert allowed.find(a.public) is None
 
 
-def test_what_can_not_be_read_for_a_moment_throws_nobody_out(directory: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_key_stays_valid_while_its_file_is_unreadable_for_a_moment(
+    directory: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     a, b = make(directory, "node", "a"), make(directory, "node", "b")
     allowed = AllowList(directory)
     half = directory / ".half"
@@ -186,7 +187,7 @@ def question(public: str, *, mechanism: bytes = b"CURVE") -> list[bytes]:
     return [b"1.0", b"7", b"seamark", b"10.0.0.9", b"", mechanism, key]
 
 
-def test_zap_lets_in_who_is_on_the_list(directory: Path) -> None:
+def test_zap_accepts_a_key_on_the_allow_list(directory: Path) -> None:
     a = make(directory, "node", "a")
     allowed = AllowList(directory)
     assert zap.answer(question(a.public), allowed) == (
@@ -197,7 +198,7 @@ def test_zap_lets_in_who_is_on_the_list(directory: Path) -> None:
     )
 
 
-def test_zap_has_a_stranger_come_again_and_a_revoked_key_never(directory: Path) -> None:
+def test_zap_refuses_an_unknown_key_temporarily_and_a_revoked_key_permanently(directory: Path) -> None:
     a = make(directory, "node", "a")
     allowed = AllowList(directory)
     stranger = zap.answer(question(new_pair()[0]), allowed)
@@ -222,29 +223,30 @@ def test_zap_has_a_stranger_come_again_and_a_revoked_key_never(directory: Path) 
         [b"2.0", b"7", b"seamark", b"10.0.0.9", b"", b"CURVE", b"x" * 32],
     ],
 )
-def test_zap_refuses_whatever_else(directory: Path, frames: list[bytes]) -> None:
+def test_zap_refuses_malformed_requests_and_other_mechanisms(directory: Path, frames: list[bytes]) -> None:
     answer = zap.answer(frames, AllowList(directory))
     assert answer.frames[2] == b"400"
     assert answer.reason == "unknown_key"
 
 
 @given(frames=st.lists(st.binary(max_size=64), max_size=9))
-def test_zap_answers_whatever_it_is_asked(frames: list[bytes]) -> None:
+def test_zap_refuses_arbitrary_frames_without_raising(frames: list[bytes]) -> None:
     answer = zap.answer(frames, NOBODY)
     assert answer.frames[2] in (b"300", b"400")
     assert answer.reason == "unknown_key"
 
 
 @given(content=st.binary(max_size=400) | st.text(max_size=400).map(str.encode))
-def test_any_file_is_a_key_or_a_sentence(content: bytes) -> None:
+def test_arbitrary_file_content_is_refused_with_the_path_of_the_file(content: bytes) -> None:
     with tempfile.NamedTemporaryFile() as file:  # mode 0600
         file.write(content)
         file.flush()
-        with contextlib.suppress(KeysError):
+        with pytest.raises(KeysError, match="is no key") as caught:
             read(Path(file.name))
+        assert file.name in str(caught.value)
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_key_as_text_is_zeromq_s(seed: int) -> None:
+def test_z85_encoding_matches_that_of_zeromq(seed: int) -> None:
     raw = bytes((seed * 37 + at * 11) % 256 for at in range(32))
     assert zap.z85(raw) == zmq.utils.z85.encode(raw).decode()

@@ -1,4 +1,4 @@
-"""Releases mix: what one of them does not know costs a message at most, and none is sent what it would refuse."""
+"""Mixed releases: an unknown value loses one message at most, and no release is sent what it would refuse."""
 
 from __future__ import annotations
 
@@ -86,11 +86,11 @@ def test_a_message_of_the_first_release_is_the_same_today(first: dict[str, dict[
     for name, shape in first.items():
         assert today[name]["number"] == shape["number"], name
         gone = {field: shape["fields"].pop(field) for field in [*shape["fields"]] if f"{name}.{field}" in GONE}
-        assert all(len(one) == 2 for one in gone.values()), "release 0.1.0 needs a field without a default"
+        assert all(len(dropped) == 2 for dropped in gone.values()), "release 0.1.0 needs a field without a default"
         assert shape["fields"].items() <= today[name]["fields"].items(), name
 
 
-def test_what_the_first_release_does_not_know_is_optional_and_listed(first: dict[str, dict[str, Any]]) -> None:
+def test_fields_added_since_the_first_release_are_optional_and_listed(first: dict[str, dict[str, Any]]) -> None:
     today = shapes()
     fields = {
         f"{name}.{field}": shape
@@ -122,13 +122,13 @@ def test_a_status_command_of_the_first_release_sees_a_lost_node_among_the_others
 
 
 def test_seamark_why_of_the_first_release_reads_decisions_without_dates() -> None:
-    one = ShardDecision(1, "d", 0, 1, "j/0", "n", -1, 5.0, "oom", "e", 1.0, "Retry", "because", unix=1.8e9)
-    (read,) = msgpack.unpackb(encode(Decisions(1, "j", 6.0, [one]).for_first_release())[1])["decisions"]
+    decision = ShardDecision(1, "d", 0, 1, "j/0", "n", -1, 5.0, "oom", "e", 1.0, "Retry", "because", unix=1.8e9)
+    (read,) = msgpack.unpackb(encode(Decisions(1, "j", 6.0, [decision]).for_first_release())[1])["decisions"]
     assert "unix" not in read
     assert read["at"] == 5.0
 
 
-def test_what_people_read_as_json_has_all_fields() -> None:
+def test_json_output_includes_fields_that_have_their_default() -> None:
     status = with_all_fields(CoordinatorStatus(1, 1, "", 1, 0.0, "", [NodeStatus("n", 8, 2)], [], {}))
     assert set(status) == set(CoordinatorStatus.__struct_fields__)
     assert set(status["nodes"][0]) == set(NodeStatus.__struct_fields__)
@@ -154,7 +154,7 @@ def unknown_type(**fields: Any) -> list[bytes]:
     return [b"SM" + bytes((VERSION, 250)), msgpack.packb(fields)]
 
 
-def test_an_unknown_value_of_an_enumeration_costs_its_message() -> None:
+def test_a_message_with_an_unknown_enum_value_is_refused() -> None:
     with pytest.raises(ProtocolError, match="Invalid enum value 'later'") as caught:
         decode(packed(FAULTED, cause={"kind": "later"}))
     assert (caught.value.reason, caught.value.request) == (Reason.FIELDS, 0)
@@ -177,7 +177,9 @@ def test_a_request_that_cannot_be_read_is_refused_and_the_next_is_answered(
     assert last == Refused(9, "BAD_REQUEST", "heard")
     assert dropped == {reason: 1}
     # What is no request has no answer that its sender could wait for.
-    assert [(one.request, one.code) for one in refused] == ([(request_number, "BAD_REQUEST")] if request_number else [])
+    assert [(refusal.request, refusal.code) for refusal in refused] == (
+        [(request_number, "BAD_REQUEST")] if request_number else []
+    )
 
 
 async def asked(*messages: list[bytes], release: bool = True) -> tuple[list[Any], dict[str, int]]:
@@ -208,7 +210,7 @@ async def asked(*messages: list[bytes], release: bool = True) -> tuple[list[Any]
             peer.close(0)
 
 
-def test_a_daemon_knows_the_release_of_who_asks() -> None:
+def test_a_daemon_knows_the_release_of_its_client() -> None:
     for release, sentence in ((True, "heard"), (False, "heard of 0.1.0")):
         answers, _ = asyncio.run(asked(encode(StatusRequest(1)), release=release))
-        assert [one.reason for one in answers] == [sentence]
+        assert [answer.reason for answer in answers] == [sentence]

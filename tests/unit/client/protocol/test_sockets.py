@@ -1,4 +1,4 @@
-"""Sockets over IPv4 and IPv6: who listens at which address is reached by which."""
+"""Sockets over IPv4 and IPv6: which client addresses reach which listening addresses."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ needs_ipv6 = pytest.mark.skipif(not has_ipv6(), reason="this host has no IPv6")
         pytest.param("[::]", "127.0.0.1", marks=needs_ipv6),
     ],
 )
-def test_who_listens_there_is_reached(listens: str, client: str) -> None:
+def test_a_client_reaches_a_listener_by_name_or_by_ipv4_or_ipv6_address(listens: str, client: str) -> None:
     with zmq.Context() as context, make_socket(context, zmq.ROUTER) as server, make_socket(context, zmq.DEALER) as peer:
         bind(server, f"tcp://{listens}:*")
         port = server.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2]

@@ -1,4 +1,4 @@
-"""A collective that never ends is given up; one that does is reported once."""
+"""A collective that never ends is abandoned; one that fails is reported once."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ torch = pytest.importorskip("torch")
 from seamark.replicas.collectives import Collectives  # noqa: E402
 
 
-def test_what_succeeds_is_followed_by_what_comes_then() -> None:
+def test_a_successful_collective_runs_its_callback() -> None:
     errors: list[Exception] = []
     step = Collectives(errors.append)
     assert not step
@@ -24,7 +24,7 @@ def test_what_succeeds_is_followed_by_what_comes_then() -> None:
     assert errors == []
 
 
-def test_what_fails_is_reported_and_raises_nothing() -> None:
+def test_a_failed_collective_is_reported_and_does_not_raise() -> None:
     errors: list[Exception] = []
     step = Collectives(errors.append)
     work, tensor = torch.futures.Future(), torch.ones(2)
@@ -34,7 +34,7 @@ def test_what_fails_is_reported_and_raises_nothing() -> None:
     assert [str(error) for error in errors] == ["Connection closed by peer"]
 
 
-def test_what_never_ends_is_given_up_and_may_end_later_all_the_same() -> None:
+def test_a_stuck_collective_is_abandoned_and_its_late_result_is_ignored() -> None:
     errors: list[Exception] = []
     step = Collectives(errors.append)
     stuck, ended = torch.futures.Future(), torch.futures.Future()

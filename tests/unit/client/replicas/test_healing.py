@@ -1,4 +1,4 @@
-"""What a returning replica may rely on when it fetches a state, and what the giving one may when it takes it back."""
+"""The transfer of a state to a returning replica: offering, fetching and withdrawing it."""
 
 from __future__ import annotations
 
@@ -41,7 +41,11 @@ def serving_threads() -> int:
 def connections() -> set[object]:
     """Open connections and listening sockets. Another test may have left a client that tries to connect for ever."""
     found = psutil.Process().net_connections("tcp")
-    return {(one.fd, one.laddr, one.raddr) for one in found if one.status in ("ESTABLISHED", "LISTEN", "CLOSE_WAIT")}
+    return {
+        (connection.fd, connection.laddr, connection.raddr)
+        for connection in found
+        if connection.status in ("ESTABLISHED", "LISTEN", "CLOSE_WAIT")
+    }
 
 
 @pytest.fixture(autouse=True)
@@ -131,7 +135,7 @@ def test_plain_data_keeps_its_values_and_types(state: object) -> None:
 
 
 @pytest.mark.parametrize("number", [2**63 - 1, 2**63, 2**64 - 1, 2**64, -(2**63), -(2**63) - 1, 2**4000, -(2**4000)])
-def test_an_int_of_any_size(number: int) -> None:
+def test_ints_of_any_size_arrive_unchanged(number: int) -> None:
     assert same(sent({"n": number, number: "key"}), {"n": number, number: "key"})
 
 
@@ -152,7 +156,7 @@ SHAPES: dict[str, Callable[[torch.Tensor], torch.Tensor]] = {
 
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.filterwarnings("ignore:.*ComplexHalf|BComplex32.*")
-def test_a_tensor_of_any_type_and_shape(shape: str) -> None:
+def test_tensors_of_any_dtype_and_shape_arrive_unchanged(shape: str) -> None:
     def tensor_of(dtype: torch.dtype) -> torch.Tensor:
         content = random.Random(0).randbytes(4 * 6 * dtype.itemsize)
         if dtype is torch.bool:
@@ -180,7 +184,7 @@ def test_a_tensor_of_any_type_and_shape(shape: str) -> None:
     ],
     ids=["conjugated", "negated", "channels last", "nan", "empty", "with a gradient"],
 )
-def test_a_tensor_that_is_not_just_its_memory(tensor: torch.Tensor) -> None:
+def test_conjugate_views_and_other_special_tensors_arrive_with_their_values(tensor: torch.Tensor) -> None:
     arrived = sent(tensor)
     assert arrived.shape == tensor.shape
     assert torch.equal(arrived.nan_to_num(7.0), tensor.detach().nan_to_num(7.0))
@@ -201,7 +205,7 @@ def test_the_default_device_of_the_fetcher_does_not_matter() -> None:
     assert arrived["t"].tolist() == [1, 1, 1]
 
 
-def test_a_module_and_its_optimizer_go_on_as_the_source_would() -> None:
+def test_a_fetched_module_and_optimizer_train_like_their_source() -> None:
     def trained(steps: int) -> tuple[torch.nn.Module, torch.optim.Optimizer]:
         torch.manual_seed(steps)
         module = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.BatchNorm1d(4))
@@ -263,7 +267,9 @@ def cycle() -> list[object]:
         ({'quo"ted': Mine()}, r'state\["quo\\"ted"\] is '),
     ],
 )
-def test_the_path_and_the_type_of_what_cannot_be_sent(state: object, sentence: str, server: StateServer) -> None:
+def test_an_unsendable_value_is_refused_with_its_path_and_type(
+    state: object, sentence: str, server: StateServer
+) -> None:
     with pytest.raises(TypeError, match=f"^{sentence}"):
         pack(state)
     server.offer(1, 1, lambda: state)
@@ -271,7 +277,7 @@ def test_the_path_and_the_type_of_what_cannot_be_sent(state: object, sentence: s
         fetch(server)
 
 
-def test_a_hundred_levels_can_be_sent() -> None:
+def test_a_state_nested_a_hundred_levels_deep_can_be_sent() -> None:
     state: object = {"tensor": torch.ones(2), 2**80: (2**90,)}
     for _ in range(98):
         state = [state]
@@ -285,7 +291,9 @@ def test_too_much_plain_data_cannot_be_sent(monkeypatch: pytest.MonkeyPatch, ser
         fetch(server)
 
 
-def test_what_the_callable_raises_is_told_once_to_all(server: StateServer, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_state_function_runs_once_and_its_error_reaches_every_fetcher(
+    server: StateServer, caplog: pytest.LogCaptureFixture
+) -> None:
     calls = []
 
     def state() -> object:
@@ -312,7 +320,7 @@ def test_a_fetch_waits_for_the_offer(server: StateServer) -> None:
         assert future.result(PATIENCE) == "state"
 
 
-def test_an_offer_of_something_else_ends_the_waiting(server: StateServer) -> None:
+def test_an_offer_for_another_quorum_fails_a_waiting_fetch(server: StateServer) -> None:
     with ThreadPoolExecutor(1) as pool:
         future = pool.submit(fetch, server, 7, 30)
         wait_for("the serving threads", lambda: serving_threads() == 2)
@@ -322,7 +330,7 @@ def test_an_offer_of_something_else_ends_the_waiting(server: StateServer) -> Non
 
 
 @pytest.mark.parametrize(("quorum_id", "step"), [(6, 30), (8, 30), (7, 29), (7, 31)])
-def test_a_fetch_of_something_else_is_refused(server: StateServer, quorum_id: int, step: int) -> None:
+def test_a_fetch_for_another_quorum_or_step_is_refused(server: StateServer, quorum_id: int, step: int) -> None:
     server.offer(7, 30, lambda: pytest.fail("nobody wanted this"))
     sentence = (
         f"^The state of quorum {quorum_id} at step {step} could not be fetched from {server.address}: "
@@ -332,7 +340,7 @@ def test_a_fetch_of_something_else_is_refused(server: StateServer, quorum_id: in
         fetch(server, quorum_id, step)
 
 
-def test_what_was_withdrawn_is_refused_and_what_may_come_is_waited_for(server: StateServer) -> None:
+def test_a_fetch_of_a_withdrawn_step_is_refused_and_a_fetch_of_a_later_step_waits(server: StateServer) -> None:
     server.offer(7, 30, lambda: "state")
     assert server.withdraw(0) == 0
     for quorum_id, step in [(7, 30), (7, 29), (6, 99)]:
@@ -344,7 +352,7 @@ def test_what_was_withdrawn_is_refused_and_what_may_come_is_waited_for(server: S
     assert fetch(server, 7, 30) == "again"
 
 
-def test_withdrawing_nothing_refuses_nothing(server: StateServer) -> None:
+def test_a_withdrawal_before_any_offer_does_not_block_later_fetches(server: StateServer) -> None:
     assert server.withdraw(0) == 0
     server.offer(0, 0, lambda: "state")
     assert fetch(server, 0, 0) == "state"
@@ -367,7 +375,7 @@ def test_the_state_is_made_once_per_offer_and_only_when_wanted(server: StateServ
     assert fetch(server, 1, 2) == 2
 
 
-def test_a_withdrawn_state_is_let_go(server: StateServer) -> None:
+def test_a_withdrawn_state_is_garbage_collected(server: StateServer) -> None:
     class Owner:
         def state(self) -> object:
             return torch.ones(10)
@@ -450,7 +458,7 @@ def test_withdrawing_cuts_a_transfer_that_takes_too_long(server: StateServer, ca
     assert fetch(server, 2) == "next"
 
 
-def test_no_fetch_ends_with_a_mixture(server: StateServer) -> None:
+def test_a_fetched_state_never_mixes_values_of_two_steps(server: StateServer) -> None:
     """The tensors change right after each withdrawal: whoever got a state got one of a single moment."""
     parameters = torch.zeros(LARGE // 8, dtype=torch.int64)
     random_times = random.Random(1)
@@ -488,7 +496,7 @@ def test_closing_cuts_a_transfer(server: StateServer) -> None:
         assert rest(connection) < coming
 
 
-def test_closing_ends_the_waiting(server: StateServer) -> None:
+def test_closing_the_server_fails_a_waiting_fetch(server: StateServer) -> None:
     with ThreadPoolExecutor(1) as pool:
         future = pool.submit(fetch, server)
         wait_for("the serving threads", lambda: serving_threads() == 2)
@@ -497,7 +505,7 @@ def test_closing_ends_the_waiting(server: StateServer) -> None:
             future.result(PATIENCE)
 
 
-def test_closing_twice_and_what_is_refused_then() -> None:
+def test_a_server_can_be_closed_twice_and_then_refuses_offers_and_fetches() -> None:
     before = connections()
     server = StateServer()
     server.offer(1, 1, lambda: "state")
@@ -537,7 +545,7 @@ def test_a_callable_that_hangs_does_not_hold_up_closing(
     wait_for("the serving threads", lambda: serving_threads() == 0)
 
 
-def test_sixteen_are_served_at_once_and_more_wait(server: StateServer) -> None:
+def test_sixteen_fetches_are_served_at_once_and_the_others_wait(server: StateServer) -> None:
     state = {"tensor": torch.arange(100_000)}
     with ThreadPoolExecutor(24) as pool:
         futures = [pool.submit(fetch, server, 3, 4) for _ in range(24)]
@@ -550,12 +558,15 @@ def test_sixteen_are_served_at_once_and_more_wait(server: StateServer) -> None:
         assert all(same(future.result(), state) for future in futures)
 
 
-def test_a_fetcher_that_left_gives_its_place_back(server: StateServer) -> None:
+def test_a_fetcher_that_disconnects_frees_its_serving_thread(server: StateServer) -> None:
     host, port = server.address.split(":")
     for _ in range(healing.FETCHES_AT_ONCE):
         with socket.create_connection((host, int(port))) as connection:
             connection.sendall(healing.REQUEST.pack(healing.ASKS, 1, 1, PATIENCE))
-    wait_for("the serving threads", lambda: serving_threads() == 1)
+    # Their requests would wait for PATIENCE seconds, so the threads must end well before that.
+    wait_for("the serving threads", lambda: serving_threads() == 1, PATIENCE / 2)
+    server.offer(1, 1, lambda: "state")
+    assert fetch(server, timeout=PATIENCE / 2) == "state"
 
 
 @pytest.mark.parametrize(
@@ -569,7 +580,7 @@ def test_a_fetcher_that_left_gives_its_place_back(server: StateServer) -> None:
         healing.REQUEST.pack(healing.ANSWERS, 1, 1, 1.0),
     ],
 )
-def test_a_strange_request_is_hung_up_on(server: StateServer, request_: bytes) -> None:
+def test_a_malformed_request_is_disconnected(server: StateServer, request_: bytes) -> None:
     server.offer(1, 1, lambda: "state")
     host, port = server.address.split(":")
     with socket.create_connection((host, int(port)), timeout=PATIENCE) as connection:
@@ -580,7 +591,7 @@ def test_a_strange_request_is_hung_up_on(server: StateServer, request_: bytes) -
     assert fetch(server) == "state"
 
 
-def test_a_silent_peer_does_not_hold_a_place(server: StateServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_peer_that_sends_no_request_is_disconnected(server: StateServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(healing, "REQUEST_TIMEOUT", 0.05)
     host, port = server.address.split(":")
     with socket.create_connection((host, int(port)), timeout=PATIENCE) as connection:
@@ -644,12 +655,12 @@ STATE = {
 }
 
 
-def test_the_wire_is_what_the_module_says() -> None:
+def test_a_stream_in_the_documented_format_is_decoded() -> None:
     with Recording(stream_of(STATE)) as recording:
         assert same(recording.fetch(), STATE)
 
 
-def test_a_stream_that_ends_early_at_any_point() -> None:
+def test_a_stream_truncated_at_any_byte_raises_a_healing_error() -> None:
     stream = stream_of(STATE)
     with Recording() as recording:
         for length in range(len(stream)):
@@ -661,13 +672,18 @@ def test_a_stream_that_ends_early_at_any_point() -> None:
 
 
 @given(data=st.data())
-def test_a_damaged_stream_is_a_healing_error_or_another_state(data: st.DataObject) -> None:
+def test_a_damaged_stream_gives_plain_data_or_an_error_that_names_the_server(data: st.DataObject) -> None:
     stream = bytearray(stream_of(STATE))
     skeleton_end = len(stream) - sum(len(bits(tensor)) for tensor in pack(STATE)[1])
     for position in data.draw(st.lists(st.integers(0, skeleton_end - 1), min_size=1, max_size=5)):
         stream[position] = data.draw(st.integers(0, 255))
-    with Recording(bytes(stream)) as recording, contextlib.suppress(HealingError):
-        recording.fetch()
+    with Recording(bytes(stream)) as recording:
+        try:
+            arrived = recording.fetch()
+        except HealingError as error:
+            assert recording.address in str(error)
+        else:
+            assert same(sent(arrived), arrived), "it holds only values that can be sent"
 
 
 @given(content=st.binary(max_size=200))
@@ -720,12 +736,12 @@ def header(value: object) -> bytes:
         (header([state_format.TENSOR, "bool", 3]) + b"\x00\x01\x02", "a tensor of booleans has other values"),
     ],
 )
-def test_what_is_wrong_with_a_stream_is_said(content: bytes, sentence: str) -> None:
+def test_the_error_for_an_invalid_stream_names_the_defect(content: bytes, sentence: str) -> None:
     with Recording(content) as recording, pytest.raises(HealingError, match=f"{recording.address}: .*{sentence}"):
         recording.fetch()
 
 
-def test_too_many_levels_are_refused() -> None:
+def test_a_state_nested_too_deeply_is_refused() -> None:
     deep: list[object] = []
     for _ in range(300):
         deep = [state_format.LIST, deep]
@@ -736,7 +752,7 @@ def test_too_many_levels_are_refused() -> None:
 @pytest.mark.parametrize(
     "content", [b"", header([state_format.TENSOR, "uint8", 100]) + bytes(50)], ids=["silent", "stuck"]
 )
-def test_a_server_that_hangs_is_given_up_on_in_time(content: bytes) -> None:
+def test_a_fetch_from_a_hanging_server_times_out(content: bytes) -> None:
     with Recording(content, stays=True) as recording:
         started = time.monotonic()
         with pytest.raises(HealingError, match=f"from {recording.address}: it took longer than 0.2 s"):
@@ -744,13 +760,13 @@ def test_a_server_that_hangs_is_given_up_on_in_time(content: bytes) -> None:
         assert 0.2 <= time.monotonic() - started < 10
 
 
-def test_a_server_that_hangs_is_left_when_it_is_known_to_be_lost() -> None:
+def test_a_fetch_from_a_hanging_server_ends_once_its_process_is_reported_lost() -> None:
     known = iter([False, True])
     with Recording(stays=True) as recording, pytest.raises(HealingError, match="its process was lost meanwhile"):
         fetch_state(recording.address, quorum_id=1, step=1, timeout=PATIENCE, gone=lambda: next(known))
 
 
-def test_a_fetch_that_nobody_listens_to() -> None:
+def test_a_fetch_from_a_closed_port_says_that_nothing_listens_there() -> None:
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{reserved.getsockname()[1]}"
@@ -761,7 +777,7 @@ def test_a_fetch_that_nobody_listens_to() -> None:
 @pytest.mark.parametrize(
     "address", ["", "localhost", ":80", "localhost:", "localhost:x", "localhost:-1", "a:99999", f"{'a' * 70}:80"]
 )
-def test_an_address_that_is_none(address: str) -> None:
+def test_a_malformed_address_is_refused(address: str) -> None:
     with pytest.raises(HealingError, match="it is not HOST:PORT"):
         fetch_state(address, quorum_id=2, step=5, timeout=PATIENCE)
 
@@ -769,7 +785,7 @@ def test_an_address_that_is_none(address: str) -> None:
 @pytest.mark.parametrize(
     ("quorum_id", "step", "timeout"), [(-1, 0, 1.0), (0, -1, 1.0), (2**63, 0, 1.0), (0, 0, 0.0), (0, 0, math.nan)]
 )
-def test_arguments_out_of_range(quorum_id: int, step: int, timeout: float, server: StateServer) -> None:
+def test_arguments_out_of_range_are_refused(quorum_id: int, step: int, timeout: float, server: StateServer) -> None:
     with pytest.raises(ValueError, match="must be"):
         fetch(server, quorum_id, step, timeout)
     if timeout == 1.0:
@@ -777,7 +793,7 @@ def test_arguments_out_of_range(quorum_id: int, step: int, timeout: float, serve
             server.offer(quorum_id, step, lambda: None)
 
 
-def test_ipv6() -> None:
+def test_a_state_can_be_fetched_over_ipv6() -> None:
     try:
         server = StateServer("::1")
     except OSError:

@@ -83,17 +83,23 @@ class Bench:
             self.tick(until)
 
     def asked(self, kind: type[T]) -> list[T]:
-        return [one.message for one in self.said if isinstance(one, ToLighthouse) and isinstance(one.message, kind)]
+        return [
+            effect.message
+            for effect in self.said
+            if isinstance(effect, ToLighthouse) and isinstance(effect.message, kind)
+        ]
 
     def told(self, kind: type[T]) -> list[T]:
-        return [one.message for one in self.said if isinstance(one, ToRank) and isinstance(one.message, kind)]
+        return [
+            effect.message for effect in self.said if isinstance(effect, ToRank) and isinstance(effect.message, kind)
+        ]
 
     def answer(self, request: int) -> None:
         replica = Replica("a", "i", ME.address, ME.store_address, 3, 2)
         self.hear(ReplicaQuorum("job", [Recipient("a", "i", request)], 7, [replica]))
 
 
-def test_the_lighthouse_is_asked_once_all_ranks_did() -> None:
+def test_the_manager_joins_the_lighthouse_once_all_its_ranks_have_joined() -> None:
     bench = Bench()
     bench.join(0, commit_failures=1)
     assert bench.said == []
@@ -101,7 +107,7 @@ def test_the_lighthouse_is_asked_once_all_ranks_did() -> None:
     (request,) = bench.asked(ReplicaJoin)
     assert (request.replica.step, request.replica.commit_failures, request.replica.world_size) == (3, 1, 2)
     bench.answer(request.request)
-    assert [one.quorum_id for one in bench.told(RankQuorum)] == [7, 7]
+    assert [quorum.quorum_id for quorum in bench.told(RankQuorum)] == [7, 7]
     bench.join(0)
     assert len(bench.told(RankQuorum)) == 1, "the answer was lost: the same request gets it again"
     bench.join(0, 2)
@@ -121,7 +127,7 @@ def test_ranks_that_contradict_each_other_are_refused(name: str, value: int) -> 
     assert "world size is 2" in bench.told(Refused)[0].reason
 
 
-def test_a_reset_is_asked_for_again_in_the_same_call_and_what_is_old_is_passed_over() -> None:
+def test_a_quorum_reset_repeats_the_join_and_stale_messages_are_ignored() -> None:
     bench = Bench()
     bench.join(0)
     bench.join(1)
@@ -178,7 +184,7 @@ def test_beats_and_unanswered_requests_are_repeated() -> None:
     bench.join(0)
     bench.join(1)
     bench.tick(0.05 + RESEND_INTERVAL)
-    assert [one.request for one in bench.asked(ReplicaJoin)] == [1]
+    assert [join.request for join in bench.asked(ReplicaJoin)] == [1]
     assert bench.core.wake_at() <= bench.now + ME.heartbeat_interval
 
 
@@ -189,20 +195,20 @@ def test_a_caller_that_gives_up_is_withdrawn(heard: bool) -> None:
     bench.join(1, timeout=1.0)
     bench.hear(BeatAnswer(1, 1, known=True))
     bench.tick(1.0)
-    assert [one.request for one in bench.asked(ReplicaWithdraw)] == [1]
+    assert [withdrawal.request for withdrawal in bench.asked(ReplicaWithdraw)] == [1]
     assert bench.told(Refused) == [], "its answer may be on its way"
     if heard:
         bench.hear(Acknowledged(1))
     else:
         bench.tick(1.0 + WITHDRAW_PATIENCE)
-    assert {one.code for one in bench.told(Refused)} == {"TIMEOUT"}
+    assert {refusal.code for refusal in bench.told(Refused)} == {"TIMEOUT"}
     bench.join(0)
-    assert {one.code for one in bench.told(Refused)} == {"TIMEOUT"}, (
+    assert {refusal.code for refusal in bench.told(Refused)} == {"TIMEOUT"}, (
         "a repetition of what was refused is no new request"
     )
 
 
-def test_an_answer_that_crosses_the_withdrawal_counts() -> None:
+def test_a_quorum_that_arrives_during_a_withdrawal_is_accepted() -> None:
     bench = Bench()
     bench.join(0, timeout=1.0)
     bench.join(1, timeout=1.0)
@@ -211,7 +217,7 @@ def test_an_answer_that_crosses_the_withdrawal_counts() -> None:
     assert len(bench.told(RankQuorum)) == 2
 
 
-def test_the_step_of_the_rank_that_is_behind_is_that_of_the_group() -> None:
+def test_the_group_reports_the_lowest_step_of_its_ranks() -> None:
     bench = Bench()
     bench.join(0, step=3)
     bench.join(1, step=4)
@@ -219,7 +225,9 @@ def test_the_step_of_the_rank_that_is_behind_is_that_of_the_group() -> None:
 
 
 @pytest.mark.parametrize(("others", "expected"), [({}, 7), ({"committed_in": 8}, 0), ({"step": 4}, 0)])
-def test_ranks_with_states_of_their_own_have_none_that_another_group_has(others: dict[str, int], expected: int) -> None:
+def test_a_group_whose_ranks_have_different_states_reports_no_commit_quorum(
+    others: dict[str, int], expected: int
+) -> None:
     bench = Bench()
     bench.join(0, committed_in=7)
     bench.join(1, **{"committed_in": 7} | others)
@@ -250,11 +258,11 @@ def test_a_lighthouse_that_answers_nothing_is_reconnected_to_and_then_named() ->
     assert Reconnect() in bench.said
     bench.run(LIGHTHOUSE_PATIENCE + 0.1)
     refusals = bench.told(Refused)
-    assert {one.code for one in refusals} == {"UNREACHABLE"}
+    assert {refusal.code for refusal in refusals} == {"UNREACHABLE"}
     assert "tcp://head:1 has not answered" in refusals[0].reason
 
 
-def test_a_caller_whose_time_is_over_is_told_of_a_lighthouse_that_answers_nothing() -> None:
+def test_a_join_that_times_out_names_the_silent_lighthouse() -> None:
     bench = Bench()
     bench.join(0, timeout=5.0)
     bench.join(1, timeout=5.0)
@@ -262,7 +270,7 @@ def test_a_caller_whose_time_is_over_is_told_of_a_lighthouse_that_answers_nothin
     assert "tcp://head:1 has not answered for 6.0 s" in bench.told(Refused)[0].reason
 
 
-def test_its_own_pause_is_not_the_silence_of_the_lighthouse() -> None:
+def test_a_pause_of_the_manager_does_not_count_as_silence_of_the_lighthouse() -> None:
     bench = Bench()
     bench.join(0, timeout=60.0)
     bench.join(1, timeout=60.0)
@@ -288,7 +296,7 @@ def test_all_votes_decide_and_each_gets_its_own_answer() -> None:
     assert bench.told(CommitDecision) == [CommitDecision(9, True)], "its answer was lost"
     bench.vote(0, step=4, request=2)
     bench.vote(1, False, step=4, request=10)
-    assert [one.commit for one in bench.told(CommitDecision)] == [False, False]
+    assert [decision.commit for decision in bench.told(CommitDecision)] == [False, False]
 
 
 def test_a_vote_that_comes_too_late_does_not_count() -> None:
@@ -298,10 +306,10 @@ def test_a_vote_that_comes_too_late_does_not_count() -> None:
     bench.vote(1, False, request=1)
     assert "came too late" in bench.told(Refused)[0].reason
     bench.vote(1, quorum_id=8, request=2)
-    assert [one.commit for one in bench.told(CommitDecision)] == [True, True]
+    assert [decision.commit for decision in bench.told(CommitDecision)] == [True, True]
 
 
-def test_where_a_rank_offers_its_state() -> None:
+def test_the_state_address_of_a_rank_is_known_once_it_has_joined() -> None:
     bench = Bench()
     bench.said = bench.core.from_rank(0.0, b"x", StateAddressRequest(1, 1))
     assert bench.told(Refused)

@@ -1,4 +1,4 @@
-"""Replica groups that did the same step without each other: whose state goes on?"""
+"""Which state is kept when replica groups did the same step in different quorums."""
 
 from __future__ import annotations
 
@@ -14,15 +14,18 @@ def replica(name: str, step: int, committed_in: int) -> Replica:
 
 
 def plans_of(quorum: list[Replica], group_rank: int = 0) -> list[Plan]:
-    return [compute_plan(9, quorum, replica_id=one.replica_id, group_rank=group_rank, init_sync=True) for one in quorum]
+    return [
+        compute_plan(9, quorum, replica_id=member.replica_id, group_rank=group_rank, init_sync=True)
+        for member in quorum
+    ]
 
 
-def test_who_did_the_step_in_an_earlier_quorum_heals() -> None:
+def test_a_replica_that_did_the_step_in_an_earlier_quorum_heals() -> None:
     quorum = [replica("a", 2, 1), replica("b", 2, 3), replica("c", 1, 4), replica("d", 2, 3)]
     plans = plans_of(quorum)
     assert [plan.recover_src_replica_rank for plan in plans] == [1, None, 3, None]
     assert [plan.store_address for plan in plans] == ["b:2"] * 4
-    assert [participation(one, use_async_quorum=True, mode="DYNAMIC", min_replica_size=1) for one in plans] == [
+    assert [participation(plan, use_async_quorum=True, mode="DYNAMIC", min_replica_size=1) for plan in plans] == [
         (None, 2),
         (0, 2),
         (None, 2),
@@ -34,14 +37,14 @@ def test_who_did_the_step_in_an_earlier_quorum_heals() -> None:
     states=st.lists(st.tuples(st.integers(0, 2), st.integers(0, 2)), min_size=1, max_size=7),
     group_rank=st.integers(0, 9),
 )
-def test_after_a_quorum_all_have_one_state(states: list[tuple[int, int]], group_rank: int) -> None:
+def test_after_healing_all_replicas_have_the_newest_state(states: list[tuple[int, int]], group_rank: int) -> None:
     quorum = [replica(f"r{number}", *state) for number, state in enumerate(states)]
     sources = [plan.recover_src_replica_rank for plan in plans_of(quorum, group_rank)]
     healed = {states[own if source is None else source] for own, source in enumerate(sources)}
     assert healed == {max(states)}
 
 
-def test_who_commits_without_the_latest_state_has_one_of_its_own() -> None:
+def test_a_commit_without_the_newest_state_is_not_attributed_to_the_quorum() -> None:
     """It was told not to heal. Were it known by the quorum, it would pass for who failed the step after in that."""
     quorum = [replica("a", 6, 9), replica("b", 5, 8)]
     assert next_commit(9, quorum, step=6, committed_in=9) == 9

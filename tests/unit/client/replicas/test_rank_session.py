@@ -10,7 +10,7 @@ from seamark.replicas import rank
 from seamark.replicas.rank import QuorumTimeout, RankSession
 
 
-def test_who_is_not_answered_looks_for_the_manager_to_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unanswered_rank_keeps_looking_for_its_manager_until_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rank, "FIRST_LOOK", 0.01)
     monkeypatch.setattr(rank, "LONGEST_LOOK", 0.02)
     monkeypatch.setattr(rank, "ANSWER_MARGIN", 0.0)

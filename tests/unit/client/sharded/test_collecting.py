@@ -16,19 +16,19 @@ from seamark.protocol.messages import CheckpointShard, CompleteShard, Message
 from seamark.sharded.leases import MAX_LEASES, most_at_once
 from seamark.sharded.result_files import Record, ResultsError, records
 from seamark.sharding import ShardError
-from support.shard_socket import INCARNATION, Door
+from support.shard_socket import INCARNATION, ShardServer
 
 
-def heard(door: Door, kind: type[Message]) -> list[Any]:
+def heard(shard_server: ShardServer, kind: type[Message]) -> list[Any]:
     """The messages of a kind that the coordinator has had."""
-    return [one for one in door.heard if isinstance(one, kind)]
+    return [message for message in shard_server.heard if isinstance(message, kind)]
 
 
 def named(indices: Sequence[int]) -> list[str]:
     return [f"sample {index}" for index in indices]
 
 
-def test_results_are_by_sample_and_in_their_order(door: Door, tmp_path: Path) -> None:
+def test_results_are_by_sample_and_in_their_order(shard_server: ShardServer, tmp_path: Path) -> None:
     for batch in seamark.batches("set", size=300, batch_size=2, out=tmp_path / "out"):
         batch.save(named(batch.indices))
     results = seamark.results(tmp_path / "out")
@@ -37,10 +37,12 @@ def test_results_are_by_sample_and_in_their_order(door: Door, tmp_path: Path) ->
     assert pickle.loads(pickle.dumps(results))[299] == "sample 299", "as a DataLoader's worker has it"
     with pytest.raises(KeyError):
         results[300]
-    assert len(heard(door, CompleteShard)) < 20, "150 shards are done, and few messages say so"
+    assert len(heard(shard_server, CompleteShard)) < 20, "150 shards are done, and few messages say so"
 
 
-def test_results_of_an_earlier_run_are_not_taken_for_those_of_one_that_has_begun(door: Door, tmp_path: Path) -> None:
+def test_results_of_an_earlier_run_are_not_returned_once_a_new_run_has_begun(
+    shard_server: ShardServer, tmp_path: Path
+) -> None:
     for run in ("first", "second"):
         batches = seamark.batches("set", size=4, batch_size=2, out=tmp_path / "out")
         next(batches).save([run] * 2)
@@ -49,10 +51,12 @@ def test_results_of_an_earlier_run_are_not_taken_for_those_of_one_that_has_begun
         for batch in batches:
             batch.save([run] * 2)
         assert list(seamark.results(tmp_path / "out").values()) == [run] * 4
-        door.begin_anew()
+        shard_server.begin_anew()
 
 
-def test_a_run_that_goes_on_needs_the_directory_of_the_one_before(door: Door, tmp_path: Path, monkeypatch: Any) -> None:
+def test_a_resumed_run_needs_the_result_directory_of_the_earlier_run(
+    shard_server: ShardServer, tmp_path: Path, monkeypatch: Any
+) -> None:
     monkeypatch.setattr("seamark.sharded.leases.SETTLE_INTERVAL", 0.0)
     for batch in seamark.batches("set", size=4, batch_size=2, out=tmp_path / "out"):
         batch.save([1, 2])
@@ -65,37 +69,41 @@ def test_a_run_that_goes_on_needs_the_directory_of_the_one_before(door: Door, tm
     assert not list(seamark.batches("set", size=4, batch_size=2, out=tmp_path / "other")), "nothing is left to do"
 
 
-def test_a_data_set_without_samples_has_no_results(door: Door, tmp_path: Path) -> None:
+def test_a_data_set_without_samples_has_no_results(shard_server: ShardServer, tmp_path: Path) -> None:
     assert not list(seamark.batches("set", size=0, batch_size=2, out=tmp_path / "out"))
     assert dict(seamark.results(tmp_path / "out")) == {}
 
 
-def test_a_coordinator_of_the_first_release_is_told_one_by_one(door: Door, tmp_path: Path) -> None:
-    door.be_of_the_first_release()
+def test_a_coordinator_of_the_first_release_gets_one_completion_per_message(
+    shard_server: ShardServer, tmp_path: Path
+) -> None:
+    shard_server.be_of_the_first_release()
     for batch in seamark.batches("set", size=30, batch_size=2, out=tmp_path / "out"):
         batch.save(named(batch.indices))
     assert list(seamark.results(tmp_path / "out").values()) == named(range(30))
-    assert not any(message.others or message.most > 1 for message in heard(door, CompleteShard))
+    assert not any(message.others or message.most > 1 for message in heard(shard_server, CompleteShard))
 
 
-def test_what_a_lost_process_has_saved_is_not_done_again(door: Door, tmp_path: Path, monkeypatch: Any) -> None:
+def test_batches_that_a_lost_process_has_saved_are_not_repeated(
+    shard_server: ShardServer, tmp_path: Path, monkeypatch: Any
+) -> None:
     monkeypatch.setattr("seamark.sharded.leases.SETTLE_INTERVAL", 0.0)
     given = {"size": 10, "batch_size": 2, "shard_size": 10, "out": tmp_path / "out"}
     for batch in seamark.batches("set", **given):
         batch.save(["before"] * 2)
         if batch.index == 1:
-            door.shards.lost(0.0, [INCARNATION], None)
+            shard_server.shards.lost(0.0, [INCARNATION], None)
             break
     seen = []
     for batch in seamark.batches("set", **given):
         seen.append(batch.index)
         batch.save(["after"] * 2)
     assert seen == [2, 3, 4]
-    assert len(heard(door, CheckpointShard)) >= 2
+    assert len(heard(shard_server, CheckpointShard)) >= 2
     assert list(seamark.results(tmp_path / "out").values()) == ["before"] * 4 + ["after"] * 6
 
 
-def test_a_bad_batch_is_left_out_and_named(door: Door, tmp_path: Path) -> None:
+def test_a_bad_batch_is_left_out_and_named(shard_server: ShardServer, tmp_path: Path) -> None:
     for batch in seamark.batches("set", size=10, batch_size=2, shard_size=10, out=tmp_path / "out"):
         if 9 in batch.indices:
             batch.fail("no text", kind="poison_input")
@@ -106,18 +114,20 @@ def test_a_bad_batch_is_left_out_and_named(door: Door, tmp_path: Path) -> None:
     assert results[7].tolist() == [1.0] * 3
 
 
-def test_an_exception_is_reported_with_the_batch_and_a_loop_that_is_left_gives_back(door: Door, tmp_path: Path) -> None:
+def test_an_exception_is_reported_with_its_batch_and_a_break_releases_the_shard(
+    shard_server: ShardServer, tmp_path: Path
+) -> None:
     given = {"size": 10, "batch_size": 2, "out": tmp_path / "out"}
     with pytest.raises(MemoryError) as caught:
         for batch in seamark.batches("set", **given):
             raise MemoryError(str(batch.index))
     sharding.report_exception(caught.value)
-    (report,) = door.wait_reports(1)
+    (report,) = shard_server.wait_reports(1)
     assert (report.kind, report.batch, report.lease_id) == ("oom", 0, batch.shard.lease_id)
     for batch in seamark.batches("set", **given):
         batch.save([0, 0])
         break
-    assert door.shards.status()[0].leased == 0
+    assert shard_server.shards.status()[0].leased == 0
 
 
 @pytest.mark.parametrize(
@@ -128,8 +138,8 @@ def test_an_exception_is_reported_with_the_batch_and_a_loop_that_is_left_gives_b
         ([object(), 1], TypeError, "a result can't be of type object"),
     ],
 )
-def test_results_that_can_t_be_are_refused(
-    door: Door, tmp_path: Path, results: object, error: type[Exception], why: str
+def test_invalid_results_and_a_second_save_are_refused(
+    shard_server: ShardServer, tmp_path: Path, results: object, error: type[Exception], why: str
 ) -> None:
     batch = next(iter(seamark.batches("set", size=4, batch_size=2, out=tmp_path / "out")))
     with pytest.raises(error, match=why):
@@ -139,13 +149,15 @@ def test_results_that_can_t_be_are_refused(
         batch.save([1, 2])
 
 
-def test_a_batch_of_which_nothing_was_said_is_an_error(door: Door, tmp_path: Path) -> None:
+def test_a_batch_that_is_neither_saved_nor_failed_is_an_error(shard_server: ShardServer, tmp_path: Path) -> None:
     with pytest.raises(ShardError, match="batch 0: the loop called neither save\\(\\) nor fail\\(\\)"):
         for _ in seamark.batches("set", size=4, batch_size=2, out=tmp_path / "out"):
             pass
 
 
-def test_the_last_record_of_a_shard_accounts_for_what_is_left_out_behind_it(door: Door, tmp_path: Path) -> None:
+def test_the_last_record_of_a_shard_covers_the_skipped_samples_at_its_end(
+    shard_server: ShardServer, tmp_path: Path
+) -> None:
     for batch in seamark.batches("set", size=4, batch_size=2, shard_size=4, out=tmp_path / "out"):
         batch.save([1, 2]) if batch.index == 0 else batch.fail("no text", kind="poison_input")
     last = max(record for record, _ in records(tmp_path / "out"))
@@ -155,5 +167,7 @@ def test_the_last_record_of_a_shard_accounts_for_what_is_left_out_behind_it(door
 @pytest.mark.parametrize(
     ("before", "elapsed", "most"), [(1, 0.01, 2), (400, 0.01, MAX_LEASES), (40, 0.15, 40), (40, 0.8, 10), (1, 60.0, 1)]
 )
-def test_a_process_leases_what_it_does_within_the_interval(before: int, elapsed: float, most: int) -> None:
+def test_the_number_of_shards_leased_at_once_follows_the_speed_of_the_process(
+    before: int, elapsed: float, most: int
+) -> None:
     assert most_at_once(before, elapsed) == most

@@ -1,4 +1,4 @@
-"""What tells the inputs of a data set from others."""
+"""The digest that identifies the inputs of a data set."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_copies_that_kept_their_times_are_the_same_inputs(files: list[Path], tmp
     assert digest_of(files).startswith("2 files (")
 
 
-def test_order_names_sizes_and_times_count(files: list[Path]) -> None:
+def test_the_digest_depends_on_the_order_names_sizes_and_times_of_the_files(files: list[Path]) -> None:
     found = [digest_of(files), digest_of(files[::-1]), digest_of(files[:1]), digest_of([])]
     os.utime(files[0], (1_002.0, 1_002.0))
     assert digest_of(files) == found[0], "a process looks once"
@@ -43,13 +43,13 @@ def test_order_names_sizes_and_times_count(files: list[Path]) -> None:
     assert len(set(found)) == len(found)
 
 
-def test_a_text_is_told_as_it_is_and_a_long_one_by_its_digest() -> None:
+def test_a_short_text_is_kept_and_a_long_one_is_hashed() -> None:
     assert digest_of("v1") == "v1"
     assert digest_of("") == ""
     assert len(digest_of("x" * 201)) == 64
 
 
-def test_what_is_no_file_is_named(tmp_path: Path) -> None:
+def test_a_missing_file_or_a_single_path_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"inputs: .*missing: No such file or directory: give files, or a text"):
         digest_of([tmp_path / "missing"])
     with pytest.raises(ValueError, match="is a path: give a list of files"):

@@ -1,4 +1,4 @@
-"""Which results are taken of those that processes have left, and how they are kept."""
+"""Which of the result files that processes have left are used, and how they are stored."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_each_part_of_a_shard_that_is_done_is_taken_once(
         ([(3, 1, 4, 4, 10, 10)], "no results of the 4 samples from 0 on, which were done under lease 1"),
     ],
 )
-def test_what_is_missing_is_never_taken_for_left_out(found: list[tuple[int, ...]], why: str) -> None:
+def test_missing_results_raise_instead_of_counting_as_skipped(found: list[tuple[int, ...]], why: str) -> None:
     with pytest.raises(ResultsError, match=why):
         spans([3, 0], *found)
 
@@ -72,7 +72,7 @@ def test_results_come_back_as_they_were(tmp_path: Path) -> None:
         torn.write(b"SMR1 and the power was gone")
     read = [Reader().read(place) for _, place in records(tmp_path)]
     assert read[0][:-1] == kept
-    assert [one.tolist() for one in (read[0][-1], read[1])] == [array.tolist()] * 2
+    assert [result.tolist() for result in (read[0][-1], read[1])] == [array.tolist()] * 2
     assert read[1].dtype == np.float32
     with pytest.raises(TypeError, match="a result can't be of type object: give text, bytes, numbers, arrays"):
         ResultFile(tmp_path).append(Record(1, 0, 0, 0, 1, 1), [object()])
@@ -106,7 +106,7 @@ def test_a_directory_belongs_to_one_data_set(tmp_path: Path) -> None:
         seamark.results(tmp_path / "notes")
 
 
-def test_a_file_is_whole_or_keeps_its_content(tmp_path: Path) -> None:
+def test_a_write_replaces_a_file_only_if_allowed_and_leaves_no_temporary_file(tmp_path: Path) -> None:
     write(tmp_path / "a", b"first")
     with pytest.raises(FileExistsError):
         write(tmp_path / "a", b"second", replace=False)

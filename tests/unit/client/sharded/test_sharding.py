@@ -17,7 +17,7 @@ from seamark.environment import WorkerEnvironment
 from seamark.notices import tell_user
 from seamark.protocol.messages import CompleteShard, Dataset, LeaseShard, ShardLease
 from seamark.sharding import Line, Shard, ShardError
-from support.shard_socket import INCARNATION, Door
+from support.shard_socket import INCARNATION, ShardServer
 
 
 def shard(spec: Dataset, **lease: object) -> Shard:
@@ -28,8 +28,8 @@ def shard(spec: Dataset, **lease: object) -> Shard:
 # --- what a shard is -------------------------------------------------------------------------------------------
 
 
-def spans(one: Shard, size: int) -> list[tuple[int, int, int, bool]]:
-    return [(batch.index, batch.start, batch.stop, batch.last) for batch in one.batches(size)]
+def spans(leased: Shard, size: int) -> list[tuple[int, int, int, bool]]:
+    return [(batch.index, batch.start, batch.stop, batch.last) for batch in leased.batches(size)]
 
 
 def test_batches_are_those_of_the_shard_and_the_last_may_be_smaller() -> None:
@@ -45,7 +45,7 @@ def test_batches_begin_behind_the_checkpoint_and_leave_out_what_is_quarantined()
     assert spans(shard(spec, progress=5), 4) == []
 
 
-def test_with_a_smaller_batch_size_the_numbers_of_batches_mean_the_same() -> None:
+def test_batch_numbers_stay_the_same_when_the_batch_size_is_scaled_down() -> None:
     spec = Dataset("set", 10, 10)
     assert spans(shard(spec, batch_size_scale=0.5), 4) == [
         (0, 0, 2, False),
@@ -57,7 +57,7 @@ def test_with_a_smaller_batch_size_the_numbers_of_batches_mean_the_same() -> Non
     assert [stop - start for _, start, stop, _ in spans(shard(spec, batch_size_scale=0.001), 4)] == [1] * 10
 
 
-def test_a_batch_size_that_can_t_be_is_refused() -> None:
+def test_an_invalid_batch_size_is_refused() -> None:
     with pytest.raises(ValueError, match="batch_size must be 1 or more, not 0"):
         list(shard(Dataset("set", 4, 4)).batches(0))
 
@@ -65,7 +65,9 @@ def test_a_batch_size_that_can_t_be_is_refused() -> None:
 def test_samples_are_in_their_order_or_shuffled_anew_each_epoch() -> None:
     assert shard(Dataset("set", 27, 10), shard=2).indices.tolist() == list(range(20, 27))
     spec = Dataset("set", 27, 10, 5, 2)
-    epochs = [np.concatenate([shard(spec, shard=3 * epoch + one).indices for one in range(3)]) for epoch in (0, 1)]
+    epochs = [
+        np.concatenate([shard(spec, shard=3 * epoch + number).indices for number in range(3)]) for epoch in (0, 1)
+    ]
     assert [sorted(order.tolist()) for order in epochs] == [list(range(27))] * 2
     assert epochs[0].tolist() != epochs[1].tolist()
     first = shard(spec, shard=4)
@@ -90,7 +92,7 @@ def test_samples_are_in_their_order_or_shuffled_anew_each_epoch() -> None:
         ({"name": "x" * 101}, "the name of a data set has 1 to 100 bytes, this one has 101"),
     ],
 )
-def test_arguments_that_can_t_be_are_refused_by_name(changes: dict[str, object], why: str) -> None:
+def test_invalid_arguments_are_refused_by_name(changes: dict[str, object], why: str) -> None:
     given = {"name": "set", "size": 4, "shard_size": 2} | changes
     for function in (seamark.shards, lambda *name, **more: seamark.ShardDataset(*name, batch_size=1, **more)):
         with pytest.raises(ValueError, match=why):
@@ -98,7 +100,7 @@ def test_arguments_that_can_t_be_are_refused_by_name(changes: dict[str, object],
 
 
 @pytest.mark.parametrize("batch_size", [0, 1.5, True])
-def test_a_data_set_s_batch_size_that_can_t_be_is_refused(batch_size: object) -> None:
+def test_an_invalid_batch_size_of_a_shard_dataset_is_refused(batch_size: object) -> None:
     with pytest.raises(ValueError, match="batch_size must be a whole number of 1 or more, not "):
         seamark.ShardDataset("set", size=4, shard_size=2, batch_size=batch_size)  # type: ignore[arg-type]
 
@@ -109,13 +111,13 @@ def test_a_script_that_was_not_started_by_seamark_is_told_how(monkeypatch: pytes
         seamark.shards("set", size=4, shard_size=2)
 
 
-def test_a_rank_that_describes_the_data_set_otherwise_is_told_both(door: Door) -> None:
+def test_conflicting_descriptions_of_a_data_set_raise_an_error_that_shows_both(shard_server: ShardServer) -> None:
     seamark.shards("set", size=4, shard_size=2)
     with pytest.raises(ShardError, match="is size 4, shard_size 2, epochs 1 in this job already, and this rank asks"):
         seamark.shards("set", size=5, shard_size=2)
 
 
-def test_a_forked_child_is_told_to_open_its_own(tmp_path: Path) -> None:
+def test_a_forked_child_is_told_to_open_its_own_shards(tmp_path: Path) -> None:
     who = WorkerEnvironment(f"ipc://{tmp_path}/nobody", "job", "job/0", "i", 1, "n", 0, 1)
     line = Line(who, "i#set/0", "set")
     reading, writing = os.pipe()
@@ -146,110 +148,110 @@ def test_report_failure_needs_a_kind_and_an_open_data_set() -> None:
 # --- with a coordinator ------------------------------------------------------------------------------------------
 
 
-def test_all_shards_are_gone_through_and_known_afterwards(door: Door) -> None:
+def test_a_loop_visits_and_completes_all_shards_with_one_lease_request(shard_server: ShardServer) -> None:
     with seamark.shards("set", size=10, shard_size=4) as shards:
-        seen = [one.indices.tolist() for one in shards if one.complete("digest")]
+        seen = [leased.indices.tolist() for leased in shards if leased.complete("digest")]
     assert seen == [[0, 1, 2, 3], [4, 5, 6, 7], [8, 9]]
-    assert door.shards.complete
-    assert len(door.leases()) == 1, "the answer to a completion brings the next"
+    assert shard_server.shards.complete
+    assert len(shard_server.leases()) == 1, "the answer to a completion brings the next"
 
 
-def test_a_digest_that_is_too_long_is_refused_before_anything_is_said(door: Door) -> None:
+def test_a_digest_that_is_too_long_is_refused_before_it_is_sent(shard_server: ShardServer) -> None:
     with seamark.shards("set", size=1, shard_size=1) as shards:
-        one = next(shards)
+        leased = next(shards)
         with pytest.raises(ValueError, match="digest may have 200 characters at most"):
-            one.complete("x" * 201)
-        assert one.open
-        assert one.complete("x" * 200)
-    assert door.shards.complete
+            leased.complete("x" * 201)
+        assert leased.open
+        assert leased.complete("x" * 200)
+    assert shard_server.shards.complete
 
 
-def test_shards_of_which_nobody_waits_for_the_end_are_written_down_together(door: Door) -> None:
+def test_shards_completed_without_waiting_are_reported_in_batches(shard_server: ShardServer) -> None:
     with seamark.shards("set", size=300, shard_size=1) as shards:
-        for one in shards:
-            assert one.complete(f"digest {one.number}", wait=False)
+        for leased in shards:
+            assert leased.complete(f"digest {leased.number}", wait=False)
         assert [entry.shard for entry in shards.results()] == list(range(300))
-    assert len(door.leases()) == 1
-    assert len([one for one in door.heard if isinstance(one, CompleteShard)]) < 30
+    assert len(shard_server.leases()) == 1
+    assert len([message for message in shard_server.heard if isinstance(message, CompleteShard)]) < 30
     with seamark.shards("left", size=300, shard_size=1) as shards:
-        for one in shards:
-            one.complete(wait=False)
-            if one.number == 20:
+        for leased in shards:
+            leased.complete(wait=False)
+            if leased.number == 20:
                 break
-    status = door.shards.status()[1]
+    status = shard_server.shards.status()[1]
     assert (status.done, status.leased) == (21, 0)
 
 
-def test_a_digest_that_is_too_long_is_refused_before_the_shard_waits_with_others(door: Door) -> None:
+def test_a_digest_that_is_too_long_is_refused_without_waiting_too(shard_server: ShardServer) -> None:
     with seamark.shards("set", size=1, shard_size=1) as shards:
-        one = next(shards)
+        leased = next(shards)
         with pytest.raises(ValueError, match="digest may have 200 characters at most"):
-            one.complete("x" * 201, wait=False)
-        assert one.open
+            leased.complete("x" * 201, wait=False)
+        assert leased.open
 
 
-def test_a_loop_that_is_left_gives_back_its_shard(door: Door) -> None:
+def test_a_loop_that_is_left_gives_back_its_shard(shard_server: ShardServer) -> None:
     with seamark.shards("set", size=10, shard_size=4) as shards:
         next(shards)
-        assert door.shards.status()[0].leased == 1
-    assert door.shards.status()[0].leased == 0
+        assert shard_server.shards.status()[0].leased == 1
+    assert shard_server.shards.status()[0].leased == 0
 
 
-def test_where_the_host_goes_away_the_process_ends_with_143(door: Door) -> None:
+def test_a_drain_ends_the_process_with_exit_code_143(shard_server: ShardServer) -> None:
     shards = seamark.shards("set", size=10, shard_size=4)
-    door.hold = "drain"
+    shard_server.hold = "drain"
     with pytest.raises(SystemExit) as ended:
         next(shards)
     assert ended.value.code == 143
 
 
-def test_who_has_no_patience_goes_on_waiting_with_the_same_request(door: Door) -> None:
+def test_a_wait_for_a_shard_that_timed_out_continues_with_the_same_request(shard_server: ShardServer) -> None:
     shards = seamark.shards("set", size=10, shard_size=4)
-    door.mute = True
+    shard_server.mute = True
     assert shards.ahead(0.01) is None
     assert shards.ahead(0.01) is None
-    door.mute = False
+    shard_server.mute = False
     first = second = None
     while first is None:
         first = shards.ahead(0.5)
-    assert len({request.request for request in door.leases()}) == 1
+    assert len({request.request for request in shard_server.leases()}) == 1
     while second is None:
         second = shards.ahead(0.5)
     assert (first.index, second.index) == (0, 1)
-    assert door.leases()[-1].after == first.lease_id
+    assert shard_server.leases()[-1].after == first.lease_id
 
 
-def test_who_has_the_name_next_numbers_its_requests_above(door: Door) -> None:
+def test_a_reopened_data_set_continues_the_request_numbers(shard_server: ShardServer) -> None:
     for _ in range(3):
         shards = seamark.shards("set", size=10, shard_size=4)
         assert next(shards).index == 0, "the same shard again, and no old answer"
-    numbers = [request.request for request in door.leases()]
+    numbers = [request.request for request in shard_server.leases()]
     assert sorted(set(numbers)) == numbers
 
 
-def test_an_exception_is_reported_with_the_shard_and_the_batch_in_hand(door: Door) -> None:
+def test_an_exception_is_reported_with_the_shard_and_the_batch_in_hand(shard_server: ShardServer) -> None:
     idle = seamark.shards("idle", size=10, shard_size=4)
-    one = next(seamark.shards("set", size=10, shard_size=4))
-    for batch in one.batches(2):
+    leased = next(seamark.shards("set", size=10, shard_size=4))
+    for batch in leased.batches(2):
         if batch.index == 1:
             break
     next(idle).complete()
     sharding.report_exception(MemoryError("8 GB"))
-    (last,) = door.wait_reports(1)
-    assert (last.kind, last.batch, last.lease_id) == ("oom", 1, one.lease_id)
+    (last,) = shard_server.wait_reports(1)
+    assert (last.kind, last.batch, last.lease_id) == ("oom", 1, leased.lease_id)
     assert last.text.endswith("MemoryError: 8 GB\n")
 
 
-def split(door: Door) -> seamark.sharding.Shard:
+def split(shard_server: ShardServer) -> seamark.sharding.Shard:
     """A shard of eight samples, of which a batch of eight was too many."""
     shards = seamark.shards("set", size=8, shard_size=8)
     next(shards).fail(MemoryError(), 0)
-    door.now += 60.0
+    shard_server.now += 60.0
     return next(shards)
 
 
-def test_a_checkpoint_of_a_part_counts_for_that_part_alone(door: Door) -> None:
-    first = next(split(door).batches(8))
+def test_a_checkpoint_of_a_partial_batch_covers_only_that_part(shard_server: ShardServer) -> None:
+    first = next(split(shard_server).batches(8))
     assert (first.start, first.stop, first.last) == (0, 4, False)
     assert first.shard.checkpoint(first.index)
     assert (first.shard.progress, first.shard.samples_done) == (0, 4)
@@ -258,16 +260,16 @@ def test_a_checkpoint_of_a_part_counts_for_that_part_alone(door: Door) -> None:
     assert [batch.indices.tolist() for batch in again.batches(8)] == [[4, 5, 6, 7]]
     assert again.checkpoint(first), "the batch says the same as its index, and an earlier one takes nothing back"
     assert again.fail(ValueError(), first.index)
-    assert door.shards.decisions[-1].batch == 0
+    assert shard_server.shards.decisions[-1].batch == 0
 
 
-def test_a_part_that_is_done_can_fail_by_its_batch(door: Door) -> None:
-    (first, _) = split(door).batches(8)
+def test_the_failure_of_a_partial_batch_is_recorded_under_its_batch_number(shard_server: ShardServer) -> None:
+    (first, _) = split(shard_server).batches(8)
     assert first.shard.fail(ValueError(), first)
-    assert door.shards.decisions[-1].batch == 0
+    assert shard_server.shards.decisions[-1].batch == 0
 
 
-def test_another_batch_size_at_the_next_attempt_leaves_nothing_out(door: Door) -> None:
+def test_another_batch_size_at_the_next_attempt_leaves_nothing_out(shard_server: ShardServer) -> None:
     first = next(seamark.shards("set", size=32, shard_size=32))
     for batch in first.batches(4):
         assert first.checkpoint(batch.index)
@@ -277,48 +279,52 @@ def test_another_batch_size_at_the_next_attempt_leaves_nothing_out(door: Door) -
     assert [batch.indices[0] for batch in again.batches(8)] == [12, 16, 24]
 
 
-def test_a_peer_of_the_first_release_is_sent_nothing_that_it_refuses(door: Door) -> None:
+def test_a_peer_of_the_first_release_is_sent_nothing_that_it_refuses(shard_server: ShardServer) -> None:
     """It knows whole batches alone: a batch that is done in part is done again."""
-    door.be_of_the_first_release()
-    one = split(door)
-    one.checkpoint(next(one.batches(8)).index)
-    assert {getattr(message, "samples", 0) for message in door.heard} == {0}
-    assert not any(getattr(message, "exact", False) for message in door.heard)
+    shard_server.be_of_the_first_release()
+    leased = split(shard_server)
+    leased.checkpoint(next(leased.batches(8)).index)
+    assert {getattr(message, "samples", 0) for message in shard_server.heard} == {0}
+    assert not any(getattr(message, "exact", False) for message in shard_server.heard)
     again = next(seamark.shards("set", size=8, shard_size=8))
     assert [batch.indices.tolist() for batch in again.batches(8)] == [[0, 1, 2, 3], [4, 5, 6, 7]]
 
 
-def test_the_loop_ends_with_the_lease(door: Door) -> None:
+def test_the_loop_ends_with_the_lease(shard_server: ShardServer) -> None:
     shards = seamark.shards("set", size=8, shard_size=8)
-    one = next(shards)
+    leased = next(shards)
     seen = []
-    for batch in one.batches(2):
+    for batch in leased.batches(2):
         seen.append(batch.index)
         if batch.index == 1:
-            door.shards.lost(0.0, [INCARNATION], None)
-        one.checkpoint(batch.index)
+            shard_server.shards.lost(0.0, [INCARNATION], None)
+        leased.checkpoint(batch.index)
     assert seen == [0, 1]
-    assert not one.complete()
+    assert not leased.complete()
     assert [batch.index for batch in next(shards).batches(2)] == [1, 2, 3], "behind the last that was taken"
 
 
-def test_who_completes_a_shard_in_the_middle_is_told_so(door: Door, caplog: pytest.LogCaptureFixture) -> None:
+def test_completing_a_shard_before_its_last_batch_warns_of_the_skipped_samples(
+    shard_server: ShardServer, caplog: pytest.LogCaptureFixture
+) -> None:
     tell_user.cache_clear()
-    for one in seamark.shards("set", size=16, shard_size=8):
-        for batch in one.batches(2):
-            if (one.number, batch.index) == (1, 2):
+    for leased in seamark.shards("set", size=16, shard_size=8):
+        for batch in leased.batches(2):
+            if (leased.number, batch.index) == (1, 2):
                 break
-        assert one.complete()
+        assert leased.complete()
     warning, note = caplog.messages
     assert "samples 8..16> is completed without its last 2 samples" in warning
     assert note.startswith("data set set: samples are left out")
 
 
-def test_who_forgets_to_complete_is_told_so(door: Door, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_loop_that_never_calls_complete_gets_a_warning_and_then_an_error(
+    shard_server: ShardServer, caplog: pytest.LogCaptureFixture
+) -> None:
     with pytest.raises(ShardError, match=r"samples 0\.\.4> is done: call complete\(\) after the loop"):
-        for one in seamark.shards("set", size=8, shard_size=4):
-            for batch in one.batches(2):
-                one.checkpoint(batch.index)
+        for leased in seamark.shards("set", size=8, shard_size=4):
+            for batch in leased.batches(2):
+                leased.checkpoint(batch.index)
     assert "comes again, because the loop called none of complete(), fail() and release() for it" in caplog.text
 
 
@@ -330,22 +336,22 @@ def whole(batches: Iterator[seamark.ShardBatch]) -> seamark.ShardBatch:
     return next(batch for batch in batches if batch)
 
 
-def test_a_batch_counts_when_the_trainer_says_so(door: Door) -> None:
+def test_a_batch_counts_as_done_only_after_done_is_called(shard_server: ShardServer) -> None:
     with seamark.ShardDataset("set", size=8, shard_size=4, batch_size=2) as dataset:
         batches = iter(dataset)
         first, second, third = whole(batches), whole(batches), whole(batches)
         assert (first.data.tolist(), second.data.tolist(), third.data.tolist()) == ([0, 1], [2, 3], [4, 5])
-        assert door.shards.status()[0].done == 0
+        assert shard_server.shards.status()[0].done == 0
         assert first.done()
         assert second.done("digest")
         assert second.done(), "once more, and no harm"
-        assert door.shards.status()[0].done == 1
+        assert shard_server.shards.status()[0].done == 1
     with pytest.raises(ShardError, match="no ShardDataset set is open in this process"):
         third.done()
-    assert door.shards.status()[0].leased == 0, "what was read and not trained on is given back"
+    assert shard_server.shards.status()[0].leased == 0, "what was read and not trained on is given back"
 
 
-def test_a_data_set_made_again_reads_again_what_was_not_done(door: Door) -> None:
+def test_a_data_set_made_again_reads_again_what_was_not_done(shard_server: ShardServer) -> None:
     given = {"size": 4, "shard_size": 4, "batch_size": 2}
     old = whole(iter(seamark.ShardDataset("set", **given)))
     assert old.done()
@@ -354,21 +360,21 @@ def test_a_data_set_made_again_reads_again_what_was_not_done(door: Door) -> None
     again = whole(iter(seamark.ShardDataset("set", **given)))
     assert not late.done(), "what was read before counts no longer"
     assert again.done()
-    assert door.shards.complete
+    assert shard_server.shards.complete
 
 
-def test_where_no_shard_is_ready_there_is_an_empty_batch(door: Door) -> None:
+def test_where_no_shard_is_ready_there_is_an_empty_batch(shard_server: ShardServer) -> None:
     with seamark.ShardDataset("set", size=4, shard_size=4, batch_size=4) as dataset:
         batches = iter(dataset)
         only, empty = whole(batches), next(batches)
         assert (bool(only), len(only), bool(empty), len(empty)) == (True, 4, False, 0)
         assert empty.done()
         assert only.done()
-        assert [one for one in batches if one] == []
+        assert [batch for batch in batches if batch] == []
 
 
 def test_a_batch_that_can_t_be_read_fails_its_shard_and_the_next_is_read(
-    door: Door, caplog: pytest.LogCaptureFixture
+    shard_server: ShardServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     def load(indices: np.ndarray[tuple[int], np.dtype[np.int64]]) -> list[int]:
         if 2 in indices:
@@ -382,21 +388,21 @@ def test_a_batch_that_can_t_be_read_fails_its_shard_and_the_next_is_read(
         assert (first.data, second.data) == ([0, 1], [4, 5])
         assert not first.done(), "its shard has failed meanwhile"
         assert second.fail("it can't be trained on", "poison_input")
-        assert [(one.shard, one.batch, one.kind) for one in door.shards.decisions] == [
+        assert [(decision.shard, decision.batch, decision.kind) for decision in shard_server.shards.decisions] == [
             (0, 1, "oom"),
             (1, 0, "poison_input"),
         ]
     assert "batch 1: MemoryError: 8 GB" in caplog.text
 
 
-def test_a_shard_of_which_nothing_is_left_is_complete(door: Door) -> None:
+def test_a_shard_whose_samples_are_all_skipped_is_complete(shard_server: ShardServer) -> None:
     next(seamark.shards("set", size=4, shard_size=4)).fail("bad", 0, "poison_input")
-    assert door.shards.status()[0].skipped == 1
+    assert shard_server.shards.status()[0].skipped == 1
     assert [batch for batch in seamark.ShardDataset("set", size=4, shard_size=4, batch_size=4) if batch] == []
-    assert door.shards.complete
+    assert shard_server.shards.complete
 
 
-def test_an_exception_within_a_batch_is_that_batch_s(door: Door) -> None:
+def test_an_exception_inside_a_batch_is_reported_with_that_batch(shard_server: ShardServer) -> None:
     batches = iter(seamark.ShardDataset("set", size=8, shard_size=4, batch_size=2))
     whole(batches).done()
     batch = whole(batches)
@@ -404,18 +410,20 @@ def test_an_exception_within_a_batch_is_that_batch_s(door: Door) -> None:
         raise MemoryError
     sharding.report_exception(MemoryError())
     # The reader's consumer is in this process, too, and says nothing.
-    assert [(one.batch, one.lease_id) for one in door.wait_reports(1)] == [(1, batch.lease.lease_id)]
+    assert [(report.batch, report.lease_id) for report in shard_server.wait_reports(1)] == [(1, batch.lease.lease_id)]
     with batch:
         assert batch.done()
     sharding.report_exception(MemoryError())
-    assert [one.lease_id for one in door.wait_reports(2)] == [batch.lease.lease_id, 0], "no batch is in hand"
+    assert [report.lease_id for report in shard_server.wait_reports(2)] == [batch.lease.lease_id, 0], (
+        "no batch is in hand"
+    )
 
 
-def test_where_the_host_goes_away_a_dataloader_ends_the_process_with_143(door: Door) -> None:
+def test_a_drain_ends_a_process_with_a_dataloader_with_exit_code_143(shard_server: ShardServer) -> None:
     loading = DataLoader(
         seamark.ShardDataset("set", size=8, shard_size=4, batch_size=2), batch_size=None, num_workers=1
     )
-    door.hold = "drain"
+    shard_server.hold = "drain"
     batches = iter(loading)
     with pytest.raises(SystemExit) as ended:
         next(batches)
@@ -424,15 +432,15 @@ def test_where_the_host_goes_away_a_dataloader_ends_the_process_with_143(door: D
 
 
 @pytest.mark.parametrize("name", ["", "a" * 101, "é" * 51, "a/b", "a\nb"])
-def test_a_name_that_no_data_set_can_have_is_refused_before_anybody_is_asked(name: str) -> None:
+def test_an_invalid_data_set_name_is_refused_locally(name: str) -> None:
     """Bytes count: a consumer's name on the wire has it in it."""
     with pytest.raises(ValueError, match="the name of a data set"):
         sharding.described(name, size=8, shard_size=2, shuffle_seed=None, epochs=1)
     assert sharding.described("é" * 50, size=8, shard_size=2, shuffle_seed=None, epochs=1).total == 4
 
 
-def test_what_was_read_before_a_load_that_failed_comes_too_late_and_nobody_else_is_blamed(
-    door: Door, caplog: pytest.LogCaptureFixture
+def test_a_batch_read_before_a_failed_load_does_not_count_and_the_warning_says_why(
+    shard_server: ShardServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     def load(indices: np.ndarray) -> np.ndarray:
         if 2 in indices:

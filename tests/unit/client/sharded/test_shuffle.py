@@ -1,4 +1,4 @@
-"""The shuffle: each sample once, the same whoever computes which part, and mixed."""
+"""The shuffle: each sample appears once, any slice can be computed alone, and the order looks random."""
 
 from __future__ import annotations
 
@@ -21,7 +21,9 @@ def test_each_sample_is_there_once(size: int, seed: int, epoch: int) -> None:
 
 
 @given(size=st.integers(1, 3_000), seed=SEEDS, epoch=EPOCHS, data=st.data())
-def test_a_part_is_a_part_of_the_whole(size: int, seed: int, epoch: int, data: st.DataObject) -> None:
+def test_a_slice_of_the_shuffle_equals_the_same_slice_of_the_whole_order(
+    size: int, seed: int, epoch: int, data: st.DataObject
+) -> None:
     start = data.draw(st.integers(0, size))
     stop = data.draw(st.integers(start, size))
     part = shuffled(start, stop, size, seed, epoch)
@@ -29,7 +31,7 @@ def test_a_part_is_a_part_of_the_whole(size: int, seed: int, epoch: int, data: s
 
 
 @given(start=st.integers(0, 2**60 - 100), seed=SEEDS)
-def test_parts_of_the_largest_data_set_are_within_it_and_differ(start: int, seed: int) -> None:
+def test_slices_of_the_largest_data_set_are_in_range_and_have_no_duplicates(start: int, seed: int) -> None:
     found = shuffled(start, start + 100, 2**60, seed, 0)
     assert len(set(found.tolist())) == 100
     assert int(found.min()) >= 0
@@ -48,7 +50,7 @@ def test_another_seed_or_epoch_gives_another_order(seed: int, other: int, epoch:
 
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("size", [1_000, 4_096, 100_000])
-def test_it_looks_mixed(size: int, seed: int) -> None:
+def test_the_order_passes_statistical_tests_of_randomness(size: int, seed: int) -> None:
     """Bounds of five standard deviations of what a random permutation has."""
     found = shuffled(0, size, size, seed, 0)
     places = np.arange(size)
