@@ -6,10 +6,8 @@ ENDED: frozenset[str] = frozenset({"SUCCEEDED", "FAILED", "ABORTED", "CANCELLED"
 """The states that a job never leaves."""
 NO_PROGRESS = "makes no progress"
 """Start of the sentence about a job whose ranks have only waited or restarted for a while."""
-
 LATE = 60.0
 """Seconds after the end of a short job in which the command of another host may still come for its result."""
-
 SESSION_STRIDE = 100
 """Iterations reserved for the processes of one generation."""
 

@@ -19,6 +19,12 @@ from seamark.protocol.messages import Failure, Incident, Stamps
 
 MOMENTS = tuple(name for name in Stamps.__struct_fields__ if name != "repeated_steps")
 """The fields of ``Stamps`` that are times."""
+SAME_CLOCK = 1.0
+"""Seconds that an answer may take. If a rank had it later, or before it was sent, the rank's clock is another one."""
+LONGEST = 3_600.0
+"""Seconds between a fault and its publication. A time that is further away is of a clock that is not known."""
+EARLIER = 1e-3
+"""Seconds by which the clocks of the processors of one host may differ."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,14 +114,6 @@ def cost(incident: Incident) -> str:
     if steps < 0:
         return text
     return f"{text}, {steps or 'no'} {'step' if steps < 2 else 'steps'} repeated"
-
-
-SAME_CLOCK = 1.0
-"""Seconds that an answer may take. If a rank had it later, or before it was sent, the rank's clock is another one."""
-LONGEST = 3_600.0
-"""Seconds between a fault and its publication. A time that is further away is of a clock that is not known."""
-EARLIER = 1e-3
-"""Seconds by which the clocks of the processors of one host may differ."""
 
 
 def on_one_clock(incident: Incident) -> Incident:

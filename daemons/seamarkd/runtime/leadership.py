@@ -148,7 +148,7 @@ class Leadership:
 
     def serves(self) -> None:
         """This head leads, and has started."""
-        with contextlib.suppress(OSError):  # a disk that has become read-only keeps no head from leading
+        with contextlib.suppress(OSError):  # a head can lead with a read-only disk
             self._starting.unlink()
 
     def check(self) -> None:
@@ -170,7 +170,7 @@ class Leadership:
 
     def _has_standby(self, since: float = -math.inf) -> bool:
         """The same; ``since``: it has given a sign after this moment."""
-        # The signs count as they were read: a leader reads them at least every second, as often as a standby gives one.
+        # Ages count as of the last read: a leader reads the standbys' heartbeats every second, as often as they come.
         read_at, heads = self._heads
         others = (head for head in heads if head.role == self._role and head.address != self._holder)
         return any(head.waits and head.seen < min(ALIVE, read_at - since) for head in others)
@@ -200,7 +200,7 @@ class Leadership:
         if silent_for > SILENCE and self._role == "coordinator":
             self._end(UNANSWERED)
         heard_at = heard_at if self.hears_nobody(time.monotonic()) else _clock()
-        # With an older sign, the standby may have been lost together with the nodes: one host may have all of them.
+        # A standby with an older heartbeat may have been lost with the nodes, because one host may have all of them.
         if _clock() > heard_at + ISOLATED and self._has_standby(since=heard_at):
             self.release()
             self._end("all nodes are silent at once, and another head may reach them")
@@ -293,7 +293,7 @@ class Leadership:
             self._starting.touch()
             write_epoch(self._epoch_file, epoch)
         except (OSError, EpochError) as error:
-            log.error("the epoch is only in the database: %s", error)  # a full disk keeps no head from leading
+            log.error("the epoch is only in the database: %s", error)  # a head can lead with a full disk
         self.epoch = epoch
         self._signed_at = -SIGN_INTERVAL  # what the standby knew of the heads has changed
         log.info("leads from now on", extra={"epoch": epoch, "address": self._holder})
@@ -309,5 +309,5 @@ class Leadership:
 
     def _end(self, why: str) -> NoReturn:
         log.error("this %s ends and starts again as a standby: %s", self._role, why)
-        # At once: anything else could still send a message.
+        # The process ends at once, because any cleanup could still send a message.
         os._exit(FAILED)

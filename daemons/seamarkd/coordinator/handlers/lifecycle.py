@@ -107,7 +107,7 @@ class Lifecycle:
 
     def start(self, now: float, job: Job) -> list[Effect]:
         """Gives all ranks a slot and starts them. The nodes of the previous start are preferred."""
-        # It is also called for jobs in the queue, which the message or the tick that leads to it does not name.
+        # An exception names the job itself, because a message about another job may have led to this start.
         with concerning(job.spec.name):
             return self._start(now, job)
 

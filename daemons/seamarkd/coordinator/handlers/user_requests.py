@@ -56,6 +56,11 @@ Code = Literal["READ_ONLY", "NAME_TAKEN", "BAD_REQUEST", "NO_SLOTS"]
 
 log = logging.getLogger(__name__)
 _encoded = msgspec.msgpack.Encoder().encode
+SCRIPT = "SCRIPT or its arguments"
+OF_THE_HOST = re.compile(
+    r"(node|machine|host|process)[-_]?(rank|id|index|name|ip)$|^-*(rank|host|ip)$|local[-_]?addr(ess)?$", re.IGNORECASE
+)
+"""Options of scripts whose value differs between the hosts of a job."""
 
 
 class UserRequests:
@@ -231,13 +236,6 @@ def _latest(incidents: list[Incident]) -> list[Incident]:
     while first > 0 and (room := room - len(_encoded(incidents[first - 1]))) >= 0:
         first -= 1
     return incidents[min(first, len(incidents) - 1) :] if incidents else []
-
-
-SCRIPT = "SCRIPT or its arguments"
-OF_THE_HOST = re.compile(
-    r"(node|machine|host|process)[-_]?(rank|id|index|name|ip)$|^-*(rank|host|ip)$|local[-_]?addr(ess)?$", re.IGNORECASE
-)
-"""Options of scripts whose value differs between the hosts of a job."""
 
 
 def belongs_to(now: float, job: Job, request: SubmitJob) -> bool:

@@ -34,6 +34,19 @@ Doing: TypeAlias = Literal[
 _CLASS_OF: dict[Doing, Doing] = {"blocked": "waiting"}
 _CHARGED = frozenset({"recovering", "blocked", "repeating"})
 """This time is the cost of the latest fault."""
+LONGEST_TEXT = 200
+"""Characters of a cause in a record. A record with a longer one could not be read again."""
+LONGEST_SILENCE = 30.0
+"""Seconds after which a silent node is surely found out."""
+WORDS = {
+    "store": "TCPStore lost",
+    "node": "host lost",
+    "stuck": "stuck",
+    "heartbeat": "no heartbeat",
+    "gone": "process gone",
+    "hang": "hang",
+    "injected": "drill",
+}
 
 
 class Day(Struct):
@@ -145,21 +158,6 @@ def midnight(unix: float) -> float:
 def next_midnight(began: float) -> float:
     """The midnight after another one. A day may have 23 or 25 hours."""
     return midnight(began + timedelta(hours=36).total_seconds())
-
-
-LONGEST_TEXT = 200
-"""Characters of a cause in a record. A record with a longer one could not be read again."""
-LONGEST_SILENCE = 30.0
-"""Seconds after which a silent node is surely found out."""
-WORDS = {
-    "store": "TCPStore lost",
-    "node": "host lost",
-    "stuck": "stuck",
-    "heartbeat": "no heartbeat",
-    "gone": "process gone",
-    "hang": "hang",
-    "injected": "drill",
-}
 
 
 def is_fault(incident: Incident) -> bool:

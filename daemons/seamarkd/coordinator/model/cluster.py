@@ -27,6 +27,17 @@ FAULTS = tuple(kind for kind in get_args(get_type_hints(Cause)["kind"]) if kind 
 ENDINGS = ("SUCCEEDED", "FAILED", "ABORTED", "CANCELLED")
 RECOVERY_LIMITS = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)
 COMMIT_LIMITS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0)
+NODE_SILENT = 10.0
+"""Seconds without a beat after which a node gets no new work, and the end of a job does not wait for it."""
+ROSTER_RETRY = 0.5
+"""Seconds after which a roster that the lighthouse has not acknowledged is sent again."""
+STOP_GRACE = 10.0
+"""Seconds between SIGTERM and SIGKILL when all workers are stopped."""
+SUSPENDED = "the coordinator's host shuts down"
+UNHEARD = "waits to hear from its nodes"
+MUTE_AFTER = 5.0
+"""Seconds after which an agent that was asked for its jobs is one of an older release, which can't tell them."""
+REQUEST_SHIFT = 32
 
 
 class Counts:
@@ -62,19 +73,6 @@ class Counts:
 
 def _same_node(failure: Failure, other: Failure) -> bool:
     return other.cause.kind == "node" and other.node == failure.node
-
-
-NODE_SILENT = 10.0
-"""Seconds without a beat after which a node gets no new work, and the end of a job does not wait for it."""
-ROSTER_RETRY = 0.5
-"""Seconds after which a roster that the lighthouse has not acknowledged is sent again."""
-STOP_GRACE = 10.0
-"""Seconds between SIGTERM and SIGKILL when all workers are stopped."""
-SUSPENDED = "the coordinator's host shuts down"
-UNHEARD = "waits to hear from its nodes"
-MUTE_AFTER = 5.0
-"""Seconds after which an agent that was asked for its jobs is one of an older release, which can't tell them."""
-REQUEST_SHIFT = 32
 
 
 class Node(Struct):

@@ -208,7 +208,7 @@ class IncidentLog:
             ended = [failure for failure in incident.failures if failure.iteration == iteration]
             hangs = [failure for failure in ended if failure.cause.kind in ("hang", "stuck")]
             if hangs:
-                # Only into the first: a rank that can't be interrupted is also reported as lost.
+                # Only the first hang gets the text: a rank that can't be interrupted is reported again, as lost.
                 awaited = blocking_ranks(known.values())
                 texts = {hangs[0].incarnation: explain_hang(known, awaited)}
                 failures = [

@@ -23,6 +23,12 @@ from seamarkd.common.jobs import SESSION_STRIDE
 from seamarkd.common.worker_exits import exception_in
 
 WINDOW = 3_600.0
+AGAIN = "twice in the same way, before any rank had made a step"
+MISTAKE = "by a mistake that a restart can't correct"
+WRONG_USE = re.compile(r"^seamark\.inprocess\.exceptions\.(RestartError|MissingEnvironmentError): ")
+"""Exceptions of the client library about its wrong use by the script."""
+SAME_FAILURES = 3
+"""Equal failures in a row after which all processes are restarted."""
 
 
 class RestartBudget:
@@ -63,12 +69,6 @@ class RestartBudget:
         while self._spent and self._spent[0] <= until:
             self._spent.popleft()
         return len(self._spent) < before
-
-
-AGAIN = "twice in the same way, before any rank had made a step"
-MISTAKE = "by a mistake that a restart can't correct"
-WRONG_USE = re.compile(r"^seamark\.inprocess\.exceptions\.(RestartError|MissingEnvironmentError): ")
-"""Exceptions of the client library about its wrong use by the script."""
 
 
 class StartupFailures(Struct):
@@ -118,10 +118,6 @@ class StartupFailures(Struct):
             error = ""
         self.replaced_members[member] = now, error
         return AGAIN if error and error == before else ""
-
-
-SAME_FAILURES = 3
-"""Equal failures in a row after which all processes are restarted."""
 
 
 class RepeatedFailures(Struct):

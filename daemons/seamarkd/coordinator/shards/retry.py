@@ -137,7 +137,7 @@ def decide(failure: Failure, budgets: Budgets, config: RuntimeConfig, rng: rando
         return _poisoned(failure, budgets, config, now)
     if failure.verdict.suspicion != "none" and failure.batch is not None and failure.process:
         budgets = _add_suspicion(failure, budgets)
-        # A single sample can't be run with a smaller batch size. For a SIGKILL that is no reason: people send it too.
+        # A single sample can't be run with a smaller batch size. A SIGKILL is still retried: a user may send it.
         needs_memory = failure.verdict.kind == "oom" and failure.samples[1] - failure.samples[0] == 1
         at_once = failure.verdict.suspicion == "at once" or needs_memory
         if at_once and (quarantine := _quarantine(failure, budgets, config)) is not None:
