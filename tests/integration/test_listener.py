@@ -43,7 +43,6 @@ from seamark.protocol.messages import (
 from seamark.protocol.sockets import make_socket
 from seamarkd import lighthouse
 from seamarkd.lighthouse import Served
-from seamarkd.lighthouse import shell as lighthouse_shell
 from seamarkd.lighthouse.events import EventLog
 from support.job_specs import job_spec
 from support.standalone import wait_for
@@ -130,11 +129,6 @@ def nothing_more(listener: seamark.FailureListener) -> None:
     """After two beats there would have been a word of it."""
     with pytest.raises(TimeoutError):
         listener.get(0.5)
-
-
-def test_the_topics_are_the_lighthouse_s() -> None:
-    assert topics("j") == [lighthouse_shell.topic("j"), lighthouse_shell.EVENT_BEAT_TOPIC]
-    assert all(lighthouse_shell.topic(job).startswith(topics(None)[0]) for job in ("j", "k"))
 
 
 # --- lighthouses that come and go --------------------------------------------------------------------------

@@ -20,7 +20,7 @@ import pytest
 
 from programs.mock_nodes import node_name
 from seamark.protocol.messages import JobStatus, SubmitJob
-from seamarkd.cli.suite.programs import accepts_connections
+from seamarkd.remote.addresses import accepts_connections
 from seamarkd.remote.client import DaemonClient
 from seamarkd.web.live import MOST
 from support.browser import CHROMIUM, Browser, browser

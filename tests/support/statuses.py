@@ -8,7 +8,10 @@ from collections.abc import Sequence
 from rich.console import Console
 
 from seamark.protocol.messages import (
+    REPLICAS,
     CoordinatorStatus,
+    FailureEvent,
+    GroupMember,
     GroupStatus,
     JobStatus,
     LighthouseStatus,
@@ -47,6 +50,11 @@ def lighthouse(
     return LighthouseStatus(
         1, 7, "seamark 1", 41, 60.0, sentence, nodes, waiting or {}, list(groups), {}, 0.1, late, 0.0
     )
+
+
+def replicas(*failures: FailureEvent, count: int = 2, group: str = REPLICAS) -> GroupStatus:
+    members = [GroupMember(f"r{number}", "i", "", 0.3, number - 1, number == 1) for number in range(count)]
+    return GroupStatus("j", group, 9, "waits for 1 more replica", True, members, list(failures))
 
 
 def drawn(*answers: CoordinatorStatus | LighthouseStatus | str, exposed: Sequence[str] = ()) -> str:

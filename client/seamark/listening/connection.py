@@ -18,6 +18,7 @@ from seamark.protocol.codec import ProtocolError, decode, encode
 from seamark.protocol.keys import Key, client_key
 from seamark.protocol.messages import Event, EventBeat, Snapshot, SnapshotRequest
 from seamark.protocol.sockets import connect, encrypted, make_socket, receive
+from seamark.protocol.topics import topics
 from seamark.scheduling import be_prompt, prompt
 
 log = logging.getLogger(__name__)
@@ -211,12 +212,6 @@ class Subscription:
                 del _connections[self._key]
         if last:
             self._connection.close()
-
-
-def topics(job: str | None) -> list[bytes]:
-    """The topics with the events of one job, or of all, and the idle beat."""
-    # The beat comes last, so a subscriber that receives a beat also receives the events.
-    return [b"job/" if job is None else b"job/" + job.encode() + b"\0", b"beat\0"]
 
 
 def _connected(

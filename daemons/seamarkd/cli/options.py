@@ -11,8 +11,9 @@ config_option = click.option(
     type=click.Path(path_type=Path),
     help="The configuration file. Default: $SEAMARK_CONFIG, else this host's file and /etc/seamark/seamark.toml.",
 )
-books_option = click.option(
+copies_option = click.option(
     "--books",
+    "copies",
     type=click.Path(path_type=Path, exists=True, file_okay=False),
     metavar="DIR",
     help="Read the copy of the job's records that seamark run --books DIR made.",

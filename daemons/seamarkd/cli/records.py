@@ -1,54 +1,118 @@
-"""Opens the coordinator's records for a command if no coordinator answers: its database, or a copy of ``--books``."""
+"""Where the records of a job are, and how a command reads them if no coordinator answers.
+
+They are in the suite's database, in that of a standalone job, or in a copy that ``seamark run --books`` made. The other
+commands that read a database do it through this module.
+"""
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
+import os
+import time
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 import click
 
+from seamark.protocol.keys import Key
+from seamark.protocol.messages import ReportRequest
 from seamark.shortening import listed
+from seamarkd.config.addresses import connectable
+from seamarkd.config.directories import job_directory
+from seamarkd.config.loading import load
+from seamarkd.coordinator.model.job import JobRecord, over
+from seamarkd.coordinator.storage.account_table import page
 from seamarkd.coordinator.storage.database_file import is_seamarks
-from seamarkd.coordinator.storage.job_copies import copy_path
+from seamarkd.coordinator.storage.job_copies import clock_of, copy_path
 from seamarkd.coordinator.storage.reader import DatabaseReader, open_read_only
 from seamarkd.remote.errors import RefusedError
 from seamarkd.runtime.postgres import psycopg_or_advice
+from seamarkd.standalone_jobs import running_coordinator
+from seamarkd.views.accounts import Accounts
 
 
-def offline_records(
-    job: str, file: Path, url: str = "", *, copy: bool = False
-) -> AbstractContextManager[DatabaseReader]:
-    """The records in a PostgreSQL database, or without a ``url`` in a file.
+class Source(NamedTuple):
+    """Where the records of a job are: at a coordinator, and in its database."""
 
-    Args:
-        job: the job that the user asks for.
-        file: the SQLite file.
-        url: ``coordinator.database``.
-        copy: as for ``open_read_only``.
+    file: Path
+    address: str = ""
+    """Of the coordinator; empty if none runs."""
+    key: Key | None = None
+    url: str = ""
+    """Of the PostgreSQL database that has the records instead of the file."""
+    is_standalone: bool = False
+    is_copy: bool = False
+
+
+class StoredJob(NamedTuple):
+    """The record of a job, and the open database with its incidents and shards."""
+
+    record: JobRecord
+    database: DatabaseReader
+    now: float
+    """The present time by the clock of the records."""
+
+
+def source_of(job: str, config: Path | None, copies: Path | None = None, *, as_operator: bool = False) -> Source:
+    """Where to look for a job: in the directory of ``--books`` if it is given, else in a standalone job or the suite.
+
+    ``as_operator``: the requests need the operator's key; a node's key is not enough.
+    """
+    if copies is not None:
+        return Source(_copy_in(copies, job), is_copy=True)
+    file = job_directory(job) / "manifest.db"
+    if file.exists():
+        return Source(file, running_coordinator(file.parent), is_standalone=True)
+    settings = load(config, os.environ, {})
+    key = settings.key("operator") if as_operator else settings.key_for_questions()
+    address, url = connectable(settings.coordinator.address), settings.coordinator.database
+    return Source(settings.state_directory / "coordinator.db", address, key, url)
+
+
+@contextmanager
+def stored_job(job: str, source: Source) -> Iterator[StoredJob]:
+    """Reads a job from the database of a coordinator that does not answer.
 
     Raises:
-        RefusedError: there is no such file.
+        RefusedError: there is no such file, or no such job in it.
         DatabaseFileError: the database can't be read.
     """
-    if url:
+    with _open(job, source) as database:
+        record = database.job(job)
+        if record is None:
+            raise RefusedError(f"there is no job {job} in {'coordinator.database' if source.url else source.file}")
+        now = clock_of(source.file, record) if source.is_copy else time.monotonic()
+        # A standalone job ends with its coordinator, also if its record does not say so.
+        yield StoredJob(over(record, now) if source.is_standalone else record, database, now)
+
+
+def _open(job: str, source: Source) -> AbstractContextManager[DatabaseReader]:
+    if source.url:
         psycopg_or_advice()
         from seamarkd.coordinator.storage.postgres.reader import open_postgres
 
-        return open_postgres(url)
-    if not file.exists():
-        raise RefusedError(f"there is no job {job}: no coordinator answers, and {file} does not exist")
-    return open_read_only(file, copy=copy)
+        return open_postgres(source.url)
+    if not source.file.exists():
+        raise RefusedError(f"there is no job {job}: no coordinator answers, and {source.file} does not exist")
+    return open_read_only(source.file, copy=source.is_copy)
 
 
-def copy_in(directory: Path, job: str) -> Path:
+def stored_accounts(file: Path, since: float) -> Accounts:
+    """The accounts in a database file, from the day of this Unix time on."""
+    with open_read_only(file) as database:
+        return Accounts.from_pages(lambda after: page(ReportRequest(0, since, after), database, time.time()))
+
+
+def _copy_in(directory: Path, job: str) -> Path:
     """The copy of a job's records.
 
     Raises:
-        click.UsageError: there is none; the message lists the jobs that have one.
+        click.UsageError: there is none; the message lists the jobs that have copy.
     """
     copy = copy_path(directory, job)
     if not copy.exists() or not is_seamarks(copy):
-        known = listed(sorted(one.stem for one in _copies(directory))) or "none"
+        known = listed(sorted(other.stem for other in _copies(directory))) or "none"
         raise click.UsageError(f"--books {directory} has no records of job {job}; it has records of: {known}")
     return copy
 
@@ -62,8 +126,8 @@ def latest_in(directory: Path) -> str:
     found = _copies(directory)
     if not found:
         raise click.UsageError(f"--books {directory} has no records of any job")
-    return max(found, key=lambda one: one.stat().st_mtime).stem
+    return max(found, key=lambda copy: copy.stat().st_mtime).stem
 
 
 def _copies(directory: Path) -> list[Path]:
-    return [one for one in directory.glob("*.db") if is_seamarks(one)]
+    return [copy for copy in directory.glob("*.db") if is_seamarks(copy)]

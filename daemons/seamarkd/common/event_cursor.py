@@ -1,6 +1,6 @@
-"""The position of a daemon in the lighthouse's events, by which it notices missed ones.
+"""The position of a daemon or a command in the lighthouse's events, by which it notices missed ones.
 
-The lighthouse publishes events without acknowledgement. A daemon that missed some sees a gap in the numbers of a job,
+The lighthouse publishes events without acknowledgement. A reader that missed some sees a gap in the numbers of a job,
 or a higher number in the lighthouse's beat, and asks for a snapshot.
 """
 

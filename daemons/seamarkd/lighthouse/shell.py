@@ -17,6 +17,7 @@ from seamark.protocol.authority import Refusal
 from seamark.protocol.messages import Message, PrepareFailed, Roster, StatusRequest
 from seamark.protocol.releases import takes_new_fields
 from seamark.protocol.sockets import encrypted, make_socket
+from seamark.protocol.topics import EVENT_BEAT_TOPIC, topic
 from seamark.timers import next_beat
 from seamarkd.common.effects import Effect, Probe, ProbeMember, Publish, Send, Wake
 from seamarkd.lighthouse.core import Lighthouse
@@ -47,14 +48,6 @@ OPEN_AGAIN = 0.02
 """Seconds between two attempts to listen at an address that another socket of this process is just leaving."""
 OPEN_AGAIN_PATIENCE = 250
 """Attempts after which another process must have the address, which is logged."""
-
-
-def topic(job: str) -> bytes:
-    """The topic of a job's events. Ends with a zero byte, so that no topic is the beginning of another."""
-    return b"job/" + job.encode() + b"\0"
-
-
-EVENT_BEAT_TOPIC = b"beat\0"
 
 
 class LighthouseShell:

@@ -2,89 +2,82 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable
-from dataclasses import dataclass, field
 
 from seamark.protocol.messages import CompletedEvent, Event, EventBeat, Snapshot
+from seamarkd.common.event_cursor import EventCursor
 from seamarkd.remote.errors import UnreachableError
 
+RESTARTED = "the lighthouse was restarted and numbers its events from 1 again"
 
-@dataclass(slots=True)
-class Reader:
-    """Returns each event once and in order, with sentences about missed events between them."""
 
-    snapshot: Callable[[str], Snapshot | None]
-    _at: dict[str, tuple[int, int]] = field(default_factory=dict, init=False)
-    """By job: the epoch and number of the last event that was returned."""
+class EventReader:
+    """Returns each event once and in order, with sentences about missed events between them.
+
+    Args:
+        snapshot: asks the lighthouse for the events that it keeps of a job; None if it does not know the job.
+    """
+
+    def __init__(self, snapshot: Callable[[str], Snapshot | None]) -> None:
+        self._snapshot = snapshot
+        # Each job has a cursor of its own, because a restart of the lighthouse is reported for each job.
+        self._cursors: defaultdict[str, EventCursor] = defaultdict(EventCursor)
 
     def history(self, job: str) -> list[Event | str]:
-        """The events of a job until now."""
-        answer = self.snapshot(job)
-        return [] if answer is None else self._take(answer)
+        """The events of a job until now that have not been returned yet."""
+        snapshot = self._snapshot(job)
+        if snapshot is None:
+            return []
+        kept: dict[int, Event] = {event.sequence: event for event in snapshot.failures}
+        kept |= {event.sequence: event for event in snapshot.quorums}
+        kept |= {event.sequence: event for event in snapshot.recovered}
+        if snapshot.completed and snapshot.sequence not in kept:
+            group = snapshot.quorums[-1].group if snapshot.quorums else ""
+            kept[snapshot.sequence] = CompletedEvent(job, group, snapshot.epoch, snapshot.sequence)
+        items = [item for sequence in sorted(kept) for item in self._take(kept[sequence])]
+        return [*items, *self._skip_to(job, snapshot.epoch, snapshot.sequence)]
 
     def event(self, event: Event) -> list[Event | str]:
         """What to print for an event of the subscription."""
-        epoch, last = self._at.get(event.job, (0, 0))
-        if (event.epoch, event.sequence) <= (epoch, last):
-            return []
-        if event.epoch == epoch and event.sequence == last + 1:
-            self._at[event.job] = (event.epoch, event.sequence)
-            return [event]
-        out = self._missed(event.job, event.epoch, event.sequence - 1)
-        if (event.epoch, event.sequence) > self._at.get(event.job, (0, 0)):
-            out += self._gap(event.job, event.epoch, event.sequence)
-            out.append(event)
-        return out
+        return [*self._catch_up(event.job, event.epoch, event.sequence - 1), *self._take(event)]
 
     def beat(self, beat: EventBeat, only: str | None) -> list[Event | str]:
         """What to print for the lighthouse's beat: its numbers show whether the last events of a job were missed."""
-        out: list[Event | str] = []
-        for job, latest in beat.latest.items():
-            if only in (None, job) and (beat.epoch, latest) > self._at.get(job, (0, 0)):
-                out += self._missed(job, beat.epoch, latest)
-        return out
+        jobs = [job for job in beat.latest if only in (None, job)]
+        return [item for job in jobs for item in self._catch_up(job, beat.epoch, beat.latest[job])]
 
-    def _missed(self, job: str, epoch: int, until: int) -> list[Event | str]:
-        known, last = self._at.get(job, (0, 0))
-        out: list[Event | str] = []
-        if known and epoch != known:
-            out.append(f"{job}: the lighthouse was restarted and numbers its events from 1 again")
-        elif known and until > last:
-            out.append(f"{job}: {numbers(last + 1, until)} missed and requested again")
-        try:
-            answer = self.snapshot(job)
-        except UnreachableError as error:
-            return [*out, f"{job}: {error}"]
-        if answer is not None and (answer.epoch, answer.sequence) > (known, last):
-            out += self._take(answer)
-        elif known != epoch:
-            self._at[job] = (epoch, 0)
-        return out
-
-    def _take(self, answer: Snapshot) -> list[Event | str]:
-        kept: dict[int, Event] = {event.sequence: event for event in answer.failures}
-        kept |= {event.sequence: event for event in answer.quorums}
-        kept |= {event.sequence: event for event in answer.recovered}
-        if answer.completed and answer.sequence not in kept:
-            group = answer.quorums[-1].group if answer.quorums else ""
-            kept[answer.sequence] = CompletedEvent(answer.job, group, answer.epoch, answer.sequence)
-        out: list[Event | str] = []
-        for sequence in sorted(kept):
-            if (answer.epoch, sequence) > self._at.get(answer.job, (0, 0)):
-                out += self._gap(answer.job, answer.epoch, sequence)
-                out.append(kept[sequence])
-        out += self._gap(answer.job, answer.epoch, answer.sequence + 1)
-        self._at[answer.job] = (answer.epoch, answer.sequence)
-        return out
-
-    def _gap(self, job: str, epoch: int, sequence: int) -> list[Event | str]:
-        """Moves on to this number; the sentence says which events before it the lighthouse no longer has."""
-        known, last = self._at.get(job, (0, 0))
-        first = last + 1 if known == epoch else 1
-        self._at[job] = (epoch, sequence)
-        if first >= sequence:
+    def _catch_up(self, job: str, epoch: int, last: int) -> list[Event | str]:
+        """Asks for a snapshot if events up to the number ``last`` were missed, or the lighthouse is a new one."""
+        is_known = job in self._cursors
+        cursor = self._cursors[job]
+        turn = cursor.turn(epoch)
+        first = cursor.position(job) + 1
+        if turn == "old" or (turn == "same" and first > last):
             return []
-        return [f"{job}: {numbers(first, sequence - 1)} no longer kept by the lighthouse"]
+        why = RESTARTED if turn == "new" else f"{numbers(first, last)} missed and requested again"
+        sentences = [f"{job}: {why}"] if is_known else []
+        try:
+            return [*sentences, *self.history(job)]
+        except UnreachableError as error:
+            return [*sentences, f"{job}: {error}"]
+
+    def _take(self, event: Event) -> list[Event | str]:
+        """The event unless it was returned before, after a sentence about the missing ones before it."""
+        cursor = self._cursors[event.job]
+        if cursor.turn(event.epoch) == "old" or event.sequence <= cursor.position(event.job):
+            return []
+        missing = self._skip_to(event.job, event.epoch, event.sequence - 1)
+        cursor.advance(event.job, event.sequence)
+        return [*missing, event]
+
+    def _skip_to(self, job: str, epoch: int, last: int) -> list[str]:
+        """Gives up the unread events up to the number ``last``; the sentence says which these are."""
+        cursor = self._cursors[job]
+        if cursor.turn(epoch) == "old" or (first := cursor.position(job) + 1) > last:
+            return []
+        cursor.advance(job, last)
+        return [f"{job}: {numbers(first, last)} no longer kept by the lighthouse"]
 
 
 def numbers(first: int, last: int) -> str:

@@ -1,16 +1,16 @@
-"""Adds up the accounts of jobs for ``seamark report``. Pure functions."""
+"""Adds up the time of jobs and the cost of their faults, for ``seamark report`` and the web page."""
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable
-from datetime import datetime
-from typing import Literal, TypeAlias
+from collections.abc import Callable, Iterable
+from datetime import date, datetime
+from typing import Literal, Self, TypeAlias
 
 from msgspec import Struct, field
 
-from seamark.protocol.messages import FaultCost, JobTime
+from seamark.protocol.messages import FaultCost, JobTime, Report
 
 By: TypeAlias = Literal["host", "job", "user", "cause"]
 CLASSES = ("productive", "starting", "checkpointing", "repeating", "recovering", "waiting")
@@ -20,7 +20,7 @@ UNKNOWN = "unknown"
 
 
 class Accounts(Struct):
-    """What the coordinator has told.
+    """The coordinator's records of the time of jobs and of their faults.
 
     Attributes:
         since: Unix time of the midnight with which the records begin.
@@ -28,13 +28,29 @@ class Accounts(Struct):
     """
 
     since: float
-    source: str
+    source: str = ""
     times: list[JobTime] = field(default_factory=list)
     faults: list[FaultCost] = field(default_factory=list)
 
+    @classmethod
+    def from_pages(cls, ask: Callable[[str], Report]) -> Self:
+        """All pages of an answer. ``ask`` returns the page after a record's name, or the first one for no name."""
+        accounts, page = cls(0.0), ask("")
+        accounts.add(page)
+        while page.following:
+            page = ask(page.following)
+            accounts.add(page)
+        return accounts
+
+    def add(self, more: Accounts | Report) -> None:
+        """Adds other records of the same period."""
+        self.since = more.since
+        self.times += more.times
+        self.faults += more.faults
+
 
 class Group(Struct):
-    """The sums of a host, job, user or cause.
+    """The sums of a host, job, user, cause or day.
 
     Attributes:
         seconds: rank-seconds by class. They are not known by host or cause.
@@ -70,7 +86,15 @@ def grouped(accounts: Accounts, by: By) -> list[Group]:
             _add_time(_group(groups, getattr(time, by)), time)
     for fault in accounts.faults:
         _add_fault(_group(groups, getattr(fault, by)), fault)
-    return sorted(groups.values(), key=lambda one: (-one.time, -one.faults, -one.rank_seconds, one.name))
+    return sorted(groups.values(), key=lambda group: (-group.time, -group.faults, -group.rank_seconds, group.name))
+
+
+def by_day(accounts: Accounts) -> dict[str, Group]:
+    """The time of all jobs by local date, such as ``2026-03-01``."""
+    days: dict[str, Group] = {}
+    for time in accounts.times:
+        _add_time(_group(days, date.fromtimestamp(time.day).isoformat()), time)
+    return days
 
 
 def total(accounts: Accounts) -> Group:
@@ -114,11 +138,6 @@ def _add_fault(group: Group, fault: FaultCost) -> None:
     group.latest = max(group.latest, fault.at)
 
 
-def as_csv_text(value: str) -> str:
-    """A text that no spreadsheet takes for a formula."""
-    return f"'{value}" if value.lstrip(" ")[:1] in tuple("=+-@\t\r\n") else value
-
-
 def newest(faults: Iterable[FaultCost], count: int) -> list[FaultCost]:
     """The latest faults, the newest first."""
-    return sorted(faults, key=lambda one: one.at, reverse=True)[:count]
+    return sorted(faults, key=lambda fault: fault.at, reverse=True)[:count]

@@ -1,18 +1,20 @@
-"""Turns the status of the daemons into the rows, sentences and exit code of ``seamark status``."""
+"""Judges the status of the daemons, for ``seamark status`` and the web page: what is wrong, and what to list.
+
+The result is a ``Report`` of records. Each front end chooses its own columns and layout.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Literal, NamedTuple, TypeAlias
 
 from seamark.protocol.codec import Reason
 from seamark.protocol.messages import (
     REPLICAS,
     CoordinatorStatus,
     DatasetStatus,
-    FailureEvent,
-    GpuUse,
     GroupMember,
     GroupStatus,
     HeadStatus,
@@ -24,7 +26,6 @@ from seamark.protocol.messages import (
     NodeStatus,
 )
 from seamark.protocol.releases import FIRST
-from seamark.shortening import shortened
 from seamarkd.common.jobs import ENDED, NO_PROGRESS, first_line
 from seamarkd.config.shared_suite import guest_id
 from seamarkd.exit_codes import FAILED, SUCCEEDED, UNREACHABLE
@@ -32,12 +33,11 @@ from seamarkd.views.text import date_and_time, duration, user_name
 
 NO_SUITE = "no suite and no standalone job runs on this host"
 MEMBERS_SHOWN = 20
+"""Ranks or replica groups of one job that get a row."""
 ENDED_SHOWN = 10
-SENTENCE_SHOWN = 1_000
-"""Characters of a job's sentence in the table; --json has all of it."""
 SILENT_BEATS = 5
 """Missing heartbeats after which a node is shown as silent."""
-LATE = 0.5
+MAX_LATENESS = 0.5
 """Seconds. If the lighthouse is later than this, it finds lost hosts noticeably later."""
 STANDBY_MISSING = 10.0
 """Seconds without a sign of a standby after which it counts as missing."""
@@ -52,52 +52,144 @@ REFUSALS = {
 }
 """The reasons that daemons count, in words."""
 
-Daemons = tuple[CoordinatorStatus | str, LighthouseStatus | str]
+Daemons: TypeAlias = tuple[CoordinatorStatus | str, LighthouseStatus | str]
+"""The answers of both daemons. In place of a missing answer stands the reason."""
+Severity: TypeAlias = Literal["problem", "note", "remark"]
+"""A problem makes the exit code other than 0. A note is a warning that does not. A remark only informs."""
+Health: TypeAlias = Literal["good", "warn", "bad"]
+"""Of a node. ``warn``: it drains, or has left in order."""
 
 
-@dataclass(frozen=True, slots=True)
-class Row:
-    """A line of a table; ``bad`` rows are red."""
+class Finding(NamedTuple):
+    """Something that the user should know. ``job`` is its subject; empty if it concerns a node or the whole suite."""
 
-    cells: tuple[str, ...]
+    severity: Severity
+    text: str
+    job: str = ""
+
+
+class DaemonRow(NamedTuple):
+    """A lighthouse or a coordinator, also one of a standby head."""
+
+    role: str
+    state: str
+    details: str
+    """What is wrong with it, or the address of a standby."""
+    bad: bool
+    answer: CoordinatorStatus | LighthouseStatus | None = None
+
+
+class NodeRow(NamedTuple):
+    """A node. The texts are empty if the daemon that knows them does not answer."""
+
+    name: str
+    slots: str
+    """Used and all slots: ``2/8``."""
+    beat_age: float | None
+    version: str
+    """Of its agent, if that differs from the coordinator's."""
+    faults: str
+    since: str
+    state: str
+    health: Health
+
+    @property
+    def bad(self) -> bool:
+        return self.health == "bad"
+
+
+class GpuRow(NamedTuple):
+    """The GPUs that a job has on a node. Without a job, the free ones."""
+
+    node: str
+    gpus: list[str]
+    job: str
+    ranks: list[int]
+
+
+class JobRow(NamedTuple):
+    """A job, with the sentence that says why it has ended, or what it does or waits for."""
+
+    status: JobStatus
+    details: JobDetails
+    user: str
+    sentence: str
+    bad: bool
+
+
+class DatasetRow(NamedTuple):
+    """A data set of a job. It is bad if shards have failed."""
+
+    job: str
+    status: DatasetStatus
+    bad: bool
+
+
+class RankRow(NamedTuple):
+    """A rank. It is bad if its job misses it."""
+
+    status: MemberStatus
+    state: str
+    bad: bool
+
+
+class ReplicaRow(NamedTuple):
+    """A replica group. One that has failed or left has a reason instead of a ``status``."""
+
+    name: str
+    state: str
+    status: GroupMember | None
+    reason: str = ""
     bad: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Replicas:
-    """The replica groups of a job: the state of their quorum, the failed groups first, and how many are not shown."""
+class Replicas(NamedTuple):
+    """The replica groups of a job: the state of their quorum, the failed groups first, and how many have no row."""
 
     sentence: str
-    rows: list[Row]
+    rows: list[ReplicaRow]
     more: int
 
 
 @dataclass(slots=True)
 class Report:
-    """The content of the output."""
+    """What is known about a suite, and the exit code of ``seamark status`` for it."""
 
     code: int = SUCCEEDED
-    problems: list[str] = field(default_factory=list)
-    """The reasons for an exit code that is not 0."""
-    notes: list[str] = field(default_factory=list)
-    """Warnings, in red; they don't change the exit code."""
-    remarks: list[str] = field(default_factory=list)
-    """Information that is no warning."""
-    daemons: list[Row] = field(default_factory=list)
-    nodes: list[Row] = field(default_factory=list)
-    gpus: list[Row] = field(default_factory=list)
-    """For each node: the GPUs of each job, and the free ones."""
-    jobs: list[Row] = field(default_factory=list)
-    members: dict[str, list[Row]] = field(default_factory=dict)
-    """By job."""
+    findings: list[Finding] = field(default_factory=list)
+    daemons: list[DaemonRow] = field(default_factory=list)
+    nodes: list[NodeRow] = field(default_factory=list)
+    gpus: list[GpuRow] = field(default_factory=list)
+    jobs: list[JobRow] = field(default_factory=list)
+    """The jobs that have not ended, then the latest that have, in the order of their ends."""
+    members: dict[str, list[RankRow]] = field(default_factory=dict)
+    """By job, the worst first."""
     more_members: dict[str, int] = field(default_factory=dict)
     """By job: how many members have no row."""
     more_ended: int = 0
     """How many ended jobs have no row."""
     replicas: dict[str, Replicas] = field(default_factory=dict)
-    datasets: list[Row] = field(default_factory=list)
+    datasets: list[DatasetRow] = field(default_factory=list)
     standalone: dict[str, StandaloneReport] = field(default_factory=dict)
     """By job, if no suite runs."""
+
+    def add(self, severity: Severity, text: str, job: str = "") -> None:
+        self.findings.append(Finding(severity, text, job))
+
+    def of_severity(self, severity: Severity) -> list[Finding]:
+        return [finding for finding in self.findings if finding.severity == severity]
+
+    @property
+    def problems(self) -> list[str]:
+        return [finding.text for finding in self.of_severity("problem")]
+
+    @property
+    def notes(self) -> list[str]:
+        return [finding.text for finding in self.of_severity("note")]
+
+    @property
+    def remarks(self) -> list[str]:
+        return [finding.text for finding in self.of_severity("remark")]
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,17 +212,20 @@ def without_suite(
     although its daemons were killed. If there are neither, ``sentence`` is the problem.
     """
     standalone = {job: StandaloneReport(*answers, assess(*answers)) for job, answers in jobs.items()}
-    problems = [f"{job}: {problem}" for job, one in standalone.items() for problem in one.report.problems]
+    problems = [
+        Finding("problem", f"{job}: {text}", job) for job, part in standalone.items() for text in part.report.problems
+    ]
+    if standalone and not orphaned:
+        code = max(part.report.code for part in standalone.values())
+        return Report(code, [*problems, Finding("remark", "no suite runs on this host")], standalone=standalone)
     if orphaned:
-        text = (
+        sentence = (
             f"no daemon runs here, but ranks of {', '.join(orphaned)} do: seamark up continues these jobs, seamark "
             "down stops them"
         )
-        return Report(UNREACHABLE, [text, *problems], remarks=[text], standalone=standalone)
-    if standalone:
-        code = max(one.report.code for one in standalone.values())
-        return Report(code, problems, remarks=["no suite runs on this host"], standalone=standalone)
-    return Report(UNREACHABLE, [sentence], remarks=[sentence])
+    # The terminal prints no problems, only red rows. There is no row for this one, so it is a remark, too.
+    findings = [Finding("problem", sentence), *problems, Finding("remark", sentence)]
+    return Report(UNREACHABLE, findings, standalone=standalone)
 
 
 def assess(
@@ -139,15 +234,15 @@ def assess(
     """The report for a suite. ``exposed`` are addresses that other machines can reach without keys."""
     report = Report()
     for address in exposed:
-        report.notes.append(f"{address} is open to the network without keys: everyone there can run programs")
+        report.add("note", f"{address} is open to the network without keys: everyone there can run programs")
     report.daemons = [_daemon(report, "lighthouse", lighthouse), _daemon(report, "coordinator", coordinator)]
     if isinstance(coordinator, CoordinatorStatus):
         _heads(report, coordinator.heads)
     if isinstance(lighthouse, LighthouseStatus):
         _refusals(report, "the lighthouse", lighthouse.dropped, lighthouse.dropped_ago)
-        if lighthouse.lateness > LATE:
+        if lighthouse.lateness > MAX_LATENESS:
             late = duration(lighthouse.lateness)
-            report.notes.append(f"the lighthouse runs {late} late: its host is busy, so that it finds losses later")
+            report.add("note", f"the lighthouse runs {late} late: its host is busy, so that it finds losses later")
     _nodes(report, coordinator, lighthouse)
     if isinstance(coordinator, CoordinatorStatus):
         _refusals(report, "the coordinator", coordinator.dropped, coordinator.dropped_ago)
@@ -177,32 +272,33 @@ def _refusals(report: Report, daemon: str, counts: Mapping[str, int], ago: Mappi
         if found:
             last = min(ago.get(reason, 0.0) for reason in found)
             what = ", ".join(f"{count} {REFUSALS.get(reason, reason)}" for reason, count in sorted(found.items()))
-            (report.notes if last < RECENT else report.remarks).append(sentence.format(daemon, duration(last), what))
+            report.add("note" if last < RECENT else "remark", sentence.format(daemon, duration(last), what))
 
 
-def _daemon(report: Report, role: str, answer: CoordinatorStatus | LighthouseStatus | str) -> Row:
+def _daemon(report: Report, role: str, answer: CoordinatorStatus | LighthouseStatus | str) -> DaemonRow:
     if isinstance(answer, str):
-        report.problems.append(f"the {role} is unreachable: {answer}")
-        return Row((role, "unreachable", "", "", "", "", answer), bad=True)
+        report.add("problem", f"the {role} is unreachable: {answer}")
+        return DaemonRow(role, "unreachable", answer, bad=True)
     trouble = answer.trouble if isinstance(answer, CoordinatorStatus) else answer.sentence
     if trouble:
-        report.problems.append(f"the {role}: {trouble}")
-    version = version_of(answer.software)
-    cells = (role, "up", str(answer.pid), duration(answer.uptime), version, str(answer.epoch), trouble)
-    return Row(cells, bad=bool(trouble))
+        report.add("problem", f"the {role}: {trouble}")
+    return DaemonRow(role, "up", trouble, bool(trouble), answer)
 
 
 def _heads(report: Report, heads: Sequence[HeadStatus]) -> None:
     """The daemons of a suite with several heads. A standby may be away for a moment, for instance while it restarts."""
-    for role in dict.fromkeys(one.role for one in heads):
-        report.remarks += [f"{role}: {one.address} leads" for one in heads if one.role == role and one.leads]
-        others = [one for one in heads if one.role == role and not one.leads]
-        for one in others:
-            state = "standby" if one.waits else f"not seen for {duration(one.seen)}"
-            report.daemons.append(Row((role, state, "", "", "", "", one.address), bad=one.seen > STANDBY_MISSING))
-        if others and all(one.seen > STANDBY_MISSING for one in others):
-            where = ", ".join(one.address for one in others)
-            report.problems.append(f"the {role} has no standby: start the daemons at {where} (seamark up)")
+    for role in dict.fromkeys(head.role for head in heads):
+        standbys = []
+        for head in (head for head in heads if head.role == role):
+            if head.leads:
+                report.add("remark", f"{role}: {head.address} leads")
+            else:
+                state = "standby" if head.waits else f"not seen for {duration(head.seen)}"
+                standbys.append(DaemonRow(role, state, head.address, bad=head.seen > STANDBY_MISSING))
+        report.daemons += standbys
+        if standbys and all(row.bad for row in standbys):
+            where = ", ".join(row.details for row in standbys)
+            report.add("problem", f"the {role} has no standby: start the daemons at {where} (seamark up)")
 
 
 def version_of(software: str) -> str:
@@ -227,105 +323,104 @@ def _release_mismatch(coordinator: CoordinatorStatus | str, agent: str) -> str:
 
 
 def _nodes(report: Report, coordinator: CoordinatorStatus | str, lighthouse: LighthouseStatus | str) -> None:
-    places = {} if isinstance(coordinator, str) else {node.node: node for node in coordinator.nodes}
+    present = {} if isinstance(coordinator, str) else {node.node: node for node in coordinator.nodes}
     absent = {} if isinstance(coordinator, str) else {node.node: node for node in coordinator.absent_nodes}
     versions = _other_versions(coordinator)
-    health = {} if isinstance(lighthouse, str) else {node.node: node for node in lighthouse.nodes}
-    for name in sorted((places.keys() | health.keys()) - absent.keys()):
-        version, place = versions.get(name, ""), places.get(name)
-        slots = f"{place.used}/{place.slots}" if place else "?"
-        faults, since = _history(place)
-        if name in health:
-            assert not isinstance(lighthouse, str)
-            beat, silent_after = health[name], SILENT_BEATS * lighthouse.beat_interval
-            state, bad = _node_state(report, beat, silent_after, place)
-            age = duration(beat.beat_age)
-        elif isinstance(lighthouse, str):
-            age, state, bad = "", "unknown: the lighthouse is unreachable", True
-        elif place and place.draining:
-            # Its agent has probably ended. A node that drains is not missed.
-            age, state, bad = "", f"drains: {place.draining}", False
+    beats = {} if isinstance(lighthouse, str) else {node.node: node for node in lighthouse.nodes}
+    for name in sorted((present.keys() | beats.keys()) - absent.keys()):
+        version, node, beat = versions.get(name, ""), present.get(name), beats.get(name)
+        health: Health
+        if isinstance(lighthouse, str):
+            state, health = "unknown: the lighthouse is unreachable", "bad"
+        elif beat:
+            state, health = _node_state(report, beat, SILENT_BEATS * lighthouse.beat_interval, node)
+        elif node and node.draining:
+            # Its agent has probably ended. That is expected of a node that drains, so it is no problem.
+            state, health = f"drains: {node.draining}", "warn"
         else:
             why = _release_mismatch(coordinator, version)
-            report.problems.append(f"node {name} sends no heartbeat to the lighthouse{why}")
-            age, state, bad = "", "no heartbeat", True
-        report.nodes.append(Row((name, slots, age, version, faults, since, state), bad))
+            report.add("problem", f"node {name} sends no heartbeat to the lighthouse{why}")
+            state, health = "no heartbeat", "bad"
+        slots = f"{node.used}/{node.slots}" if node else "?"
+        report.nodes.append(
+            NodeRow(name, slots, beat.beat_age if beat else None, version, *_history(node), state, health)
+        )
     report.nodes += [_absent_node(report, node) for node in absent.values()]
     if any(node.state == "lost" for node in absent.values()):
-        report.remarks.append(LOST_NODES)
+        report.add("remark", LOST_NODES)
 
 
 def _history(node: NodeStatus | None) -> tuple[str, str]:
     """The faults of a node, and the time of its last change; empty if the coordinator does not know them."""
     if node is None or not node.state:
         return "", ""
-    # The logs of other systems are searched for the moment at which a host was lost.
+    # A loss is dated to the second, so that the user can find it in the logs of other systems.
     return str(node.faults), date_and_time(node.since, seconds=node.state == "lost")
 
 
-def _absent_node(report: Report, node: NodeStatus) -> Row:
+def _absent_node(report: Report, node: NodeStatus) -> NodeRow:
     """A node that is lost is a problem until it is back or removed. One that has left in order is none."""
     faults, since = _history(node)
     is_lost = node.state == "lost"
     if is_lost:
-        report.problems.append(f"node {node.node} is lost since {since}: {node.reason}")
-    return Row((node.node, f"0/{node.slots}", "", "", faults, since, f"{node.state}: {node.reason}"), is_lost)
+        report.add("problem", f"node {node.node} is lost since {since}: {node.reason}")
+    state = f"{node.state}: {node.reason}"
+    return NodeRow(node.node, f"0/{node.slots}", None, "", faults, since, state, "bad" if is_lost else "warn")
 
 
-def _node_state(report: Report, beat: NodeHealth, silent_after: float, place: NodeStatus | None) -> tuple[str, bool]:
-    """A node's state in words, and whether it is a problem."""
+def _node_state(report: Report, beat: NodeHealth, silent_after: float, node: NodeStatus | None) -> tuple[str, Health]:
+    """The state of a node that the lighthouse knows, in words, and how bad it is."""
     verdict = beat.verdict or ("silent" if beat.beat_age > silent_after else "")
     if verdict:
-        report.problems.append(f"node {beat.node}: {verdict}, last beat {duration(beat.beat_age)} ago")
-    unhealthy = f"takes no more jobs: {place.unhealthy}" if place and place.unhealthy else ""
+        report.add("problem", f"node {beat.node}: {verdict}, last beat {duration(beat.beat_age)} ago")
+    unhealthy = f"takes no more jobs: {node.unhealthy}" if node and node.unhealthy else ""
     if unhealthy:
-        report.problems.append(f"node {beat.node} {unhealthy}")
-    draining = f"drains: {place.draining}" if place and place.draining else ""
-    cut_off = place.reason if place and place.state == "up" else ""
+        report.add("problem", f"node {beat.node} {unhealthy}")
+    draining = f"drains: {node.draining}" if node and node.draining else ""
+    cut_off = node.reason if node and node.state == "up" else ""
     if cut_off:
-        report.problems.append(f"node {beat.node} {cut_off}")
-    return verdict or draining or unhealthy or cut_off or "ok", bool(verdict or unhealthy or cut_off)
+        report.add("problem", f"node {beat.node} {cut_off}")
+    health: Health = "bad" if verdict or unhealthy or cut_off else "warn" if draining else "good"
+    return verdict or draining or unhealthy or cut_off or "ok", health
 
 
-def _gpus(coordinator: CoordinatorStatus) -> list[Row]:
-    uses: dict[tuple[str, str], list[GpuUse]] = {}
+def _gpus(coordinator: CoordinatorStatus) -> list[GpuRow]:
+    used: dict[tuple[str, str], GpuRow] = {}
     for use in coordinator.gpus:
-        uses.setdefault((use.node, use.job), []).append(use)
-    rows = [
-        Row((node, ",".join(use.gpu for use in found), job, ",".join(str(use.rank) for use in found)))
-        for (node, job), found in uses.items()
-    ]
-    rows += [Row((node.node, ",".join(node.free_gpus), "(free)", "")) for node in coordinator.nodes if node.free_gpus]
-    return sorted(rows, key=lambda row: row.cells[0])
+        row = used.setdefault((use.node, use.job), GpuRow(use.node, [], use.job, []))
+        row.gpus.append(use.gpu)
+        row.ranks.append(use.rank)
+    free = [GpuRow(node.node, node.free_gpus, "", []) for node in coordinator.nodes if node.free_gpus]
+    return sorted([*used.values(), *free], key=lambda row: row.node)
 
 
-def _jobs(report: Report, coordinator: CoordinatorStatus, waiting: dict[str, str]) -> None:
-    living = [job for job in coordinator.jobs if job.state not in ENDED]
-    ended = ended_jobs(coordinator)
+def _jobs(report: Report, coordinator: CoordinatorStatus, waiting: Mapping[str, str]) -> None:
+    """Adds the jobs and their ranks. ``waiting`` says what the quorum of each job waits for."""
+    active = [job for job in coordinator.jobs if job.state not in ENDED]
+    ended = _ended_jobs(coordinator)
     report.more_ended = max(0, len(ended) - ENDED_SHOWN)
-    for job in [*living, *ended[-ENDED_SHOWN:]]:
-        sentence = present_sentence(job, waiting)
-        about = coordinator.details.get(job.job, JobDetails())
-        problem = job_problem(job, sentence, len(about.finished))
+    for job in [*active, *ended[-ENDED_SHOWN:]]:
+        runs = job.state not in (*ENDED, "PENDING")
+        sentence = (waiting.get(job.job) if runs else job.result) or job.sentence
+        details = coordinator.details.get(job.job, JobDetails())
+        problem = job_problem(job, sentence, len(details.finished))
         if problem:
-            report.problems.append(problem)
-        ranks = f"{job.alive}/{job.world_size}"
-        counts = (str(max(job.iteration, 0)), str(job.restarts), ranks, str(job.step))
+            report.add("problem", problem, job.job)
         guest = coordinator.users.get(job.job)
-        user = user_name(guest_id(guest)) if guest else about.user
-        began = date_and_time(about.submitted_at) if about.submitted_at >= 0 else ""
-        row = (job.job, user, began, job.state.lower(), *counts, shortened(sentence, SENTENCE_SHOWN))
-        report.jobs.append(Row(row, bad=bool(problem)))
-        report.datasets += [_dataset(job.job, one) for one in job.datasets]
-    for job in living:
-        report.notes += [f"job {job.job}: {note}" for note in dict.fromkeys([*job.notes, job.notice]) if note]
+        user = user_name(guest_id(guest)) if guest else details.user
+        report.jobs.append(JobRow(job, details, user, sentence, bad=bool(problem)))
+        for dataset in job.datasets:
+            report.datasets.append(DatasetRow(job.job, dataset, bad=dataset.quarantined + dataset.failed > 0))
+    for job in active:
+        for note in filter(None, dict.fromkeys([*job.notes, job.notice])):
+            report.add("note", f"job {job.job}: {note}", job.job)
         finished = set(coordinator.details.get(job.job, JobDetails()).finished)
         members = sorted(coordinator.members.get(job.job, []), key=partial(worst_first, finished))
-        report.members[job.job] = [_member(member, finished) for member in members[:MEMBERS_SHOWN]]
+        report.members[job.job] = [rank_row(member, finished) for member in members[:MEMBERS_SHOWN]]
         report.more_members[job.job] = max(0, len(members) - MEMBERS_SHOWN)
 
 
-def ended_jobs(coordinator: CoordinatorStatus) -> list[JobStatus]:
+def _ended_jobs(coordinator: CoordinatorStatus) -> list[JobStatus]:
     """The jobs that have ended, the latest last. The coordinator lists them by their submission or name."""
 
     def ended_at(job: JobStatus) -> float:
@@ -333,20 +428,6 @@ def ended_jobs(coordinator: CoordinatorStatus) -> list[JobStatus]:
         return began + job.running_for if began >= 0 else began
 
     return sorted((job for job in coordinator.jobs if job.state in ENDED), key=ended_at)
-
-
-def present_sentence(job: JobStatus, waiting: Mapping[str, str]) -> str:
-    """Why a job has ended, or what it does or waits for. ``waiting`` says what the quorum of each waits for."""
-    if job.state in (*ENDED, "PENDING"):
-        return job.result or job.sentence
-    return waiting.get(job.job) or job.sentence
-
-
-def _dataset(job: str, one: DatasetStatus) -> Row:
-    progress = f"{100 * one.done / one.total:.1f} %" if one.total else ""
-    counts = (one.done, one.leased, one.quarantined, one.failed, one.skipped)
-    cells = (job, one.name, str(one.total), progress, *(str(count) for count in counts))
-    return Row(cells, bad=one.quarantined + one.failed > 0)
 
 
 def job_problem(job: JobStatus, sentence: str, finished: int) -> str:
@@ -365,39 +446,19 @@ def worst_first(finished: Collection[str], member: MemberStatus) -> tuple[bool, 
     return member.alive or member.member in finished, member.step, member.rank
 
 
-def rank_state(finished: Collection[str], member: MemberStatus) -> tuple[str, bool]:
-    """The state of a rank in words, and whether the job misses it."""
-    if member.alive:
-        return "alive", False
-    if member.member in finished:
-        return "finished", False
-    return "dead" if member.pid else "not started", True
-
-
-def _member(member: MemberStatus, finished: Collection[str]) -> Row:
-    state, bad = rank_state(finished, member)
-    return Row((str(member.rank), member.node, str(member.pid), state, _step(member.step)), bad)
-
-
-def _step(step: int) -> str:
-    return str(step) if step >= 0 else "none yet"
+def rank_row(member: MemberStatus, finished: Collection[str]) -> RankRow:
+    """The row of a rank; ``finished`` are the members that have done their work."""
+    if member.alive or member.member in finished:
+        return RankRow(member, "alive" if member.alive else "finished", bad=False)
+    return RankRow(member, "dead" if member.pid else "not started", bad=True)
 
 
 def _replicas(report: Report, group: GroupStatus) -> Replicas:
-    for event in group.failures:
-        if event.failure.cause.kind != "left":
-            text = first_line(event.failure.cause.text)
-            report.problems.append(f"job {group.job}: {event.failure.member} {event.failure.kind}: {text}")
-    rows = [*map(_failed_replica, group.failures), *map(_replica, group.members)]
+    rows = []
+    for failure in (event.failure for event in group.failures):
+        reason, has_left = first_line(failure.cause.text), failure.cause.kind == "left"
+        rows.append(ReplicaRow(failure.member, "left" if has_left else failure.kind, None, reason, bad=not has_left))
+        if not has_left:
+            report.add("problem", f"job {group.job}: {failure.member} {failure.kind}: {reason}", group.job)
+    rows += [ReplicaRow(member.member, "joined" if member.joined else "alive", member) for member in group.members]
     return Replicas(group.reason, rows[:MEMBERS_SHOWN], max(0, len(rows) - MEMBERS_SHOWN))
-
-
-def _failed_replica(event: FailureEvent) -> Row:
-    failure = event.failure
-    left = failure.cause.kind == "left"
-    return Row((failure.member, "", "", "left" if left else failure.kind, first_line(failure.cause.text)), bad=not left)
-
-
-def _replica(member: GroupMember) -> Row:
-    state = "joined" if member.joined else "alive"
-    return Row((member.member, duration(member.beat_age), _step(member.step), state, ""))

@@ -1,4 +1,4 @@
-"""Text for a terminal: durations, user names, and text of other programs without control characters."""
+"""Values as people read them: dates, durations, user names, and text of others without control characters."""
 
 from __future__ import annotations
 
@@ -55,12 +55,17 @@ def printable_json(text: str) -> str:
     """The same JSON data, with escapes in place of control characters and invisible ones."""
     if text.isascii():
         return text
-    return "".join(one if one.isprintable() or one == "\n" else json.dumps(one)[1:-1] for one in text)
+    return "".join(char if char.isprintable() or char == "\n" else json.dumps(char)[1:-1] for char in text)
 
 
 def date_and_time(at: float, *, seconds: bool = False) -> str:
     """A Unix time as a local date and time: ``2026-03-01 14:05``."""
     return datetime.fromtimestamp(at).strftime("%Y-%m-%d %H:%M:%S" if seconds else "%Y-%m-%d %H:%M")
+
+
+def step_text(step: int) -> str:
+    """The step of a rank or a replica group, which is -1 before its first one."""
+    return str(step) if step >= 0 else "none yet"
 
 
 def duration(seconds: float) -> str:

@@ -20,6 +20,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from seamark.protocol.messages import CoordinatorStatus, JobDetails
 from seamarkd.remote.errors import RefusedError, UnreachableError
+from seamarkd.views.accounts import Accounts
 from seamarkd.views.status import assess
 from seamarkd.web import log_text
 from seamarkd.web.access import cookie_name, cookie_of, cookie_valid, host_allowed, is_direct, same
@@ -27,7 +28,7 @@ from seamarkd.web.job_view import job_view
 from seamarkd.web.live import Streams
 from seamarkd.web.overview import node_lines, overview
 from seamarkd.web.rendering import regions, whole_page
-from seamarkd.web.suite_view import Accounts, SuiteView
+from seamarkd.web.suite_view import SuiteView
 from seamarkd.web.time_view import TimeView, first_day, time_view
 from seamarkd.web.visitors import user_at
 
@@ -128,7 +129,7 @@ class Pages:
         except UnreachableError as error:
             raise UnreachableError(f"the coordinator keeps no accounts, or does not answer: {error}") from None
         if accounts is not self._times[0]:
-            self._times = accounts, time_view(accounts.times, accounts.faults, now)
+            self._times = accounts, time_view(accounts, now)
         return Page("time.html", {"view": self._times[1]})
 
 

@@ -6,11 +6,12 @@ from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
 from seamark.protocol.messages import Incident, JobStatus, MemberStatus
-from seamarkd.cli.show.why_output import describe, first_check, subject_of
 from seamarkd.common.detectors import is_planned
 from seamarkd.common.jobs import first_line
 from seamarkd.common.timeline import cost, segments, total
-from seamarkd.views.status import rank_state, worst_first
+from seamarkd.views.failures import describe, first_check, subject_of
+from seamarkd.views.status import rank_row, worst_first
+from seamarkd.views.text import step_text
 from seamarkd.web.tones import FAILED, Tone, tone_of
 
 INCIDENTS_SHOWN = 20
@@ -140,8 +141,8 @@ def rank_lines(
     lines = []
     for member in sorted(members, key=order):
         own = faults.get(member.member, [])
-        state, is_bad = rank_state(finished, member)
-        step = str(member.step) if member.step >= 0 else "none yet"
+        _, state, is_bad = rank_row(member, finished)
+        step = step_text(member.step)
         last = own[-1] if own else ""
         lines.append(RankLine(member.rank, member.node, member.pid, state, is_bad, step, len(own), last))
     return lines

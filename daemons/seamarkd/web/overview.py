@@ -9,20 +9,17 @@ from typing import NamedTuple
 
 from seamark.protocol.messages import CoordinatorStatus, JobDetails, JobStatus, LighthouseStatus
 from seamark.shortening import shortened
-from seamarkd.cli.show.why_output import describe
 from seamarkd.common.jobs import ENDED, first_line
-from seamarkd.config.shared_suite import guest_id
-from seamarkd.views.status import Report, Row, assess, ended_jobs, present_sentence
-from seamarkd.views.text import user_name
+from seamarkd.views.failures import describe
+from seamarkd.views.status import JobRow, NodeRow, Report, assess
 from seamarkd.web.recent_faults import Fault
 from seamarkd.web.tones import FAILED, TONES, Tone, tone_of
 
-ENDED_SHOWN = 10
 FAULTS_SHOWN = 12
 NODES_SHOWN = 12
-SENTENCE = 300
+SENTENCE_SHOWN = 300
 RUNS = "runs"
-"""The sentence of a job without news."""
+"""The coordinator's sentence about a job that simply runs. The page leaves it out."""
 
 
 class Problem(NamedTuple):
@@ -45,17 +42,6 @@ class JobLine(NamedTuple):
     began: float
     """Unix time of its submission; -1.0 if unknown."""
     sentence: str
-
-
-class NodeLine(NamedTuple):
-    """A node in the list of nodes."""
-
-    name: str
-    slots: str
-    faults: str
-    since: str
-    state: str
-    tone: Tone
 
 
 class FaultLine(NamedTuple):
@@ -90,7 +76,7 @@ class Overview(NamedTuple):
     jobs: list[JobLine]
     more_ended: int
     faults: list[FaultLine]
-    nodes: list[NodeLine]
+    nodes: list[NodeRow]
     node_count: int
     nodes_with_problem: int
     slots: str
@@ -104,33 +90,30 @@ def overview(
 ) -> Overview:
     """The first page; ``exposed`` are addresses that other machines can reach without keys."""
     report = assess(coordinator, lighthouse, exposed)
-    known = [] if isinstance(coordinator, str) else coordinator.jobs
-    names = {job.job for job in known}
-    ended = [] if isinstance(coordinator, str) else ended_jobs(coordinator)[::-1]
+    runs = {} if isinstance(coordinator, str) else {job.job: _run(job, coordinator.details) for job in coordinator.jobs}
+    capacity = [] if isinstance(coordinator, str) else coordinator.nodes
+    active = [_job_line(row) for row in report.jobs if row.status.state not in ENDED]
+    ended = [row for row in reversed(report.jobs) if row.status.state in ENDED]
+    failed = [row.status for row in ended if row.status.state in FAILED]
     nodes = node_lines(report)
-    failed = [job for job in ended[:ENDED_SHOWN] if job.state in FAILED]
-    waiting = {} if isinstance(lighthouse, str) else lighthouse.waiting
-    runs = {job.job: _run(job, coordinator.details) for job in known} if not isinstance(coordinator, str) else {}
-    places = [] if isinstance(coordinator, str) else coordinator.nodes
-    lines = {} if isinstance(coordinator, str) else {job.job: _job_line(job, coordinator, waiting) for job in known}
-    living = [lines[job.job] for job in known if job.state not in ENDED]
     return Overview(
-        problems=[_linked(problem, names) for problem in report.problems],
+        # Replica groups can run without a coordinator. Such a job has no page to link to.
+        problems=[
+            Problem(shortened(text, SENTENCE_SHOWN), job if job in runs else "")
+            for _, text, job in report.of_severity("problem")
+        ],
         failed=[Problem(f"job {job.job} failed: {_short(job.result)}", job.job) for job in failed],
         title=_title(len(report.problems), len(failed)),
-        # The notices of jobs are on their pages.
-        notes=[note for note in (*report.notes, *report.remarks) if _linked(note, names).job == ""],
+        # Notes about a job are on its own page.
+        notes=[note.text for note in (*report.of_severity("note"), *report.of_severity("remark")) if not note.job],
         knows_jobs=not isinstance(coordinator, str),
-        jobs=[
-            *sorted(living, key=lambda line: (TONES.index(line.tone), -line.began)),
-            *(lines[job.job] for job in ended[:ENDED_SHOWN]),
-        ],
-        more_ended=max(0, len(ended) - ENDED_SHOWN),
+        jobs=[*sorted(active, key=lambda line: (TONES.index(line.tone), -line.began)), *map(_job_line, ended)],
+        more_ended=report.more_ended,
         faults=_fault_lines(faults, runs)[:FAULTS_SHOWN],
         nodes=nodes[:NODES_SHOWN],
         node_count=len(nodes),
-        nodes_with_problem=sum(node.tone == "bad" for node in nodes),
-        slots=f"{sum(node.used for node in places)} of {sum(node.slots for node in places)}",
+        nodes_with_problem=sum(node.bad for node in nodes),
+        slots=f"{sum(node.used for node in capacity)} of {sum(node.slots for node in capacity)}",
     )
 
 
@@ -145,33 +128,24 @@ def _title(problems: int, failed: int) -> str:
     return ", ".join(filter(None, parts))
 
 
-def node_lines(report: Report) -> list[NodeLine]:
+def node_lines(report: Report) -> list[NodeRow]:
     """All nodes, worst first."""
-    return sorted(map(_node_line, report.nodes), key=lambda line: TONES.index(line.tone))
+    return sorted(report.nodes, key=lambda row: TONES.index(row.health))
 
 
-def _job_line(job: JobStatus, coordinator: CoordinatorStatus, waiting: Mapping[str, str]) -> JobLine:
-    """A job as one line; ``waiting`` says what its quorum waits for."""
-    about = coordinator.details.get(job.job, JobDetails())
-    guest = coordinator.users.get(job.job)
-    sentence = present_sentence(job, waiting)
+def _job_line(row: JobRow) -> JobLine:
+    job = row.status
     return JobLine(
         name=job.job,
-        user=user_name(guest_id(guest)) if guest else about.user,
+        user=row.user,
         state=job.state.lower(),
-        tone=tone_of(job, sentence, len(about.finished)),
+        tone=tone_of(job, row.sentence, len(row.details.finished)),
         ranks=f"{job.alive}/{job.world_size}",
         step=job.step,
         interruptions=job.incidents,
-        began=about.submitted_at,
-        sentence="" if sentence == RUNS else _short(sentence),
+        began=row.details.submitted_at,
+        sentence="" if row.sentence == RUNS else _short(row.sentence),
     )
-
-
-def _node_line(row: Row) -> NodeLine:
-    name, slots, _, _, faults, since, state = row.cells
-    tone: Tone = "bad" if row.bad else "good" if state == "ok" else "warn"
-    return NodeLine(name, slots, faults, since, state, tone)
 
 
 def _run(job: JobStatus, details: Mapping[str, JobDetails]) -> Run:
@@ -207,15 +181,8 @@ def _fault_line(fault: Fault, run: Run) -> FaultLine:
         text = f"hang on {fault.failure.node}: {lines[1]}"
     # All ranks of a lost node are lost in the same moment.
     key = f"{fault.failure.member}-{fault.failure.published_at:.6f}"
-    return FaultLine(key, fault.at, fault.job, shortened(text, SENTENCE), outcome)
-
-
-def _linked(problem: str, jobs: Iterable[str]) -> Problem:
-    """The sentences begin with their subject: ``job train waits ...``."""
-    words = problem.split(" ", 2)
-    name = words[1].rstrip(":") if words[0] == "job" and len(words) > 1 else ""
-    return Problem(shortened(problem, SENTENCE), name if name in jobs else "")
+    return FaultLine(key, fault.at, fault.job, shortened(text, SENTENCE_SHOWN), outcome)
 
 
 def _short(text: str) -> str:
-    return shortened(first_line(text), SENTENCE)
+    return shortened(first_line(text), SENTENCE_SHOWN)

@@ -16,13 +16,11 @@ from seamark.protocol.messages import (
     CoordinatorStatus,
     Event,
     EventBeat,
-    FaultCost,
     FollowJob,
     Incident,
     Incidents,
     IncidentsRequest,
     JobStatus,
-    JobTime,
     LighthouseStatus,
     ListLogs,
     LogList,
@@ -35,16 +33,15 @@ from seamark.protocol.messages import (
     SnapshotRequest,
 )
 from seamark.protocol.sockets import connect, make_socket
-from seamarkd.cli.show.events import moment, on_this_host
-from seamarkd.cli.show.status import exposed
-from seamarkd.cli.show.why import dates_of
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.timeline import on_one_clock
 from seamarkd.config.addresses import connectable
 from seamarkd.config.settings import Settings
-from seamarkd.coordinator.storage.account_table import MOST_RECORDS, RECORDS
+from seamarkd.remote.addresses import exposed, on_this_host
 from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.runtime.channel import Channel
+from seamarkd.views.accounts import Accounts
+from seamarkd.views.failures import dates_of, published_at
 from seamarkd.web.daemon_link import DaemonLink
 from seamarkd.web.recent_faults import Fault, RecentFaults
 from seamarkd.web.shared_answers import SharedAnswers
@@ -56,8 +53,6 @@ ACCOUNTS_FRESH = 60.0
 TIMEOUT = 2.0
 SLOW_TIMEOUT = 5.0
 """For answers that the coordinator gets from an agent or from its database."""
-ACCOUNT_PARTS = 2 * MOST_RECORDS // RECORDS
-"""More than there ever are. The last part has the latest records."""
 PIECE_PAUSES = 5
 LOGS_FRESH = 30.0
 EXPLAIN_PAUSES = (0.2, 1.0, 3.0)
@@ -76,13 +71,6 @@ class JobDetails(NamedTuple):
     """With all times on the clock of the lighthouse's host."""
     dates: dict[int, float]
     """The Unix times of incidents by their numbers, as far as the coordinator knows them."""
-
-
-class Accounts(NamedTuple):
-    """The time of all jobs by day, and the cost of their faults, oldest first."""
-
-    times: list[JobTime]
-    faults: list[FaultCost]
 
 
 class SuiteView:
@@ -213,16 +201,15 @@ class SuiteView:
         """The accounts from this day on. Raises as ``job``; a coordinator of an earlier release does not answer."""
 
         async def ask() -> Accounts:
-            found, after = Accounts([], []), ""
-            for _ in range(ACCOUNT_PARTS):
-                make = partial(ReportRequest, since=since, after=after)
-                part = await self._coordinator.ask(make, Report, SLOW_TIMEOUT)
-                found.times.extend(part.times)
-                found.faults.extend(part.faults)
-                after = part.following
+            accounts, after = Accounts(since), ""
+            while True:
+                page = await self._coordinator.ask(
+                    partial(ReportRequest, since=since, after=after), Report, SLOW_TIMEOUT
+                )
+                accounts.add(page)
+                after = page.following
                 if not after:
-                    break
-            return found
+                    return accounts
 
         return await self._answers.get(("accounts", since), ACCOUNTS_FRESH, ask)
 
@@ -235,7 +222,7 @@ class SuiteView:
             for job in self.faults.missed(message.epoch, message.latest):
                 self._begin("catch up", job, self._catch_up)
         elif isinstance(message, Event):
-            if not self._is_local and (published := moment(message)) >= 0:
+            if not self._is_local and (published := published_at(message)) >= 0:
                 self._offset = time.time() - published
                 self.faults.date(self._offset)
             if self.faults.hear(message, self._offset):

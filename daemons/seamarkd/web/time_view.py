@@ -3,24 +3,20 @@
 from __future__ import annotations
 
 import time
-from collections import defaultdict
-from collections.abc import Iterable
-from typing import NamedTuple, TypeAlias
+from datetime import date, timedelta
+from typing import NamedTuple
 
-from seamark.protocol.messages import FaultCost, JobTime
+from seamark.protocol.messages import FaultCost
+from seamarkd.views.accounts import Accounts, Group, by_day, grouped, newest
 
-CLASSES = ("productive", "checkpointing", "starting", "waiting", "recovering", "repeating")
-"""The fields of ``JobTime`` that are classes of rank-seconds, in the order of the chart."""
+CHART_ORDER = ("productive", "checkpointing", "starting", "waiting", "recovering", "repeating")
+"""The classes of rank-seconds, from the bottom of a column to its top."""
 DAYS = 28
-DAY = 86_400
+HOUR = 3_600
 WEEK_DAYS = 7
 LARGEST = 5
 FAULTS_SHOWN = 50
 CHART_HEIGHT = 100
-
-
-Seconds: TypeAlias = dict[str, float]
-"""By class."""
 
 
 class Part(NamedTuple):
@@ -71,49 +67,40 @@ def first_day(now: float) -> float:
     return time.mktime((today.tm_year, today.tm_mon, today.tm_mday - DAYS + 1, 0, 0, 0, 0, 0, -1))
 
 
-def time_view(times: Iterable[JobTime], faults: list[FaultCost], now: float) -> TimeView:
+def time_view(accounts: Accounts, now: float) -> TimeView:
     """The page; ``now`` is the Unix time."""
-    by_day: dict[str, Seconds] = defaultdict(lambda: defaultdict(float))
-    for one in times:
-        seconds = by_day[time.strftime("%Y-%m-%d", time.localtime(one.day))]
-        for name in CLASSES:
-            seconds[name] += getattr(one, name)
-    noon = first_day(now) + DAY / 2
-    dates = [time.strftime("%Y-%m-%d", time.localtime(noon + number * DAY)) for number in range(DAYS)]
-    most = max(sum(by_day[date].values()) for date in dates)
-    week = {name: sum(by_day[date][name] for date in dates[-WEEK_DAYS:]) for name in CLASSES}
+    first, known = date.fromtimestamp(first_day(now)), by_day(accounts)
+    dates = [(first + timedelta(days=number)).isoformat() for number in range(DAYS)]
+    days = [known.get(name, Group(name)) for name in dates]
+    busiest = max(day.time for day in days)
+    week = {name: sum(day.seconds[name] for day in days[-WEEK_DAYS:]) for name in CHART_ORDER}
     total = sum(week.values())
-    newest = sorted(faults, key=lambda one: one.at, reverse=True)
+    on_known_hosts = Accounts(accounts.since, faults=[fault for fault in accounts.faults if fault.host])
     return TimeView(
-        days=[_day(date, number, by_day[date], most) for number, date in enumerate(dates)],
-        classes=[Share(name, week[name] / 3_600, 100 * week[name] / total) for name in CLASSES] if total else [],
+        days=[_day(day, number, busiest) for number, day in enumerate(days)],
+        classes=[Share(name, seconds / HOUR, 100 * seconds / total) for name, seconds in week.items()] if total else [],
         productive=100 * week["productive"] / total if total else None,
-        causes=_largest((fault.cause, fault) for fault in faults),
-        hosts=_largest((fault.host, fault) for fault in faults if fault.host),
-        faults=newest[:FAULTS_SHOWN],
-        more_faults=len(newest[FAULTS_SHOWN:]),
+        causes=_most_expensive(grouped(accounts, "cause")),
+        hosts=_most_expensive(grouped(on_known_hosts, "host")),
+        faults=newest(accounts.faults, FAULTS_SHOWN),
+        more_faults=max(0, len(accounts.faults) - FAULTS_SHOWN),
     )
 
 
-def _day(date: str, number: int, seconds: Seconds, most: float) -> Day:
+def _day(day: Group, number: int, busiest: float) -> Day:
     parts, top = [], float(CHART_HEIGHT)
-    for name in CLASSES:
-        height = CHART_HEIGHT * seconds[name] / most if most else 0.0
+    for name in CHART_ORDER:
+        height = CHART_HEIGHT * day.seconds[name] / busiest if busiest else 0.0
         if height > 0:
             top -= height
             parts.append(Part(name, round(top, 2), round(height, 2)))
-    return Day(date, number, sum(seconds.values()) / 3_600, parts)
+    return Day(day.name, number, day.time / HOUR, parts)
 
 
-def _largest(named: Iterable[tuple[str, FaultCost]]) -> list[Share]:
-    """The names with the most expensive faults."""
-    seconds, counts = defaultdict[str, float](float), defaultdict[str, int](int)
-    for name, fault in named:
-        seconds[name] += fault.rank_seconds
-        counts[name] += fault.count
-    total = sum(seconds.values())
-    order = sorted(counts, key=lambda name: (-seconds[name], -counts[name], name))[:LARGEST]
+def _most_expensive(groups: list[Group]) -> list[Share]:
+    """The causes or hosts whose faults have cost most."""
+    total = sum(group.rank_seconds for group in groups)
     return [
-        Share(name, seconds[name] / 3_600, 100 * seconds[name] / total if total else 0.0, counts[name])
-        for name in order
+        Share(group.name, group.rank_seconds / HOUR, 100 * group.rank_seconds / total if total else 0.0, group.faults)
+        for group in sorted(groups, key=lambda group: (-group.rank_seconds, -group.faults, group.name))[:LARGEST]
     ]

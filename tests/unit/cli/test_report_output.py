@@ -14,10 +14,10 @@ from rich.console import Console
 
 from seamark.protocol.messages import FaultCost, JobTime
 from seamarkd.cli.show.report import from_this_host, report
-from seamarkd.cli.show.report_output import as_csv, as_json, as_tables
+from seamarkd.cli.show.report_output import as_csv, as_csv_text, as_json, as_tables
 from seamarkd.common.json_records import to_json
 from seamarkd.coordinator.storage.sqlite import Database
-from seamarkd.views.accounts import Accounts, By, as_csv_text, beginning, grouped
+from seamarkd.views.accounts import Accounts, By, beginning, grouped
 
 NOON = datetime(2026, 3, 1, 12).timestamp()
 LONG = "train_a_large_model_with_many_layers-3f2a91c7"

@@ -11,10 +11,12 @@ from msgspec.structs import replace
 from rich.console import Console
 
 from seamark.protocol.messages import Cause, Failure, Incident, ShardDecision, Stamps
+from seamarkd.cli.show.history import Target
 from seamarkd.cli.show.why import TargetParam
-from seamarkd.cli.show.why_output import INCIDENTS_SHOWN, Target, first_check, show_decisions, show_incidents
+from seamarkd.cli.show.why_output import INCIDENTS_SHOWN, show_decisions, show_incidents
 from seamarkd.common.timeline import cost
 from seamarkd.common.worker_exits import exit_cause
+from seamarkd.views.failures import first_check
 
 
 @pytest.mark.parametrize(

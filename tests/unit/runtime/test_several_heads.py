@@ -205,4 +205,4 @@ def test_a_standby_that_is_long_missing_is_a_problem(seen: float, waits: bool, p
     _heads(report, [HeadStatus("lighthouse", "tcp://a:1", 0.1, True), HeadStatus("lighthouse", "b", seen, waits=waits)])
     assert len(report.problems) == problems
     assert report.remarks == ["lighthouse: tcp://a:1 leads"]
-    assert (report.daemons[0].cells[1] == "standby") is waits
+    assert (report.daemons[0].state == "standby") is waits

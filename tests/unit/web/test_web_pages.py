@@ -31,14 +31,14 @@ from seamark.protocol.messages import (
     NodeStatus,
     Stamps,
 )
+from seamarkd.views.accounts import CLASSES, Accounts
 from seamarkd.views.status import assess
 from seamarkd.web import application, log_text
 from seamarkd.web.job_view import job_view
 from seamarkd.web.overview import overview
 from seamarkd.web.recent_faults import Fault
 from seamarkd.web.rendering import regions, whole_page
-from seamarkd.web.suite_view import Accounts
-from seamarkd.web.time_view import DAYS, TimeView, first_day, time_view
+from seamarkd.web.time_view import CHART_ORDER, DAYS, TimeView, first_day, time_view
 
 EVIL = "<script>alert('x')</script><!--jobs-->\"onload=\"x"
 NOW = 1_800_000_000.0
@@ -119,6 +119,12 @@ def test_what_is_wrong_comes_first_with_its_cause() -> None:
     assert view.nodes[0].name == "gpu-02"
 
 
+def test_a_problem_links_to_its_job_also_if_the_name_has_a_blank() -> None:
+    view = overview(coordinator(job("my job", alive=3, notes=["is slow"]), job("my")), lighthouse(), [])
+    assert [problem.job for problem in view.problems] == ["my job"]
+    assert view.notes == [], "the note is on the page of the job"
+
+
 def test_a_job_that_failed_is_no_problem_of_the_suite() -> None:
     for count, title in ((1, "The suite works, 1 failed job"), (5, "The suite works, 5 failed jobs")):
         failed = [job(f"broken-{number}", state="FAILED", result="no data") for number in range(count)]
@@ -152,7 +158,7 @@ def test_the_job_that_failed_last_is_shown_although_it_was_submitted_first() -> 
     view = overview(status, lighthouse(), [])
     assert [line.name for line in view.jobs[:2]] == ["a-week", "short-19"]
     assert [problem.text for problem in view.failed] == ["job a-week failed: CUDA error"]
-    assert any(row.cells[0] == "a-week" for row in assess(status, lighthouse()).jobs), "also in seamark status"
+    assert any(row.status.job == "a-week" for row in assess(status, lighthouse()).jobs), "also in seamark status"
 
 
 def test_a_fault_that_repeats_is_one_line() -> None:
@@ -233,7 +239,13 @@ def test_text_of_others_is_escaped_everywhere() -> None:
     file = {"rank": 0, "generation": 0, "node": EVIL, "size": 5, "written_at": NOW}
     logs = msgspec.convert({"request": 0, "job": EVIL, "files": [file], "missing": {EVIL: EVIL}}, LogList)
     accounts = time_view(
-        [JobTime(EVIL, EVIL, "r", NOW, productive=5.0)], [FaultCost(EVIL, EVIL, "r", NOW, EVIL, EVIL, EVIL)], NOW
+        Accounts(
+            NOW,
+            "",
+            [JobTime(EVIL, EVIL, "r", NOW, productive=5.0)],
+            [FaultCost(EVIL, EVIL, "r", NOW, EVIL, EVIL, EVIL)],
+        ),
+        NOW,
     )
     pages = [
         ("overview.html", {"view": overview(status, EVIL, [Fault(EVIL, failure(text=EVIL), None)])}),
@@ -286,7 +298,8 @@ def test_the_time_of_the_last_weeks() -> None:
         JobTime("a", "", "r", NOW - 20 * 86_400, productive=5_000.0),
     ]
     faults = [FaultCost("a", "", "r", NOW - at, "SIGKILL", host=f"gpu-{at % 2}", rank_seconds=3.0) for at in range(60)]
-    view = time_view(days, faults, NOW)
+    view = time_view(Accounts(NOW, "", days, faults), NOW)
+    assert sorted(CHART_ORDER) == sorted(CLASSES)
     assert len(view.days) == DAYS
     assert view.productive == 82.0
     assert sum(part.height for part in view.days[-1].parts) == 100.0
@@ -295,7 +308,7 @@ def test_the_time_of_the_last_weeks() -> None:
     assert view.faults[0].at == NOW
     assert view.more_faults == 10
     assert NOW - DAYS * 86_400 < first_day(NOW) <= NOW - (DAYS - 1) * 86_400
-    empty = time_view([], [], NOW)
+    empty = time_view(Accounts(NOW), NOW)
     assert empty.productive is None
     Balanced(whole_page("time.html", {"view": empty}))
 
@@ -303,12 +316,12 @@ def test_the_time_of_the_last_weeks() -> None:
 def test_an_open_page_of_times_changes_and_its_sums_are_made_once(monkeypatch: pytest.MonkeyPatch) -> None:
     made: list[int] = []
 
-    def counted(times: list[JobTime], faults: list[FaultCost], now: float) -> TimeView:
-        made.append(len(times))
-        return time_view(times, faults, now)
+    def counted(accounts: Accounts, now: float) -> TimeView:
+        made.append(len(accounts.times))
+        return time_view(accounts, now)
 
     class Suite:
-        known = Accounts([], [])
+        known = Accounts(NOW)
 
         async def accounts(self, _: float) -> Accounts:
             return self.known
@@ -317,7 +330,7 @@ def test_an_open_page_of_times_changes_and_its_sums_are_made_once(monkeypatch: p
         pages = application.Pages(Suite())  # type: ignore[arg-type]
         request = Request({"type": "http"})
         for times in ([], [JobTime("a", "", "r", time.time(), productive=7_200.0)]):
-            Suite.known = Accounts(times, [])
+            Suite.known = Accounts(NOW, times=times)
             for _ in range(3):
                 page = await pages.time(request)
             said = text_of(regions(page.template, page.content)["time"])

@@ -150,9 +150,10 @@ def test_the_restarts_of_a_job_on_several_hosts_have_one_clock(tmp_path: Path) -
 
     class Coordinator:
         async def ask(self, make: Callable[[int], Message], answer: type[Message], timeout: float) -> Message:
-            if answer is Incidents:
-                return Incidents(1, "j", [incident], [1_800_000_000.0])
-            assert answer is CoordinatorStatus, "who follows a job gets each of its changes"
+            assert answer is Incidents, "a request for a running job would subscribe to each of its changes"
+            return Incidents(1, "j", [incident], [1_800_000_000.0])
+
+        async def status(self, answer: type[Message], timeout: float) -> Message:
             return CoordinatorStatus(1, 1, "seamark", 1, 60.0, "", [], [job], {})
 
     async def run() -> None:

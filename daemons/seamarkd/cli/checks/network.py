@@ -14,13 +14,13 @@ from seamark.interfaces import each_address
 from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus
 from seamarkd.cli.checks.check import Check
 from seamarkd.cli.checks.config_mismatch import key_mismatch
-from seamarkd.cli.show.events import on_this_host
 from seamarkd.cluster.hostfile import HostfileError, parse
 from seamarkd.config.addresses import connectable, on_loopback
 from seamarkd.config.hostnames import is_loopback, parse_ip, with_brackets, without_brackets
 from seamarkd.config.settings import Settings, SettingsError
 from seamarkd.config.shared_suite import no_permission
 from seamarkd.config.validation import WILDCARDS
+from seamarkd.remote.addresses import on_this_host
 from seamarkd.remote.client import ask_one
 from seamarkd.remote.zmtp_greeting import security_mechanism
 from seamarkd.views.text import duration

@@ -34,7 +34,6 @@ from seamarkd.cli.run.torchrun_options import (
     print_completion_option,
     torchrun_options,
 )
-from seamarkd.cli.run.unfinished_run import unfinished_run
 from seamarkd.cli.run.workers import Counted, WorkerCount, count_workers, worker_environment
 from seamarkd.common.failure_patterns import job_patterns
 from seamarkd.config.addresses import connectable
@@ -310,8 +309,7 @@ def run(
     # Without a name, the same command continues its last run.
     continues = resume if resume is not None else independent
     common = "" if standalone else common_name(given, nnodes[1], stem, master_port)
-    unnamed = standalone and not (name or books)
-    last_run = unfinished_run(standalone_directory(), stem, argv, str(Path.cwd())) if unnamed else ""
+    last_run = _unfinished_run(stem, argv) if standalone and not (name or books) else ""
     job = (
         name or common or (stem if books else last_run if last_run and continues else f"{stem}-{secrets.token_hex(2)}")
     )
@@ -385,6 +383,13 @@ def run(
         signal.signal(signum, signal.SIG_IGN)
     with Standalone(home, workers) as embedded, DaemonClient(embedded.coordinator) as coordinator:
         return follow(coordinator)
+
+
+def _unfinished_run(stem: str, argv: list[str]) -> str:
+    # Imported only here: a job of the suite does not need the code that reads databases.
+    from seamarkd.cli.run.unfinished_run import unfinished_run
+
+    return unfinished_run(standalone_directory(), stem, argv, str(Path.cwd()))
 
 
 def _never_had_suite(settings: Settings) -> bool:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from seamarkd.coordinator.storage.reader import open_read_only
+from seamarkd.cli.records import Source, stored_job
 from seamarkd.errors import DatabaseFileError
+from seamarkd.remote.errors import RefusedError
 from seamarkd.standalone_jobs import running_coordinator
 
 CHECKED_RUNS = 20
@@ -19,16 +20,14 @@ def unfinished_run(home: Path, stem: str, argv: Sequence[str], cwd: str) -> str:
     ``home`` is the directory of all standalone jobs, and ``stem`` the beginning of the names of the script's runs.
     """
     runs = [run for run in home.glob("*/manifest.db") if run.parent.name.rpartition("-")[0] == stem]
-    for run in sorted(runs, key=lambda one: one.stat().st_mtime, reverse=True)[:CHECKED_RUNS]:
+    for run in sorted(runs, key=lambda run: run.stat().st_mtime, reverse=True)[:CHECKED_RUNS]:
         name = run.parent.name
         if running_coordinator(run.parent):
             continue
         try:
-            with open_read_only(run) as books:
-                record = books.job(name)
-                if record is None or (record.spec.argv, record.spec.cwd) != (list(argv), cwd):
-                    continue
-                return name if record.state != "SUCCEEDED" and books.datasets(name) else ""
-        except DatabaseFileError:
-            continue  # another command uses the file, or a newer release wrote it
+            with stored_job(name, Source(run)) as (record, database, _):
+                if (record.spec.argv, record.spec.cwd) == (list(argv), cwd):
+                    return name if record.state != "SUCCEEDED" and database.datasets(name) else ""
+        except (DatabaseFileError, RefusedError):
+            continue  # Another command uses the file, a newer release wrote it, or the job was never submitted.
     return ""

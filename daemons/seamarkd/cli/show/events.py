@@ -9,16 +9,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
-from typing import Any, Self
 
 import click
-import psutil
-import zmq
 
-from seamark.interfaces import each_address
-from seamark.protocol.codec import ProtocolError, decode
 from seamark.protocol.messages import (
-    CompletedEvent,
     CoordinatorStatus,
     Event,
     EventBeat,
@@ -26,29 +20,21 @@ from seamark.protocol.messages import (
     FailureEvent,
     Incidents,
     IncidentsRequest,
-    LighthouseStatus,
     QuorumEvent,
-    RecoveredEvent,
-    ReplicaQuorumEvent,
-    Snapshot,
-    SnapshotRequest,
     StatusRequest,
 )
-from seamark.protocol.sockets import connect, make_socket
 from seamark.shortening import listed
 from seamarkd.cli.options import config_option
-from seamarkd.cli.show.why import History, dates_of, history_of
-from seamarkd.cli.show.why_output import describe
-from seamarkd.cli.suite.programs import accepts_connections
+from seamarkd.cli.show.history import History, Target, history_of
 from seamarkd.common.json_records import with_all_fields
-from seamarkd.config.addresses import connectable, on_loopback
+from seamarkd.config.addresses import connectable
 from seamarkd.config.loading import load
-from seamarkd.config.settings import Settings
 from seamarkd.errors import StateError
-from seamarkd.lighthouse.shell import EVENT_BEAT_TOPIC, topic
 from seamarkd.remote.client import DaemonClient
 from seamarkd.remote.errors import RefusedError, UnreachableError
-from seamarkd.remote.event_reader import Reader
+from seamarkd.remote.event_feed import EventFeed
+from seamarkd.remote.event_reader import EventReader
+from seamarkd.views.failures import dates_of, describe_event, published_at
 from seamarkd.views.text import printable
 
 ASK_TIMEOUT = 2.0
@@ -74,14 +60,14 @@ def events(job: str | None, follow: bool, since: float | None, as_json: bool, co
     """
     settings = load(config, os.environ, {})
     address, key = connectable(settings.coordinator.address), settings.key_for_questions()
-    with Feed(settings, job, follow=follow) as feed, DaemonClient(address, key) as coordinator:
+    with EventFeed(settings, job, follow=follow) as feed, DaemonClient(address, key) as coordinator:
         jobs = _jobs(coordinator, feed, job)
         offset = feed.clock_offset()
         if offset is None and since is not None:
             raise click.UsageError("--since needs the clock of the lighthouse, which is too old: run this on its host")
         not_before = time.time() - offset - since if since is not None and offset is not None else None
         printer = Printer(as_json=as_json, offset=offset, not_before=not_before)
-        reader = Reader(feed.snapshot)
+        reader = EventReader(feed.snapshot)
         for name, incidents in jobs.items():
             stored = _stored(coordinator, name, incidents, config)
             items = reader.history(name)
@@ -96,7 +82,7 @@ def events(job: str | None, follow: bool, since: float | None, as_json: bool, co
     return 0
 
 
-def _jobs(coordinator: DaemonClient, feed: Feed, job: str | None) -> dict[str, int | None]:
+def _jobs(coordinator: DaemonClient, feed: EventFeed, job: str | None) -> dict[str, int | None]:
     """The jobs to show, each with its number of incidents; None if the coordinator does not answer."""
     try:
         answer = coordinator.ask(StatusRequest, CoordinatorStatus, ASK_TIMEOUT)
@@ -118,7 +104,7 @@ def _stored(coordinator: DaemonClient, job: str, incidents: int | None, config: 
     """The incidents of a job from the coordinator, or from the database that it left."""
     try:
         if incidents is None:
-            return history_of(job, config)
+            return history_of(Target(job), config)
         if incidents:
             answer = coordinator.ask(lambda n: IncidentsRequest(n, job), Incidents, ASK_TIMEOUT)
             return History("", answer.incidents, [], 0.0, dates_of(answer))
@@ -147,77 +133,9 @@ def _identity(failure: Failure) -> tuple[str, str, int]:
     return failure.kind, failure.incarnation, failure.iteration
 
 
-class Feed:
-    """A connection to the lighthouse, for snapshots of jobs and, with ``follow``, for new events.
-
-    It subscribes before the first request for a snapshot, so that no event between the two is missed.
-    """
-
-    def __init__(self, settings: Settings, job: str | None, *, follow: bool) -> None:
-        key = settings.key_for_questions()
-        self._lighthouse = DaemonClient(connectable(settings.lighthouse.address), key)
-        self._address = settings.lighthouse.address
-        self._context: zmq.Context[Any] = zmq.Context()
-        self.socket = make_socket(self._context, zmq.SUB)
-        if follow:
-            for prefix in (topic(job), EVENT_BEAT_TOPIC) if job is not None else (b"",):
-                self.socket.subscribe(prefix)
-            connect(self.socket, connectable(settings.lighthouse.events), key)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self.socket.close()
-        self._context.term()
-        self._lighthouse.__exit__()
-
-    def snapshot(self, job: str) -> Snapshot | None:
-        """The lighthouse's snapshot of a job; None if it does not know the job.
-
-        Raises:
-            UnreachableError: no answer.
-        """
-        try:
-            return self._lighthouse.ask(lambda n: SnapshotRequest(n, job), Snapshot, ASK_TIMEOUT)
-        except RefusedError:
-            return None
-        except UnreachableError:
-            sentence = f"no answer from the lighthouse at {self._address} within {ASK_TIMEOUT:g} s"
-            raise UnreachableError(sentence) from None
-
-    def jobs(self) -> list[str]:
-        """The jobs that the lighthouse knows; none if it does not answer."""
-        try:
-            answer = self._lighthouse.ask(StatusRequest, LighthouseStatus, ASK_TIMEOUT)
-        except UnreachableError:
-            return []
-        return [group.job for group in answer.groups]
-
-    def clock_offset(self) -> float | None:
-        """Unix time minus the clock of the lighthouse's events; None for a lighthouse of release 0.1.0 elsewhere."""
-        try:
-            answer = self._lighthouse.ask(StatusRequest, LighthouseStatus, ASK_TIMEOUT)
-        except UnreachableError:
-            answer = None
-        if answer is not None and answer.clock >= 0:
-            return answer.wall_clock - answer.clock
-        return time.time() - time.monotonic() if on_this_host(self._address) else None
-
-    def receive(self, timeout: float = 1.0) -> object:
-        """The next message of the subscription; None after ``timeout`` seconds, or if it can't be read."""
-        if not self.socket.poll(max(0, int(timeout * 1_000))):
-            return None
-        try:
-            return decode(self.socket.recv_multipart()[1:])
-        except ProtocolError as error:
-            click.echo(f"seamark: {error}", err=True)
-            return None
-
-
 @dataclass(slots=True)
 class Printer:
-    """Prints what a Reader returns. In JSON mode, sentences go to stderr.
+    """Prints what an EventReader returns. In JSON mode, sentences go to stderr.
 
     ``offset`` is Unix time minus the lighthouse's clock; None if it is unknown. Events from before ``not_before``, by
     that clock, are not printed.
@@ -235,7 +153,7 @@ class Printer:
             if isinstance(item, str):
                 sentences.append(item)
                 continue
-            at = moment(item)
+            at = published_at(item)
             reached = self._reached[item.job] = max(at, self._reached.get(item.job, -1.0))
             if self.not_before is not None and 0 <= reached < self.not_before:
                 # Events that were missed before this one are too old as well.
@@ -262,55 +180,10 @@ class Printer:
             return
         clock = time_of_day.strftime("%Y-%m-%d %H:%M:%S.%f")[:-3] if time_of_day else NO_TIME
         number = f"#{event.sequence}" if event.sequence else "-"
-        click.echo(f"{clock}  {printable(event.job)}  {number}  {printable(event.group)}  {printable(sentence(event))}")
+        click.echo(
+            f"{clock}  {printable(event.job)}  {number}  {printable(event.group)}  {printable(describe_event(event))}"
+        )
 
     def _print_sentences(self, sentences: list[str]) -> None:
         for text in sentences:
             click.echo(f"{'' if self.as_json else ' ' * (len(NO_TIME) + 2)}{printable(text)}", err=self.as_json)
-
-
-def moment(event: Event) -> float:
-    """When an event was published, in the lighthouse's monotonic seconds; -1.0 if the event has no time."""
-    match event:
-        case FailureEvent():
-            return event.failure.published_at
-        case QuorumEvent():
-            return event.answered_at
-        case CompletedEvent() | RecoveredEvent() | ReplicaQuorumEvent():
-            return -1.0
-
-
-def sentence(event: Event) -> str:
-    match event:
-        case FailureEvent(failure=failure):
-            text = describe(failure)
-            return text if failure.iteration < 0 else f"{text} (iteration {failure.iteration})"
-        case RecoveredEvent():
-            return f"{event.member} is back"
-        case ReplicaQuorumEvent():
-            steps = sorted({replica.step for replica in event.participants})
-            at = f"step {steps[0]}" if len(steps) == 1 else f"steps {steps[0]} to {steps[-1]}" if steps else "no step"
-            names = listed(replica.replica_id for replica in event.participants)
-            count = len(event.participants)
-            return f"quorum: {count} {'replica' if count == 1 else 'replicas'} at {at}: {names}"
-        case QuorumEvent():
-            text = f"quorum: iteration {event.iteration}, {len(event.members)} ranks, restart {event.restarts}"
-            if event.consequences:
-                text += f" (with {len(event.consequences)} consequences of the same incident)"
-            return text
-        case CompletedEvent():
-            return "completed"
-
-
-def on_this_host(address: str) -> bool:
-    """Whether the process at this address runs on this host, and so has the same monotonic clock.
-
-    Of several heads, the one counts that listens.
-    """
-    if len(heads := each_address(address)) > 1:
-        return any(on_this_host(head) for head in heads if accepts_connections(head))
-    if on_loopback(address):
-        return True
-    host = address.removeprefix("tcp://").rpartition(":")[0].strip("[]")
-    own = {one.address.partition("%")[0] for addresses in psutil.net_if_addrs().values() for one in addresses}
-    return host in own | {"*", "0.0.0.0", os.uname().nodename}

@@ -24,8 +24,8 @@ from seamarkd.agent.host.log_reading import LogFile, by_rank, log_files
 from seamarkd.agent.host.own_logs import identity_of
 from seamarkd.cli.log_tail import RemoteTail, Tail
 from seamarkd.cli.options import config_option
+from seamarkd.cli.show.history import Target, history_of
 from seamarkd.cli.show.remote_logs import OtherHosts
-from seamarkd.cli.show.why import incidents_of
 from seamarkd.common.detectors import is_planned
 from seamarkd.config.directories import job_directory
 from seamarkd.config.loading import load
@@ -208,7 +208,7 @@ def no_match(job: str, selection: Selection, files: Sequence[LogFile | RankLog],
 def failed_ranks(job: str, config: Path | None) -> frozenset[int]:
     """The ranks that failed, by the numbers in the names of their files."""
     try:
-        return ranks_at_fault(incidents_of(job, config))
+        return ranks_at_fault(history_of(Target(job), config).incidents)
     except RefusedError as error:
         raise click.UsageError(f"{error}: --failed needs the coordinator or its database") from None
 

@@ -11,10 +11,11 @@ from itertools import count, pairwise
 from pathlib import Path
 from typing import Any
 
-from seamark.protocol.messages import Failure, Incident, Stamps
+from seamark.protocol.messages import Incident, Stamps
 from seamarkd.common.jobs import first_line
 from seamarkd.common.timeline import beginning, on_one_clock, segments, total
 from seamarkd.remote.errors import CommandError
+from seamarkd.views.failures import began_at
 
 PHASES = {
     "told": "",
@@ -120,7 +121,7 @@ def _incident(incident: Incident, tracks: dict[str, int], arrows: Iterator[int])
         yield _slice(
             f"{failure.kind}: {first_line(cause.text)}",
             tracks[failure.member],
-            _beginning(failure),
+            began_at(failure),
             failure.published_at,
             cause=cause.kind,
             detector=failure.detector,
@@ -144,7 +145,3 @@ def _phases(stamps: Stamps, track: int, forked_at: float) -> Iterator[Event]:
     for (_, begin), (name, end) in pairwise(seen):
         if end > begin:
             yield _slice(PHASES[name], track, begin, end)
-
-
-def _beginning(failure: Failure) -> float:
-    return failure.occurred_at if failure.occurred_at >= 0 else failure.detected_at

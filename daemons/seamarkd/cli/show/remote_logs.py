@@ -10,9 +10,9 @@ import click
 
 from seamark.protocol.messages import LOG_PIECE, ListLogs, LogList, LogPiece, RankLog, ReadLog
 from seamarkd.cli.log_tail import RemoteTail
-from seamarkd.cli.suite.programs import accepts_connections
 from seamarkd.config.addresses import connectable
 from seamarkd.config.settings import Settings, SettingsError
+from seamarkd.remote.addresses import accepts_connections
 from seamarkd.remote.client import DaemonClient
 from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.views.text import printable

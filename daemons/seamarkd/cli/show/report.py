@@ -6,8 +6,6 @@ The accounts come from the suite, or from this host's records if no suite runs.
 from __future__ import annotations
 
 import os
-import time
-from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 
@@ -16,15 +14,14 @@ from rich.console import Console
 
 from seamark.protocol.messages import Report, ReportRequest
 from seamarkd.cli.options import config_option
+from seamarkd.cli.records import stored_accounts
 from seamarkd.cli.show.report_output import as_csv, as_json, as_tables
-from seamarkd.cli.suite.programs import accepts_connections
 from seamarkd.config.addresses import connectable, on_loopback
 from seamarkd.config.directories import standalone_directory
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
-from seamarkd.coordinator.storage.account_table import page
-from seamarkd.coordinator.storage.reader import open_read_only
 from seamarkd.errors import StateError
+from seamarkd.remote.addresses import accepts_connections
 from seamarkd.remote.client import ANSWER_TIMEOUT, DaemonClient
 from seamarkd.remote.errors import CommandError, RefusedError
 from seamarkd.standalone_jobs import running_coordinator
@@ -107,9 +104,9 @@ def from_this_host(state: Path, since: float) -> Accounts:
             running = running_coordinator(file.parent)
             if running:
                 with DaemonClient(running) as coordinator:
-                    _add(found, from_coordinator(coordinator, since))
+                    found.add(from_coordinator(coordinator, since))
             elif file.exists():
-                _add(found, _from_file(file, since))
+                found.add(stored_accounts(file, since))
         except (StateError, CommandError, RefusedError, OSError) as error:
             why = str(error).removeprefix(f"{file}: ")
             click.echo(f"seamark: the report is without {printable(f'{file}: {why}')}", err=True)
@@ -117,28 +114,7 @@ def from_this_host(state: Path, since: float) -> Accounts:
 
 
 def from_coordinator(coordinator: DaemonClient, since: float) -> Accounts:
-    """All parts of the coordinator's answer."""
-    return _all_parts(
+    """All pages of the coordinator's answer."""
+    return Accounts.from_pages(
         lambda after: coordinator.ask(lambda number: ReportRequest(number, since, after), Report, ANSWER_TIMEOUT)
     )
-
-
-def _from_file(file: Path, since: float) -> Accounts:
-    with open_read_only(file) as records:
-        return _all_parts(lambda after: page(ReportRequest(0, since, after), records, time.time()))
-
-
-def _all_parts(ask: Callable[[str], Report]) -> Accounts:
-    part = ask("")
-    found = Accounts(part.since, "", part.times, part.faults)
-    while part.following:
-        part = ask(part.following)
-        found.times += part.times
-        found.faults += part.faults
-    return found
-
-
-def _add(accounts: Accounts, more: Accounts) -> None:
-    accounts.since = more.since
-    accounts.times += more.times
-    accounts.faults += more.faults

@@ -15,7 +15,7 @@ from rich.text import Text
 
 from seamark.protocol.messages import FaultCost
 from seamarkd.common.json_records import with_all_fields
-from seamarkd.views.accounts import CLASSES, UNKNOWN, Accounts, By, Group, as_csv_text, grouped, newest, total
+from seamarkd.views.accounts import CLASSES, UNKNOWN, Accounts, By, Group, grouped, newest, total
 from seamarkd.views.text import date_and_time, printable
 
 FAULTS_SHOWN = 20
@@ -149,3 +149,8 @@ def as_csv(accounts: Accounts, by: By | None) -> str:
     writer = csv.writer(file, lineterminator="\n")
     writer.writerows([as_csv_text(cell) if isinstance(cell, str) else cell for cell in row] for row in rows)
     return file.getvalue()
+
+
+def as_csv_text(value: str) -> str:
+    """A text that no spreadsheet takes for a formula."""
+    return f"'{value}" if value.lstrip(" ")[:1] in tuple("=+-@\t\r\n") else value

@@ -14,7 +14,7 @@ from seamark.default_addresses import own_addresses
 from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus
 from seamarkd.agent.host.leftovers import without_agents
 from seamarkd.cli.options import config_option
-from seamarkd.cli.suite.programs import accepts_connections, running_settings
+from seamarkd.cli.suite.programs import running_settings
 from seamarkd.cli.suite.supervisor import NotRunningError, SupervisorRefusedError, supervisor_of
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.json_records import with_all_fields
@@ -23,6 +23,7 @@ from seamarkd.config.directories import standalone_directory
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
 from seamarkd.config.shared_suite import no_permission
+from seamarkd.remote.addresses import accepts_connections, exposed
 from seamarkd.remote.client import ask, ask_both, how_to_start
 from seamarkd.standalone_jobs import ADDRESS_FILE, lighthouse_address_of, running_coordinator
 from seamarkd.views.status import NO_SUITE, Report, assess, without_suite
@@ -143,14 +144,6 @@ def _not_started(settings: Settings) -> bool:
     except NotRunningError:
         return True
     return False
-
-
-def exposed(settings: Settings) -> list[str]:
-    """The addresses that other machines can reach without keys."""
-    if not settings.security.insecure or settings.keys_directory is not None:
-        return []
-    addresses = (settings.lighthouse.address, settings.lighthouse.events, settings.coordinator.address)
-    return [address for address in addresses if not on_loopback(address)]
 
 
 def as_data(coordinator: CoordinatorStatus | str, lighthouse: LighthouseStatus | str, report: Report) -> dict[str, Any]:

@@ -1,11 +1,11 @@
 """Draws the report of ``seamark status`` for a terminal. Text of jobs is printed without control characters.
 
-With ``--watch`` it draws as many rows as the terminal has, the worst first, each on one line.
+``draw`` makes the whole tables. For ``--watch``, ``draw_live`` makes as many lines as the terminal has, worst first.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from rich.cells import cell_len, set_cell_size
@@ -13,20 +13,48 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from seamarkd.views.status import MEMBERS_SHOWN, Report, Row
-from seamarkd.views.text import date_and_time, printable
+from seamark.shortening import shortened
+from seamarkd.views.status import (
+    MEMBERS_SHOWN,
+    DaemonRow,
+    DatasetRow,
+    GpuRow,
+    JobRow,
+    NodeRow,
+    RankRow,
+    ReplicaRow,
+    Report,
+    version_of,
+)
+from seamarkd.views.text import date_and_time, duration, printable, step_text
 
 ROWS_SHOWN = 50
 """Without --verbose: nodes, jobs, and ranks of all jobs together."""
 JOBS_WITH_RANKS = 10
 """Without --verbose: jobs whose ranks are shown."""
-DAEMONS = ("daemon", "state", "pid", "up for", "version", "epoch", "problem")
-NODES = ("node", "slots used", "last beat", "agent version", "faults", "since", "state")
-GPUS = ("node", "GPUs", "job", "ranks")
-JOBS = ("job", "user", "submitted", "state", "iteration", "restarts", "ranks", "step", "details")
-DATASETS = ("job", "data set", "shards", "progress", "done", "leased", "quarantined", "failed", "skipped batches")
-RANKS = ("rank", "node", "pid", "state", "step")
-REPLICA_GROUPS = ("replica", "last beat", "step", "state", "reason")
+SENTENCE_SHOWN = 1_000
+"""Characters of a job's sentence in the table; --json has all of it."""
+
+LIVE_WIDTH = 24
+"""Characters of a column of the live view. The last column takes what is left of the line."""
+LIVE_PROBLEMS = 4
+LIVE_NODES = ("node", "slots used", "last beat", "state")
+LIVE_JOBS = ("job", "user", "submitted", "state", "ranks", "restarts", "step")
+LIVE_RANKS = ("job", "rank", "node", "pid", "state", "step")
+
+
+class Row(NamedTuple):
+    """The cells of a row by the titles of their columns. A ``bad`` row is red."""
+
+    cells: dict[str, str]
+    bad: bool = False
+
+
+class Fault(NamedTuple):
+    """A failure in the live view. ``at`` is its Unix time; -1 if unknown."""
+
+    at: float
+    text: str
 
 
 def draw(report: Report, *, verbose: bool = False) -> Group:
@@ -34,121 +62,94 @@ def draw(report: Report, *, verbose: bool = False) -> Group:
     parts: list[Table | Text | Group] = [Text(printable(note), style="bold red") for note in report.notes]
     parts += [Text(printable(remark)) for remark in report.remarks]
     if report.daemons:
-        parts.append(_table(DAEMONS, report.daemons, () if verbose else (DAEMONS.index("epoch"),)))
+        parts.append(_table([_daemon(row) for row in report.daemons], () if verbose else ("epoch",)))
     limit = len(report.nodes) + len(report.gpus) + len(report.jobs) if verbose else ROWS_SHOWN
-    if report.nodes:
-        parts += _worst(NODES, report.nodes, limit, _empty(NODES, report.nodes, "agent version", "faults", "since"))
-    if report.gpus:
-        parts += _worst(GPUS, report.gpus, limit)
-    if report.jobs:
-        parts += _worst(JOBS, report.jobs, limit, _empty(JOBS, report.jobs, "user", "submitted"))
+    parts += _limited([_node(row) for row in report.nodes], limit, optional=("agent version", "faults", "since"))
+    parts += _limited([_gpus(row) for row in report.gpus], limit)
+    parts += _limited([_job(row) for row in report.jobs], limit, optional=("user", "submitted"))
     if report.datasets:
-        parts.append(_table(DATASETS, report.datasets))
+        parts.append(_table([_dataset(row) for row in report.datasets]))
     if report.more_ended:
         parts.append(Text(f"  and {report.more_ended} more that ended", style="dim"))
-    parts += _ranks(report, verbose=verbose)
+    parts += _ranks_of_jobs(report, verbose=verbose)
     for job, replicas in report.replicas.items():
         parts.append(Text(f"\nreplicas of {printable(job)}: {printable(replicas.sentence)}", style="bold"))
         if replicas.rows:
-            parts.append(_table(REPLICA_GROUPS, replicas.rows))
+            parts.append(_table([_replica(row) for row in replicas.rows]))
         if replicas.more:
             parts.append(Text(f"  and {replicas.more} more", style="dim"))
-    for job, one in report.standalone.items():
-        parts += [Text(f"\nstandalone job {printable(job)}", style="bold"), draw(one.report, verbose=verbose)]
+    for job, standalone in report.standalone.items():
+        parts += [Text(f"\nstandalone job {printable(job)}", style="bold"), draw(standalone.report, verbose=verbose)]
     return Group(*parts)
 
 
-def _empty(names: tuple[str, ...], rows: list[Row], *optional: str) -> tuple[int, ...]:
-    """The positions of those of the optional columns that are empty."""
-    return tuple(at for at in map(names.index, optional) if not any(row.cells[at] for row in rows))
-
-
-def _ranks(report: Report, *, verbose: bool) -> list[Table | Text | Group]:
+def _ranks_of_jobs(report: Report, *, verbose: bool) -> list[Table | Text]:
     """The ranks of each job, beginning with the jobs that lack one."""
-    parts: list[Table | Text | Group] = []
+    parts: list[Table | Text] = []
     jobs = sorted(report.members, key=lambda job: not any(row.bad for row in report.members[job]))
     shown = jobs if verbose else jobs[:JOBS_WITH_RANKS]
-    of_each = MEMBERS_SHOWN if verbose else max(1, ROWS_SHOWN // max(1, len(shown)))
+    per_job = MEMBERS_SHOWN if verbose else max(1, ROWS_SHOWN // max(1, len(shown)))
     for job in shown:
-        rows = report.members[job]
+        rows = [_rank(job, row) for row in report.members[job]]
         if rows:
             parts.append(Text(f"\nranks of {printable(job)}, worst first", style="bold"))
-            parts.append(_table(RANKS, rows[:of_each]))
-        if more := report.more_members[job] + len(rows[of_each:]):
+            parts.append(_table(rows[:per_job], hidden=("job",)))
+        if more := report.more_members[job] + len(rows[per_job:]):
             parts.append(Text(f"  and {more} more", style="dim"))
     if len(jobs) > len(shown):
         parts.append(Text(f"\nranks of {len(jobs) - len(shown)} more jobs: --verbose shows all", style="dim"))
     return parts
 
 
-def _worst(
-    names: tuple[str, ...], rows: list[Row], limit: int, hidden: tuple[int, ...] = ()
-) -> list[Table | Text | Group]:
-    """A table with at most ``limit`` rows, the red ones first if some are left out."""
+def _limited(rows: list[Row], limit: int, optional: Sequence[str] = ()) -> list[Table | Text]:
+    """A table of at most ``limit`` rows, the red ones first if some are left out. Empty optional columns are hidden."""
+    hidden = [title for title in optional if not any(row.cells[title] for row in rows)]
     if len(rows) <= limit:
-        return [_table(names, rows, hidden)]
-    worst = sorted(rows, key=lambda row: not row.bad)
-    more = (
-        f"  and {len(rows) - limit} more, {sum(row.bad for row in worst[limit:])} of them in red: --verbose shows all"
-    )
-    return [_table(names, worst[:limit], hidden), Text(more, style="dim")]
+        return [_table(rows, hidden)] if rows else []
+    worst = _worst_first(rows)
+    red = sum(row.bad for row in worst[limit:])
+    more = f"  and {len(rows) - limit} more, {red} of them in red: --verbose shows all"
+    return [_table(worst[:limit], hidden), Text(more, style="dim")]
 
 
-def _table(names: tuple[str, ...], rows: list[Row], hidden: tuple[int, ...] = ()) -> Table:
+def _table(rows: list[Row], hidden: Sequence[str] = ()) -> Table:
+    titles = [title for title in rows[0].cells if title not in hidden]
     table = Table(box=None, padding=(0, 2, 0, 0))
-    for at, name in enumerate(names):
-        if at not in hidden:
-            table.add_column(name, overflow="fold")
+    for title in titles:
+        table.add_column(title, overflow="fold")
     for row in rows:
-        cells = [Text(printable(cell)) for at, cell in enumerate(row.cells) if at not in hidden]
-        table.add_row(*cells, style="red" if row.bad else None)
+        table.add_row(*(Text(printable(row.cells[title])) for title in titles), style="red" if row.bad else None)
     return table
 
 
-WIDEST = 24
-"""Characters of a column. The last one takes what is left of the line."""
-PROBLEMS = 4
-SHOWN_NODES = ("node", "slots used", "last beat", "state")
-SHOWN_JOBS = ("job", "user", "submitted", "state", "ranks", "restarts", "step")
-SHOWN_RANKS = ("job", "rank", "node", "pid", "state", "step")
-
-
-class Fault(NamedTuple):
-    """A failure, for people. ``at``: its Unix time; -1 if unknown."""
-
-    at: float
-    text: str
-
-
-class Section(NamedTuple):
-    """A title, and lines of which some may be left out."""
-
-    title: str
-    lines: list[Text]
+def _worst_first(rows: Iterable[Row]) -> list[Row]:
+    return sorted(rows, key=lambda row: not row.bad)
 
 
 def draw_live(report: Report, faults: Sequence[Fault], *, clock: str, height: int) -> Group:
     """The view at a time of day, for a terminal with so many lines."""
-    report = _joined(report)
-    daemons = " · ".join(f"{row.cells[0]} {row.cells[1]}" for row in report.daemons)
-    top = [_line(f"{clock}  {daemons}", bold=True)]
-    top += [_line(f"! {one}", bad=True) for one in (*report.problems, *report.notes)[:PROBLEMS]]
-    ranks = [Row((job, *row.cells), row.bad) for job, rows in report.members.items() for row in rows]
-    sections = [
-        Section("nodes", _rows(SHOWN_NODES, _chosen(NODES, SHOWN_NODES, report.nodes))),
-        Section("jobs", _jobs(report.jobs)),
-        Section("ranks, worst first", _rows(SHOWN_RANKS, ranks)),
-        Section(
-            "latest faults", [_line(f"{date_and_time(one.at) if one.at >= 0 else '-'}  {one.text}") for one in faults]
-        ),
-    ]
-    sections = [one for one in sections if one.lines]
-    room = height - len(top) - 2 * len(sections) - 1
-    lines = list(top)
-    for section, count in zip(sections, share([len(one.lines) for one in sections], room), strict=True):
-        left_out = len(section.lines) - count
-        lines += [Text(), _line(f"{section.title}{f' ({left_out} more lines)' if left_out else ''}", bold=True)]
-        lines += section.lines[:count]
+    # On a host without a suite, the standalone jobs share the tables.
+    reports = [standalone.report for standalone in report.standalone.values()] or [report]
+    daemons = " · ".join(f"{row.role} {row.state}" for row in report.daemons)
+    warnings = [*report.problems, *(note for part in reports for note in part.notes)]
+    lines = [_line(f"{clock}  {daemons}", bold=True)]
+    lines += [_line(f"! {text}", bad=True) for text in warnings[:LIVE_PROBLEMS]]
+    nodes = _worst_first(_node(row) for part in reports for row in part.nodes)
+    jobs = _worst_first(_job(row) for part in reports for row in part.jobs)
+    ranks = _worst_first(_rank(job, row) for part in reports for job, rows in part.members.items() for row in rows)
+    sections = {
+        "nodes": _lines(LIVE_NODES, nodes),
+        "jobs": _job_lines(jobs),
+        "ranks, worst first": _lines(LIVE_RANKS, ranks),
+        "latest faults": [_line(f"{date_and_time(at) if at >= 0 else '-'}  {text}") for at, text in faults],
+    }
+    sections = {title: content for title, content in sections.items() if content}
+    room = height - len(lines) - 2 * len(sections) - 1
+    counts = share([len(content) for content in sections.values()], room)
+    for (title, content), count in zip(sections.items(), counts, strict=True):
+        left_out = len(content) - count
+        lines += [Text(), _line(f"{title}{f' ({left_out} more lines)' if left_out else ''}", bold=True)]
+        lines += content[:count]
     return Group(*lines[: max(1, height - 1)])
 
 
@@ -162,51 +163,116 @@ def share(wanted: Sequence[int], room: int) -> list[int]:
     return given
 
 
-def _joined(report: Report) -> Report:
-    """The standalone jobs of a host without a suite, in one report."""
-    if not report.standalone:
-        return report
-    parts = [one.report for one in report.standalone.values()]
-    return Report(
-        report.code,
-        report.problems,
-        [note for part in parts for note in part.notes],
-        nodes=[row for part in parts for row in part.nodes],
-        jobs=[row for part in parts for row in part.jobs],
-        members={job: rows for part in parts for job, rows in part.members.items()},
-    )
-
-
-def _jobs(rows: Sequence[Row]) -> list[Text]:
+def _job_lines(rows: list[Row]) -> list[Text]:
     """Two lines for each job: the second one says what it does or waits for."""
-    worst = sorted(rows, key=lambda row: not row.bad)
-    head, *lines = _rows(SHOWN_JOBS, _chosen(JOBS, SHOWN_JOBS, worst)) or [Text()]
-    about = [_line(f"    {row.cells[-1]}", bad=row.bad) for row in worst]
-    pairs = [line for pair in zip(lines, about, strict=True) for line in pair if line.plain.strip()]
-    return [head, *pairs] if rows else []
-
-
-def _chosen(names: tuple[str, ...], shown: tuple[str, ...], rows: Sequence[Row]) -> list[Row]:
-    return [Row(tuple(row.cells[names.index(name)] for name in shown), row.bad) for row in rows]
-
-
-def _rows(names: tuple[str, ...], rows: Sequence[Row]) -> list[Text]:
-    """A line with the names of the columns, and one for each row, the bad ones first and with a mark."""
     if not rows:
         return []
-    worst = sorted(rows, key=lambda row: not row.bad)
-    table = [names, *(tuple(map(printable, row.cells)) for row in worst)]
-    widths = [min(WIDEST, max(cell_len(row[at]) for row in table)) for at in range(len(names) - 1)]
-    lines = [
-        "  ".join([*(set_cell_size(cell, width) for cell, width in zip(row, widths, strict=False)), row[-1]])
-        for row in table
-    ]
+    titles, *lines = _lines(LIVE_JOBS, rows)
+    details = [_line(f"    {row.cells['details']}", bad=row.bad) for row in rows]
+    return [titles, *(line for pair in zip(lines, details, strict=True) for line in pair if line.plain.strip())]
+
+
+def _lines(titles: Sequence[str], rows: list[Row]) -> list[Text]:
+    """A line with the titles of these columns, and one for each row. Bad rows have a mark that needs no colour."""
+    if not rows:
+        return []
+    table = [titles, *([printable(row.cells[title]) for title in titles] for row in rows)]
+    widths = [min(LIVE_WIDTH, max(cell_len(cells[at]) for cells in table)) for at in range(len(titles) - 1)]
+    head, *lines = ("  ".join([*map(set_cell_size, cells, widths), cells[-1]]) for cells in table)
     return [
-        _line(f"  {lines[0]}", dim=True),
-        *(_line(f"{'!' if row.bad else ' '} {line}", bad=row.bad) for row, line in zip(worst, lines[1:], strict=True)),
+        _line(f"  {head}", dim=True),
+        *(_line(f"{'!' if row.bad else ' '} {line}", bad=row.bad) for row, line in zip(rows, lines, strict=True)),
     ]
 
 
 def _line(text: str, *, bad: bool = False, bold: bool = False, dim: bool = False) -> Text:
     style = "red" if bad else "bold" if bold else "dim" if dim else ""
     return Text(printable(text), style=style, no_wrap=True, overflow="ellipsis")
+
+
+def _daemon(row: DaemonRow) -> Row:
+    answer = row.answer
+    cells = {
+        "daemon": row.role,
+        "state": row.state,
+        "pid": str(answer.pid) if answer else "",
+        "up for": duration(answer.uptime) if answer else "",
+        "version": version_of(answer.software) if answer else "",
+        "epoch": str(answer.epoch) if answer else "",
+        "problem": row.details,
+    }
+    return Row(cells, row.bad)
+
+
+def _node(row: NodeRow) -> Row:
+    cells = {
+        "node": row.name,
+        "slots used": row.slots,
+        "last beat": "" if row.beat_age is None else duration(row.beat_age),
+        "agent version": row.version,
+        "faults": row.faults,
+        "since": row.since,
+        "state": row.state,
+    }
+    return Row(cells, row.bad)
+
+
+def _gpus(row: GpuRow) -> Row:
+    ranks = ",".join(map(str, row.ranks))
+    return Row({"node": row.node, "GPUs": ",".join(row.gpus), "job": row.job or "(free)", "ranks": ranks})
+
+
+def _job(row: JobRow) -> Row:
+    job, submitted_at = row.status, row.details.submitted_at
+    cells = {
+        "job": job.job,
+        "user": row.user,
+        "submitted": date_and_time(submitted_at) if submitted_at >= 0 else "",
+        "state": job.state.lower(),
+        "iteration": str(max(job.iteration, 0)),
+        "restarts": str(job.restarts),
+        "ranks": f"{job.alive}/{job.world_size}",
+        "step": str(job.step),
+        "details": shortened(row.sentence, SENTENCE_SHOWN),
+    }
+    return Row(cells, row.bad)
+
+
+def _dataset(row: DatasetRow) -> Row:
+    dataset = row.status
+    cells = {
+        "job": row.job,
+        "data set": dataset.name,
+        "shards": str(dataset.total),
+        "progress": f"{100 * dataset.done / dataset.total:.1f} %" if dataset.total else "",
+        "done": str(dataset.done),
+        "leased": str(dataset.leased),
+        "quarantined": str(dataset.quarantined),
+        "failed": str(dataset.failed),
+        "skipped batches": str(dataset.skipped),
+    }
+    return Row(cells, row.bad)
+
+
+def _rank(job: str, row: RankRow) -> Row:
+    member = row.status
+    cells = {
+        "job": job,
+        "rank": str(member.rank),
+        "node": member.node,
+        "pid": str(member.pid),
+        "state": row.state,
+        "step": step_text(member.step),
+    }
+    return Row(cells, row.bad)
+
+
+def _replica(row: ReplicaRow) -> Row:
+    cells = {
+        "replica": row.name,
+        "last beat": duration(row.status.beat_age) if row.status else "",
+        "step": step_text(row.status.step) if row.status else "",
+        "state": row.state,
+        "reason": row.reason,
+    }
+    return Row(cells, row.bad)

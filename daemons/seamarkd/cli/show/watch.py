@@ -8,14 +8,15 @@ from functools import partial
 from typing import Self
 
 from seamark.protocol.messages import Event, EventBeat, FailureEvent, FollowJob, JobStatus
-from seamarkd.cli.show.events import Feed, sentence
 from seamarkd.cli.show.status_tables import Fault
 from seamarkd.common.detectors import is_planned
 from seamarkd.config.addresses import connectable
 from seamarkd.config.settings import Settings
 from seamarkd.remote.client import DaemonClient
 from seamarkd.remote.errors import UnreachableError
-from seamarkd.remote.event_reader import Reader
+from seamarkd.remote.event_feed import EventFeed
+from seamarkd.remote.event_reader import EventReader
+from seamarkd.views.failures import describe_event
 
 FAULTS = 50
 FOLLOWED = 50
@@ -30,9 +31,9 @@ class PushedNews:
     """Waits for changes, and keeps the latest faults."""
 
     def __init__(self, settings: Settings) -> None:
-        self._feed = Feed(settings, None, follow=True)
+        self._feed = EventFeed(settings, None, follow=True)
         self._coordinator = DaemonClient(connectable(settings.coordinator.address), settings.key_for_questions())
-        self._reader = Reader(self._feed.snapshot)
+        self._reader = EventReader(self._feed.snapshot)
         self._offset: float | None = None
         self._known: set[str] = set()
         self._states: dict[str, tuple[object, ...]] = {}
@@ -92,7 +93,7 @@ class PushedNews:
         for item in items:
             if isinstance(item, FailureEvent) and not is_planned(item.failure):
                 at = item.failure.published_at + self._offset if self._offset is not None else -1.0
-                self.faults.append(Fault(at, f"{item.job}: {sentence(item)}"))
+                self.faults.append(Fault(at, f"{item.job}: {describe_event(item)}"))
         self.faults.sort(key=lambda one: -one.at)
         del self.faults[FAULTS:]
         return bool(items)

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import signal
-
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
 from seamark.protocol.messages import Failure, Incident, ShardDecision
-from seamarkd.cli.show.why_target import Target
-from seamarkd.common.detectors import LOST_NODE
+from seamarkd.cli.show.history import Target
 from seamarkd.common.jobs import first_line
 from seamarkd.common.timeline import Segment, beginning, cost, segments, total
-from seamarkd.common.worker_exits import CRASHES, NO_MEMORY
+from seamarkd.views.failures import began_at, describe, first_check, subject_of
 from seamarkd.views.text import date_and_time, printable, styled
 
 BAR_WIDTH = 24
@@ -59,35 +56,6 @@ def show_incidents(console: Console, job: str, summary: str, incidents: list[Inc
         _show_incident(console, incident, every_rank=every_rank)
 
 
-def describe(failure: Failure) -> str:
-    """A failure in one line. A rank that joined has not failed, so its text stands alone."""
-    text = first_line(failure.cause.text)
-    return text if failure.cause.kind == "joined" else f"{subject_of(failure)} {failure.kind}: {text}"
-
-
-def subject_of(failure: Failure) -> str:
-    if failure.rank >= 0:
-        return f"rank {failure.rank} on {failure.node}"
-    return "the TCPStore service" if failure.cause.kind == "store" else failure.member
-
-
-def first_check(failure: Failure) -> str:
-    """What to look at after a fault whose cause lies outside of Seamark and of the script; empty for others."""
-    cause, node = failure.cause, failure.node
-    if cause.kind == "signal" and cause.status in CRASHES:
-        return "It crashed in native code. With PYTHONFAULTHANDLER=1 its log also has the line of the script."
-    if cause.kind == "signal" and cause.status > 0 and NO_MEMORY not in cause.text:
-        if cause.status != signal.SIGKILL:
-            return "Another program or a user has sent this signal, not Seamark."
-        return (
-            f"Seamark did not send this signal. If the kernel did, dmesg on {node} says so. Otherwise it was another "
-            "program or a user."
-        )
-    if cause.kind == "node" and failure.detector in LOST_NODE:
-        return f"seamark status tells whether {node} is back. If not: is it on, and does its agent run?"
-    return ""
-
-
 def _show_incident(console: Console, incident: Incident, *, every_rank: bool) -> None:
     first, *others = incident.failures
     console.print()
@@ -126,16 +94,12 @@ def _without_quorum(incident: Incident) -> list[str]:
     """What followed an incident after which the ranks formed no new quorum."""
     lines = [
         f"only {subject_of(failure)} was restarted: forked "
-        f"{max(0.0, incident.started[failure.member] - _beginning(failure)) * 1e3:.1f} ms later, seen by "
+        f"{max(0.0, incident.started[failure.member] - began_at(failure)) * 1e3:.1f} ms later, seen by "
         f"{failure.detector}"
         for failure in incident.failures
         if failure.member in incident.started
     ]
     return lines or ["no restart in process followed: all workers or only this rank were restarted, or the job ended"]
-
-
-def _beginning(failure: Failure) -> float:
-    return failure.occurred_at if failure.occurred_at >= 0 else failure.detected_at
 
 
 def _phases(rows: list[Segment], seconds: float) -> Table:

@@ -10,15 +10,10 @@ import psutil
 
 from seamarkd.agent.host.state_directory import keep_for
 from seamarkd.cli.options import config_option
-from seamarkd.cli.suite.programs import (
-    POLL,
-    accepts_connections,
-    locked_run_directory,
-    running_settings,
-    settings_of_running,
-)
+from seamarkd.cli.suite.programs import POLL, locked_run_directory, running_settings, settings_of_running
 from seamarkd.cli.suite.supervisor import NotRunningError, Supervisor, supervisor_of
 from seamarkd.config.default_suite import lasting_name
+from seamarkd.remote.addresses import accepts_connections
 from seamarkd.remote.errors import CommandError
 
 HEAD_TIMEOUT = 8.0

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import socket
 import sys
 import time
 from collections.abc import Iterator
@@ -14,7 +13,6 @@ from pathlib import Path
 import psutil
 
 import seamarkd
-from seamark.interfaces import each_address
 from seamarkd.cli.suite.supervisor import NotRunningError, Program, Supervisor
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings, SettingsError
@@ -84,25 +82,6 @@ def _lock(file: int) -> bool:
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        return False
-    return True
-
-
-def accepts_connections(address: str) -> bool:
-    """Whether a process listens at an address, or at one of several; a wildcard is tried on loopback."""
-    if len(heads := each_address(address)) > 1:
-        return any(map(accepts_connections, heads))
-    scheme, _, place = address.partition("://")
-    try:
-        if scheme == "ipc":
-            with socket.socket(socket.AF_UNIX) as connection:
-                connection.settimeout(0.5)
-                connection.connect(place)
-        else:
-            host, _, port = place.rpartition(":")
-            host = "127.0.0.1" if host == "*" else host.removeprefix("[").removesuffix("]")
-            socket.create_connection((host, int(port)), timeout=0.5).close()
-    except (OSError, UnicodeError):  # UnicodeError: this can't be the name of a host
         return False
     return True
 

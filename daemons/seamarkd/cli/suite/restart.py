@@ -9,18 +9,12 @@ from pathlib import Path
 import click
 
 from seamarkd.cli.options import config_option
-from seamarkd.cli.suite.programs import (
-    POLL,
-    accepts_connections,
-    failure_of,
-    locked_run_directory,
-    running_settings,
-    settings_of_running,
-)
+from seamarkd.cli.suite.programs import POLL, failure_of, locked_run_directory, running_settings, settings_of_running
 from seamarkd.cli.suite.supervisor import NotRunningError, Program, Supervisor, supervisor_of
 from seamarkd.config.addresses import addresses_of
 from seamarkd.config.settings import ROLES
 from seamarkd.config.shared_suite import owner_of
+from seamarkd.remote.addresses import accepts_connections
 from seamarkd.remote.errors import CommandError
 from seamarkd.views.text import user_name
 

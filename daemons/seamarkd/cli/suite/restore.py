@@ -10,13 +10,14 @@ import click
 from seamark.interfaces import each_address
 from seamark.shortening import listed
 from seamarkd.cli.options import config_option
-from seamarkd.cli.suite.programs import accepts_connections, locked_run_directory, settings_of_running
+from seamarkd.cli.suite.programs import locked_run_directory, settings_of_running
 from seamarkd.cli.suite.supervisor import NotRunningError, Program, supervisor_of
 from seamarkd.config.settings import USUAL_ROLES, Settings
 from seamarkd.coordinator.storage.former_head import leave_note
 from seamarkd.coordinator.storage.head_restore import Restored
 from seamarkd.coordinator.storage.head_restore import restore as restore_copy
 from seamarkd.exit_codes import CONFIGURATION
+from seamarkd.remote.addresses import accepts_connections
 from seamarkd.remote.errors import CommandError
 from seamarkd.runtime.postgres import psycopg_or_advice
 

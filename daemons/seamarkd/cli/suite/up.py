@@ -26,7 +26,6 @@ from seamarkd.cli.suite.installation import installed
 from seamarkd.cli.suite.programs import (
     DOWN_TIMEOUT,
     POLL,
-    accepts_connections,
     conf_directory,
     failure_of,
     locked_run_directory,
@@ -48,6 +47,7 @@ from seamarkd.config.shared_suite import no_permission, owner_of
 from seamarkd.config.web_address import page_at, web_endpoint
 from seamarkd.errors import StateError
 from seamarkd.exit_codes import CONFIGURATION, UNREACHABLE
+from seamarkd.remote.addresses import accepts_connections
 from seamarkd.remote.client import ask_one
 from seamarkd.remote.errors import CommandError
 from seamarkd.remote.zmtp_greeting import security_mechanism

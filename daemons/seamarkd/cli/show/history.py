@@ -1,0 +1,84 @@
+"""What has happened to a job, from its coordinator or from the database that the coordinator left."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec import Struct
+
+from seamark.protocol.messages import (
+    Decisions,
+    DecisionsRequest,
+    FollowJob,
+    Incident,
+    Incidents,
+    IncidentsRequest,
+    JobStatus,
+    ShardDecision,
+)
+from seamarkd.cli.records import Source, source_of, stored_job
+from seamarkd.common.jobs import ENDED
+from seamarkd.remote.client import STATUS_TIMEOUT, DaemonClient
+from seamarkd.remote.errors import UnreachableError
+from seamarkd.views.failures import dates_of
+
+
+class Target(Struct, frozen=True):
+    """A job, or a rank, data set or shard of it."""
+
+    job: str
+    rank: int | None = None
+    dataset: str = ""
+    shard: int = -1
+
+
+class History(Struct):
+    """The state of a job in one line, its incidents, and how its failed shards were retried."""
+
+    summary: str
+    incidents: list[Incident]
+    decisions: list[ShardDecision]
+    now: float
+    """The present time by the clock of the decisions."""
+    dates: dict[int, float] = {}
+    """By the number of the incident: its Unix time, if that is known."""
+
+
+def history_of(target: Target, config: Path | None, copies: Path | None = None) -> History:
+    """The history of a standalone job, of a job of the suite, or of one in the directory ``copies``.
+
+    Raises:
+        RefusedError: there is no such job.
+    """
+    source = source_of(target.job, config, copies)
+    if source.address:
+        with suppress(UnreachableError):
+            return _from_coordinator(source, target)
+    return _from_database(source, target)
+
+
+def _from_coordinator(source: Source, target: Target) -> History:
+    job = target.job
+    with DaemonClient(source.address, source.key) as coordinator:
+        status = coordinator.ask(lambda n: FollowJob(n, job), JobStatus, STATUS_TIMEOUT)
+        incidents = coordinator.ask(lambda n: IncidentsRequest(n, job), Incidents, STATUS_TIMEOUT)
+        shards = coordinator.ask(
+            lambda n: DecisionsRequest(n, job, target.dataset, target.shard), Decisions, STATUS_TIMEOUT
+        )
+    summary = f"{status.state.lower()}: {status.sentence}"
+    return History(summary, incidents.incidents, shards.decisions, shards.now, dates_of(incidents))
+
+
+def _from_database(source: Source, target: Target) -> History:
+    with stored_job(target.job, source) as (record, database, now):
+        decisions = [
+            decision
+            for decision in database.decisions(target.job)
+            if target.dataset in ("", decision.dataset) and target.shard in (-1, decision.shard)
+        ]
+        summary = f"{record.state.lower()}: {record.result}" if record.result else record.state.lower()
+        if source.is_copy and record.state not in ENDED:
+            # The job may still run on another host.
+            summary += f" when its records were copied, {now - record.copied_at:.0f} s ago"
+        return History(summary, database.incidents(target.job), decisions, now, record.incident_dates)

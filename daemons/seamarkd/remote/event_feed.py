@@ -1,0 +1,87 @@
+"""A command's subscription to the events of the lighthouse."""
+
+from __future__ import annotations
+
+import time
+from typing import Any, Self
+
+import click
+import zmq
+
+from seamark.protocol.codec import ProtocolError, decode
+from seamark.protocol.messages import LighthouseStatus, Snapshot, SnapshotRequest, StatusRequest
+from seamark.protocol.sockets import connect, make_socket
+from seamark.protocol.topics import topics
+from seamarkd.config.addresses import connectable
+from seamarkd.config.settings import Settings
+from seamarkd.remote.addresses import on_this_host
+from seamarkd.remote.client import STATUS_TIMEOUT, DaemonClient
+from seamarkd.remote.errors import RefusedError, UnreachableError
+
+
+class EventFeed:
+    """A connection to the lighthouse, for snapshots of jobs and, with ``follow``, for new events.
+
+    It subscribes before the first request for a snapshot, so that no event between the two is missed.
+    """
+
+    def __init__(self, settings: Settings, job: str | None, *, follow: bool) -> None:
+        key = settings.key_for_questions()
+        self._lighthouse = DaemonClient(connectable(settings.lighthouse.address), key)
+        self._address = settings.lighthouse.address
+        self._context: zmq.Context[Any] = zmq.Context()
+        self.socket = make_socket(self._context, zmq.SUB)
+        if follow:
+            for prefix in topics(job):
+                self.socket.subscribe(prefix)
+            connect(self.socket, connectable(settings.lighthouse.events), key)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.socket.close()
+        self._context.term()
+        self._lighthouse.__exit__()
+
+    def snapshot(self, job: str) -> Snapshot | None:
+        """The lighthouse's snapshot of a job; None if it does not know the job.
+
+        Raises:
+            UnreachableError: no answer.
+        """
+        try:
+            return self._lighthouse.ask(lambda n: SnapshotRequest(n, job), Snapshot, STATUS_TIMEOUT)
+        except RefusedError:
+            return None
+        except UnreachableError:
+            sentence = f"no answer from the lighthouse at {self._address} within {STATUS_TIMEOUT:g} s"
+            raise UnreachableError(sentence) from None
+
+    def jobs(self) -> list[str]:
+        """The jobs that the lighthouse knows; none if it does not answer."""
+        try:
+            answer = self._lighthouse.ask(StatusRequest, LighthouseStatus, STATUS_TIMEOUT)
+        except UnreachableError:
+            return []
+        return [group.job for group in answer.groups]
+
+    def clock_offset(self) -> float | None:
+        """Unix time minus the clock of the lighthouse's events; None for a lighthouse of release 0.1.0 elsewhere."""
+        try:
+            answer = self._lighthouse.ask(StatusRequest, LighthouseStatus, STATUS_TIMEOUT)
+        except UnreachableError:
+            answer = None
+        if answer is not None and answer.clock >= 0:
+            return answer.wall_clock - answer.clock
+        return time.time() - time.monotonic() if on_this_host(self._address) else None
+
+    def receive(self, timeout: float = 1.0) -> object:
+        """The next message of the subscription; None after ``timeout`` seconds, or if it can't be read."""
+        if not self.socket.poll(max(0, int(timeout * 1_000))):
+            return None
+        try:
+            return decode(self.socket.recv_multipart()[1:])
+        except ProtocolError as error:
+            click.echo(f"seamark: {error}", err=True)
+            return None

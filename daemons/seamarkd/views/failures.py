@@ -1,0 +1,94 @@
+"""Failures and other events as people read them: who failed, why, when, and what to check."""
+
+from __future__ import annotations
+
+import signal
+
+from seamark.protocol.messages import (
+    CompletedEvent,
+    Event,
+    Failure,
+    FailureEvent,
+    Incidents,
+    QuorumEvent,
+    RecoveredEvent,
+    ReplicaQuorumEvent,
+)
+from seamark.shortening import listed
+from seamarkd.common.detectors import LOST_NODE
+from seamarkd.common.jobs import first_line
+from seamarkd.common.worker_exits import CRASHES, NO_MEMORY
+
+
+def describe(failure: Failure) -> str:
+    """A failure in one line. A rank that joined has not failed, so its text stands alone."""
+    text = first_line(failure.cause.text)
+    return text if failure.cause.kind == "joined" else f"{subject_of(failure)} {failure.kind}: {text}"
+
+
+def subject_of(failure: Failure) -> str:
+    """Who has failed."""
+    if failure.rank >= 0:
+        return f"rank {failure.rank} on {failure.node}"
+    return "the TCPStore service" if failure.cause.kind == "store" else failure.member
+
+
+def first_check(failure: Failure) -> str:
+    """What to look at after a fault whose cause lies outside of Seamark and of the script; empty for others."""
+    cause, node = failure.cause, failure.node
+    if cause.kind == "signal" and cause.status in CRASHES:
+        return "It crashed in native code. With PYTHONFAULTHANDLER=1 its log also has the line of the script."
+    if cause.kind == "signal" and cause.status > 0 and NO_MEMORY not in cause.text:
+        if cause.status != signal.SIGKILL:
+            return "Another program or a user has sent this signal, not Seamark."
+        return (
+            f"Seamark did not send this signal. If the kernel did, dmesg on {node} says so. Otherwise it was another "
+            "program or a user."
+        )
+    if cause.kind == "node" and failure.detector in LOST_NODE:
+        return f"seamark status tells whether {node} is back. If not: is it on, and does its agent run?"
+    return ""
+
+
+def began_at(failure: Failure) -> float:
+    """When a failure happened, or when it was detected if that is all that is known."""
+    return failure.occurred_at if failure.occurred_at >= 0 else failure.detected_at
+
+
+def dates_of(answer: Incidents) -> dict[int, float]:
+    """The Unix times of incidents by their numbers, as far as the coordinator knows them."""
+    return {incident.number: at for incident, at in zip(answer.incidents, answer.dates, strict=False) if at >= 0}
+
+
+def published_at(event: Event) -> float:
+    """When an event was published, in the lighthouse's monotonic seconds; -1.0 if the event has no time."""
+    match event:
+        case FailureEvent():
+            return event.failure.published_at
+        case QuorumEvent():
+            return event.answered_at
+        case CompletedEvent() | RecoveredEvent() | ReplicaQuorumEvent():
+            return -1.0
+
+
+def describe_event(event: Event) -> str:
+    """An event of the lighthouse in one line."""
+    match event:
+        case FailureEvent(failure=failure):
+            text = describe(failure)
+            return text if failure.iteration < 0 else f"{text} (iteration {failure.iteration})"
+        case RecoveredEvent():
+            return f"{event.member} is back"
+        case ReplicaQuorumEvent():
+            steps = sorted({replica.step for replica in event.participants})
+            at = f"step {steps[0]}" if len(steps) == 1 else f"steps {steps[0]} to {steps[-1]}" if steps else "no step"
+            names = listed(replica.replica_id for replica in event.participants)
+            count = len(event.participants)
+            return f"quorum: {count} {'replica' if count == 1 else 'replicas'} at {at}: {names}"
+        case QuorumEvent():
+            text = f"quorum: iteration {event.iteration}, {len(event.members)} ranks, restart {event.restarts}"
+            if event.consequences:
+                text += f" (with {len(event.consequences)} consequences of the same incident)"
+            return text
+        case CompletedEvent():
+            return "completed"
