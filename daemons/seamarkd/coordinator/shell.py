@@ -54,10 +54,10 @@ from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.commit_queue import Change, merge_changes, shorten
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.database_queries import DatabaseQueries, Query
-from seamarkd.coordinator.handlers.lifecycle import CopyResult
 from seamarkd.coordinator.measures import measure
 from seamarkd.coordinator.model.accounts import OPEN
 from seamarkd.coordinator.model.effects import (
+    CopyResult,
     DeleteJob,
     Effect,
     LoadPreviousRun,
@@ -172,7 +172,7 @@ class CoordinatorShell:
         # All database access runs on one thread, because there is one connection.
         self._disk = ThreadPoolExecutor(1, "seamark-manifest")
         self._copier = JobCopier(database, self._disk, self._copied)
-        self._upkeep = database.upkeep(self._disk, copies)
+        self._backups = database.schedule_backups(self._disk, copies)
         self._tasks: set[asyncio.Task[Any]] = set()
         for job in jobs:
             if job.books and (job.state in ENDED or not job.unconfirmed):
@@ -221,7 +221,7 @@ class CoordinatorShell:
         self._requests.close()
         self._lighthouse.close()
         self._subscription.close()
-        await self._upkeep.close()
+        await self._backups.close()
         self._disk.shutdown()
         self._database.close()
 
@@ -279,7 +279,7 @@ class CoordinatorShell:
                 software=SOFTWARE,
                 pid=os.getpid(),
                 uptime=time.monotonic() - self._since,
-                trouble=known.trouble or self._upkeep.trouble,
+                trouble=known.trouble or self._backups.trouble,
                 commits=self._commits,
                 dropped=counts(self._tallies()),
                 dropped_ago=ages(time.monotonic(), self._tallies()),
@@ -426,7 +426,7 @@ class CoordinatorShell:
             self._run(self._save_nodes())
         if self.core.accounts.is_due(now) and not self.core.cluster.trouble and not self._saving_accounts.locked():
             self._run(self._save_accounts())
-        self._upkeep.tend()
+        self._backups.start_if_due()
 
     def _perform(self, effects: list[Effect]) -> None:
         for effect in effects:
@@ -498,7 +498,7 @@ class CoordinatorShell:
             self._lost_at = math.inf
             self.core.cluster.counts.commits.add(time.monotonic() - began)
             self._copy_changed(batch, records)
-            self._upkeep.tend()
+            self._backups.start_if_due()
             if self._refused:
                 self._refused = ""
                 self.core.cluster.trouble = self._database.trouble()

@@ -5,8 +5,8 @@ from __future__ import annotations
 from seamark.protocol.messages import FollowJob, JobStatus, Message, Refused, StopJob, SubmitJob
 from seamarkd.common.effects import Send
 from seamarkd.coordinator.core import Coordinator
-from seamarkd.coordinator.handlers.lifecycle import LAST_COPY_TIMEOUT, CopyResult
-from seamarkd.coordinator.model.effects import Effect, LoadPreviousRun
+from seamarkd.coordinator.handlers.lifecycle import LAST_COPY_TIMEOUT
+from seamarkd.coordinator.model.effects import CopyResult, Effect, LoadPreviousRun
 from support.job_specs import job_spec
 
 SPEC = job_spec(independent=True)

@@ -12,7 +12,6 @@ from __future__ import annotations
 import logging
 from typing import Literal
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from seamark.failures.backoff import SHORT_LIFE, pause
@@ -24,7 +23,7 @@ from seamarkd.coordinator.handlers.job_details import in_use, out_of_use
 from seamarkd.coordinator.handlers.node_history import NodeHistory
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.model.cluster import NODE_SILENT, STOP_GRACE, SUSPENDED, UNHEARD, Cluster
-from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
+from seamarkd.coordinator.model.effects import CopyResult, Effect, ToLighthouse, persist
 from seamarkd.coordinator.model.gpus import assign
 from seamarkd.coordinator.model.job import (
     Job,
@@ -381,22 +380,6 @@ def _grace(job: Job) -> float:
 
 LAST_COPY_TIMEOUT = 20.0
 """Seconds that the end of a job waits for its last copy. Slurm sends SIGKILL 30 s after it asked a job to end."""
-
-
-class CopyResult(Struct, frozen=True):
-    """The result of one copy.
-
-    Attributes:
-        job: the job's name.
-        trouble: why the copy failed; empty if it did not.
-        ended: the copy has the end of the job.
-        superseded: nothing was written, because a later run of the job has its copy there.
-    """
-
-    job: str
-    trouble: str = ""
-    ended: bool = False
-    superseded: bool = False
 
 
 class CopyResults:

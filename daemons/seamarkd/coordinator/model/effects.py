@@ -56,6 +56,22 @@ class NotifyFollowers(Struct, frozen=True):
 Effect: TypeAlias = Send | ToLighthouse | Persist | DeleteJob | ShardChanges | NotifyFollowers | LoadPreviousRun
 
 
+class CopyResult(Struct, frozen=True):
+    """The result of one copy of a job (``--books``), which the shell passes to the core.
+
+    Attributes:
+        job: the job's name.
+        trouble: why the copy failed; empty if it did not.
+        ended: the copy has the end of the job.
+        superseded: nothing was written, because a later run of the job has its copy there.
+    """
+
+    job: str
+    trouble: str = ""
+    ended: bool = False
+    superseded: bool = False
+
+
 def persist(job: Job, *, fresh: bool = False, kept: Iterable[SavedDataset] = ()) -> Persist:
     """Persists the job as it is now, with the incidents that have changed; see ``Persist``."""
     return Persist(record(job), job.incidents.take_changed(), fresh, tuple(kept))

@@ -5,18 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from seamark.protocol.messages import Dataset, ShardAnswer, ShardDecision
-from seamarkd.coordinator.shards.ledger import ShardRow, ShardState
-
-REPLACE_SHARD = """
-ON CONFLICT (dataset, shard) DO UPDATE SET
-    state = excluded.state, lease_id = excluded.lease_id, consumer = excluded.consumer, member = excluded.member,
-    node = excluded.node, digest = excluded.digest, account = excluded.account
-WHERE shards.state < 2 AND excluded.lease_id >= shards.lease_id
-    OR (shards.state, shards.lease_id, shards.member, shards.node, shards.digest, shards.account)
-    = (excluded.state, excluded.lease_id, excluded.member, excluded.node, excluded.digest, excluded.account)
-"""
-"""The end of an INSERT. It changes no final state, and lets no older lease replace a newer one. The same row may be
-written twice, because a coordinator repeats a commit without an answer."""
+from seamarkd.coordinator.shards.ledger import ShardRow
 
 
 class SavedAnswer(Struct, frozen=True):
@@ -67,10 +56,3 @@ class ShardChanges(Struct):
             decisions=self.decisions | later.decisions,
             dropped=self.dropped + later.dropped,
         )
-
-
-def shard_values(dataset: int, row: ShardRow) -> tuple[int, int, int, int, str, str, str, str, bytes]:
-    """The columns of the table ``shards``."""
-    # The consumer is needed only as long as the shard is leased.
-    consumer = row.consumer if row.state == ShardState.LEASED else ""
-    return (dataset, row.shard, row.state, row.lease_id, consumer, row.member, row.node, row.digest, row.account)

@@ -15,13 +15,19 @@ from asyncio.subprocess import DEVNULL, PIPE, Process
 from collections.abc import Callable
 from concurrent.futures import Executor
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from seamarkd.coordinator.storage.head_copies import NAME_FILE, own_name
 from seamarkd.errors import DatabaseFileError
 
 log = logging.getLogger(__name__)
 
+FIRST_BACKUP = 1.0
+"""Seconds from the start until the first backup, so that the first jobs don't wait for it."""
+BACKUP_INTERVAL = 300.0
+"""Seconds between two backups of the database, if it has changed."""
+BACKUP_AFTER_END = 10.0
+"""Seconds after the end of a job in which a backup may still have its environment."""
 SLOW = 30.0
 """Seconds after which a copy that is still being written counts as failed. It may still succeed."""
 CLOSE_TIMEOUT = 3.0
@@ -115,20 +121,36 @@ class HeadCopier:
             log.error("%s; the jobs go on, and copies are tried again", self.trouble)
 
 
-if TYPE_CHECKING:
-    from seamarkd.coordinator.storage.sqlite import Database
+class BackedUp(Protocol):
+    """What the schedule needs of ``sqlite.Database``."""
+
+    path: Path
+
+    @property
+    def outdated(self) -> bool: ...
+    @property
+    def newest_backup(self) -> Path: ...
+    def back_up(self) -> None: ...
+    def back_up_at_end(self) -> None: ...
 
 
-FIRST_BACKUP = 1.0
-"""Seconds after the start, so that the first jobs don't wait for it."""
-BACKUP_INTERVAL = 300.0
-"""Seconds between two backups of the database, if it has changed."""
-BACKUP_AFTER_END = 10.0
-"""Seconds after the end of a job in which a backup may still have its environment."""
+class Backups:
+    """The regular backups of a database, as the shell sees them. This base class makes none."""
+
+    @property
+    def trouble(self) -> str:
+        """What is wrong, for the user; empty if nothing is."""
+        return ""
+
+    def start_if_due(self) -> None:
+        """Starts a backup in the background if it is due. Called after each commit, and each second."""
+
+    async def close(self) -> None:
+        """Finishes the backups before the coordinator ends."""
 
 
-class FileUpkeep:
-    """The backups of one database.
+class BackupSchedule(Backups):
+    """The backups of an SQLite file.
 
     Args:
         database: the open file.
@@ -136,7 +158,7 @@ class FileUpkeep:
         copies: the directory for copies (``coordinator.copies``); empty for none.
     """
 
-    def __init__(self, database: Database, disk: Executor, copies: str) -> None:
+    def __init__(self, database: BackedUp, disk: Executor, copies: str) -> None:
         self._database = database
         self._disk = disk
         self._copier = HeadCopier(database.path, copies) if copies else None
@@ -149,7 +171,7 @@ class FileUpkeep:
         """Since when the copies fail, and why."""
         return self._copier.trouble if self._copier else ""
 
-    def tend(self) -> None:
+    def start_if_due(self) -> None:
         """Starts a backup if it is due."""
         now = time.monotonic()
         outdated = self._database.outdated

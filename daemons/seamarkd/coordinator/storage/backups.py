@@ -15,7 +15,7 @@ from itertools import count, islice, pairwise
 from pathlib import Path
 
 from seamark._base.files import fsync, write
-from seamarkd.coordinator.storage.database_file import HEAD_SIZE, is_seamarks
+from seamarkd.coordinator.storage.database_file import HEAD_SIZE, connect_immutable, is_seamarks
 
 KEPT = 2
 COMPANIONS = ("", "-wal", "-shm")
@@ -114,7 +114,7 @@ def _is_intact(copy: Path) -> bool:
     if not copy.exists():
         return False
     try:
-        with closing(sqlite3.connect(f"{copy.absolute().as_uri()}?mode=ro&immutable=1", uri=True)) as connection:
+        with closing(connect_immutable(copy)) as connection:
             return bool(connection.execute("PRAGMA integrity_check").fetchone() == ("ok",))
     except sqlite3.Error:
         return False

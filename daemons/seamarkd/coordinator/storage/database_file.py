@@ -62,11 +62,16 @@ def file_kind(path: Path) -> FileKind:
     if head and not head.startswith(HEADER):
         return FileKind.UNKNOWN
     try:
-        with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro&immutable=1", uri=True)) as connection:
+        with closing(connect_immutable(path)) as connection:
             (tables,) = connection.execute("SELECT count(*) FROM sqlite_master").fetchone()
     except sqlite3.DatabaseError:
         return FileKind.UNKNOWN
     return FileKind.FOREIGN_DATABASE if tables or b"CREATE " in log_head else FileKind.EMPTY
+
+
+def connect_immutable(path: Path) -> sqlite3.Connection:
+    """Opens a database for reading, without locks and without its log. SQLite changes and creates no file."""
+    return sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro&immutable=1", uri=True)
 
 
 def is_seamarks(path: Path) -> bool:

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.json_records import from_json, to_json
 from seamarkd.coordinator.model.job import JobRecord, without_environment
+from seamarkd.coordinator.storage.database_file import connect_immutable
 
 log = logging.getLogger(__name__)
 
@@ -120,6 +121,6 @@ def environments_in(copy: Path) -> dict[str, str]:
     Raises:
         sqlite3.Error, msgspec.DecodeError: the backup is damaged.
     """
-    with closing(sqlite3.connect(f"{copy.absolute().as_uri()}?mode=ro&immutable=1", uri=True)) as connection:
+    with closing(connect_immutable(copy)) as connection:
         records = [from_json(one, JobRecord) for (one,) in connection.execute("SELECT record FROM jobs")]
     return {one.spec.name: one.submission for one in records if one.spec.env}

@@ -25,9 +25,10 @@ from seamarkd.coordinator.model.job import JobRecord
 from seamarkd.coordinator.storage.backups import COMPANIONS, backup_paths, remove_unfinished
 from seamarkd.coordinator.storage.database_file import FileKind, file_kind, foreign_logs
 from seamarkd.coordinator.storage.head_copies import NAME_FILE, PREVIOUS, forget_name
-from seamarkd.coordinator.storage.job_copies import adopt, clock_of, copy_path, record_in
+from seamarkd.coordinator.storage.job_copies import clock_of, copy_path, record_in
 from seamarkd.coordinator.storage.reader import DatabaseReader, open_read_only
 from seamarkd.coordinator.storage.schema import CLEAN_END, SCHEMA_VERSION, migrate
+from seamarkd.coordinator.storage.sqlite_changes import adopt
 from seamarkd.errors import DatabaseFileError
 from seamarkd.runtime.daemon_epoch import epoch_of_new_head, last_epoch, next_epoch
 

@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from seamarkd.common.jobs import ENDED
-from seamarkd.coordinator.handlers.lifecycle import CopyResult
+from seamarkd.coordinator.model.effects import CopyResult
 from seamarkd.coordinator.model.job import JobRecord
 from seamarkd.coordinator.storage.job_copies import copy_path, record_in, remove_incomplete, store
 from seamarkd.coordinator.storage.store import Store

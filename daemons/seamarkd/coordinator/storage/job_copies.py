@@ -11,8 +11,7 @@ import os
 import sqlite3
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -21,14 +20,16 @@ from seamark._base.files import PRIVATE, fsync, write
 from seamarkd.common.json_records import to_json
 from seamarkd.coordinator.model.job import JobRecord, without_environment
 from seamarkd.coordinator.storage import backups
+from seamarkd.coordinator.storage.changes import Change, Put, Sql, delete_run
 from seamarkd.coordinator.storage.database_file import is_seamarks
-from seamarkd.coordinator.storage.reader import open_read_only
+from seamarkd.coordinator.storage.reader import Connection, open_read_only
 from seamarkd.coordinator.storage.schema import SCHEMA_VERSION, migrate
 from seamarkd.errors import DatabaseFileError
 
 RUNS_KEPT = 1_000
 """Previous runs that a run lists."""
-_JOB_TABLES = ("incidents", "decisions", "datasets")
+JOB_TABLES = ("incidents", "decisions", "datasets")
+"""The tables of a copy that have a column ``job``."""
 
 
 def copy_path(directory: str | Path, job: str) -> Path:
@@ -52,90 +53,39 @@ def may_replace(own: JobRecord, there: JobRecord | None) -> bool:
     return there is None or there.submission == own.submission or there.submission in own.previous_runs
 
 
-def extract(connection: sqlite3.Connection, record: JobRecord, target: Path) -> None:
-    """Writes the data of a job into a new database.
+def new_copy(copy: Path, record: JobRecord) -> None:
+    """Makes a database that has only the record of a job, without its environment. An incomplete file is removed."""
+    backups.remove_unfinished(copy)
+    with closing(sqlite3.connect(copy, isolation_level=None)) as connection:
+        connection.execute("PRAGMA synchronous = OFF")  # ``store`` makes the copy durable
+        migrate(connection)
+        stored = to_json(replace(record, spec=without_environment(record.spec), copied_at=time.monotonic()))
+        connection.execute("INSERT INTO jobs VALUES (?, ?)", (record.spec.name, stored))
+
+
+def adoption_changes(database: Connection, copy: Path, record: JobRecord, ahead: float, shards: str) -> list[Change]:
+    """The changes that replace the coordinator's data of a job by those of a copy.
 
     Args:
-        connection: to the coordinator's database, outside of a transaction.
-        record: of the job.
-        target: path of the new database. An incomplete file there is removed.
-
-    Raises:
-        sqlite3.Error, OSError: it failed.
-    """
-    job = record.spec.name
-    with new_copy(target, record):
-        pass
-    with _attached(connection, target):
-        for table in _JOB_TABLES:
-            connection.execute(f"INSERT INTO copy.{table} SELECT * FROM main.{table} WHERE job = ?", (job,))
-        connection.execute(
-            "INSERT INTO copy.shards SELECT * FROM main.shards WHERE dataset IN (SELECT number FROM copy.datasets)"
-        )
-
-
-@contextmanager
-def new_copy(target: Path, record: JobRecord) -> Iterator[sqlite3.Connection]:
-    """A new database that has only the record of a job, without its environment. An incomplete file is removed."""
-    backups.remove_unfinished(target)
-    with closing(sqlite3.connect(target, isolation_level=None)) as fresh:
-        fresh.execute("PRAGMA synchronous = OFF")  # ``store`` makes the copy durable
-        migrate(fresh)
-        durable = to_json(replace(record, spec=without_environment(record.spec), copied_at=time.monotonic()))
-        fresh.execute("INSERT INTO jobs VALUES (?, ?)", (record.spec.name, durable))
-        yield fresh
-
-
-@contextmanager
-def _attached(connection: sqlite3.Connection, file: Path) -> Iterator[None]:
-    """Attaches the file as schema ``copy``, and makes everything within this context one transaction."""
-    connection.execute("ATTACH ? AS copy", (str(file),))
-    connection.execute("PRAGMA copy.synchronous = OFF")  # ``store`` makes the copy durable
-    try:
-        connection.execute("BEGIN")
-        try:
-            yield
-        except BaseException:
-            if connection.in_transaction:
-                connection.execute("ROLLBACK")
-            raise
-        connection.execute("COMMIT")
-    finally:
-        connection.execute("DETACH copy")
-
-
-def adopt(connection: sqlite3.Connection, copy: Path, record: JobRecord, ahead: float) -> None:
-    """Replaces the coordinator's data of a job by those of a copy, in one transaction.
-
-    Args:
-        connection: to the coordinator's database, outside of a transaction.
-        copy: a complete one, on a local disk.
-        record: the new record of the job.
-        ahead: seconds by which this host's clock is ahead of the clock in the copy.
-
-    Raises:
-        sqlite3.Error: nothing was changed.
+        database: the connection to the coordinator's database, which is only read.
+        copy, record, ahead: see ``Store.adopt``.
+        shards: the table in which the database will find the copy's shards. They may be too many for the memory.
     """
     job = record.spec.name
     with open_read_only(copy, copy=True) as reader:
-        known = reader.decisions(job)
-    with _attached(connection, copy):
-        run, many = connection.execute, connection.executemany
-        run("DELETE FROM main.shards WHERE dataset IN (SELECT number FROM main.datasets WHERE job = ?)", (job,))
-        for table in (*_JOB_TABLES, "replies"):
-            run(f"DELETE FROM main.{table} WHERE job = ?", (job,))
-        run("INSERT OR REPLACE INTO main.jobs VALUES (?, ?)", (job, to_json(record)))
-        # Numbers begin at random, but a data set of another job may still have the same one.
-        (highest,) = run("SELECT coalesce(max(number), 0) FROM main.datasets").fetchone()
-        (lowest,) = run("SELECT coalesce(min(number), 0) FROM copy.datasets").fetchone()
-        taken = run("SELECT 1 FROM main.datasets WHERE number IN (SELECT number FROM copy.datasets)").fetchone()
-        shift = highest - lowest + 1 if taken else 0
-        run("INSERT INTO main.datasets SELECT number + ?, job, spec FROM copy.datasets", (shift,))
-        columns = "shard, state, lease_id, consumer, member, node, digest, account"
-        run(f"INSERT INTO main.shards SELECT dataset + ?, {columns} FROM copy.shards", (shift,))
-        decisions = [replace(one, at=max(0.0, one.at + ahead)) for one in known]
-        rows = [(one.number, job, to_json(one)) for one in decisions]
-        many("INSERT OR IGNORE INTO main.decisions VALUES (?, ?, ?)", rows)
+        decisions = [replace(decision, at=max(0.0, decision.at + ahead)) for decision in reader.decisions(job)]
+        datasets = dict(reader.datasets(job))
+    # Numbers begin at random, but a data set of another job may still have the same one.
+    taken = {number for (number,) in database.execute("SELECT number FROM datasets WHERE job <> ?", (job,))}
+    shift = 0 if taken.isdisjoint(datasets) else max(taken) - min(datasets) + 1
+    columns = "shard, state, lease_id, consumer, member, node, digest, account"
+    return [
+        *delete_run(job),
+        Put("jobs", [(job, to_json(record))]),
+        Put("datasets", [(number + shift, job, to_json(spec)) for number, spec in datasets.items()]),
+        Sql(f"INSERT INTO shards SELECT dataset + ?, {columns} FROM {shards}", (shift,)),
+        Put("decisions", [(decision.number, job, to_json(decision)) for decision in decisions], replace=False),
+    ]
 
 
 def check(directory: str, job: str) -> None:

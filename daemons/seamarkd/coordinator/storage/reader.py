@@ -16,6 +16,7 @@ from seamark.protocol.messages import Dataset, Incident, ShardAnswer, ShardDecis
 from seamarkd.common.json_records import from_json
 from seamarkd.coordinator.model.incidents import KEPT
 from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.model.node_states import NodeRecord
 from seamarkd.coordinator.shards.ledger import Account, ShardRow, ShardState
 from seamarkd.coordinator.shards.records import SavedAnswer, SavedDataset, SavedShards
 from seamarkd.coordinator.shards.resume import PreviousRun
@@ -43,7 +44,7 @@ class Connection(Protocol):
 
 
 class DatabaseReader:
-    """Reads jobs, incidents and shards.
+    """Reads jobs, incidents, shards, nodes and accounts.
 
     Args:
         connection: to the database. This object closes it.
@@ -140,16 +141,25 @@ class DatabaseReader:
 
     def accounts(self, after: str, before: str, limit: int) -> list[tuple[str, bytes]]:
         """The accounts between these two names, in their order; see ``account_table.py``."""
-        if not self._has_accounts():
+        if not self.has_table("time_accounts"):
             return []
         return self._connection.execute(
             "SELECT name, record FROM time_accounts WHERE name > ? AND name < ? ORDER BY name LIMIT ?",
             (after, before, limit),
         ).fetchall()
 
-    def _has_accounts(self) -> bool:
-        found = self._connection.execute("SELECT count(*) FROM sqlite_master WHERE name = 'time_accounts'").fetchone()
-        return bool(found[0])
+    def nodes(self) -> dict[str, NodeRecord]:
+        """What the last coordinator knew of its nodes. Records that only a newer release can read are left out."""
+        found = {}
+        if self.has_table("nodes"):
+            for name, record in self._connection.execute("SELECT name, record FROM nodes"):
+                with suppress(msgspec.DecodeError):
+                    found[name] = from_json(record, NodeRecord)
+        return found
+
+    def has_table(self, table: str) -> bool:
+        """Whether one of the ``LATER_TABLES`` exists yet."""
+        return bool(self._connection.execute("SELECT 1 FROM sqlite_master WHERE name = ?", (table,)).fetchall())
 
     def _answers(self, job: str) -> list[SavedAnswer]:
         rows = self._connection.execute("SELECT consumer, request, answer FROM replies WHERE job = ?", (job,))

@@ -29,6 +29,12 @@ CREATE TABLE replies (
 CREATE TABLE decisions (number INTEGER PRIMARY KEY, job TEXT NOT NULL, record BLOB NOT NULL) STRICT;
 CREATE INDEX decisions_of_job ON decisions (job);
 """
+LATER_TABLES = {
+    table: f"CREATE TABLE IF NOT EXISTS {table} (name TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT"
+    for table in ("nodes", "time_accounts")
+}
+"""Tables that are created with their first record. They don't count as a new version of the file, so release 0.1.0
+opens it, and ignores them."""
 CLEAN_END = 0
 """In the table ``starts``: the coordinator ended after its last change, so that no job has started since."""
 _STEPS = (_VERSION_1, _VERSION_2)

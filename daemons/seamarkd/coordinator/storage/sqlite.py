@@ -10,31 +10,27 @@ import logging
 import os
 import shlex
 import sqlite3
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import Executor
 from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-import msgspec
 import psutil
 
-from seamarkd.common.json_records import to_json
 from seamarkd.coordinator.model.effects import DeleteJob, Persist
 from seamarkd.coordinator.model.job import JobRecord
 from seamarkd.coordinator.model.node_states import NodeRecord
-from seamarkd.coordinator.shards.ledger import ShardState
-from seamarkd.coordinator.shards.records import REPLACE_SHARD, SavedDataset, ShardChanges, shard_values
-from seamarkd.coordinator.storage import backups, environment_cleanup
-from seamarkd.coordinator.storage.account_table import write_accounts
-from seamarkd.coordinator.storage.backup_schedule import FileUpkeep
+from seamarkd.coordinator.shards.records import ShardChanges
+from seamarkd.coordinator.storage import backups, environment_cleanup, sqlite_changes
+from seamarkd.coordinator.storage.backup_schedule import BackupSchedule
+from seamarkd.coordinator.storage.changes import Change
 from seamarkd.coordinator.storage.database_file import FileKind, file_kind, foreign_logs
+from seamarkd.coordinator.storage.environment_cleanup import without_old_environment
 from seamarkd.coordinator.storage.head_restore import epoch_of_restore
-from seamarkd.coordinator.storage.job_copies import adopt, extract
-from seamarkd.coordinator.storage.node_table import clear_nodes, read_nodes, write_nodes
-from seamarkd.coordinator.storage.reader import DatabaseReader
 from seamarkd.coordinator.storage.schema import CLEAN_END, SCHEMA_VERSION, migrate
+from seamarkd.coordinator.storage.store import Store
 from seamarkd.errors import DatabaseFileError
 from seamarkd.runtime.daemon_epoch import last_epoch, next_epoch
 
@@ -48,10 +44,9 @@ NETWORKED = frozenset({"nfs", "nfs4", "lustre", "cifs", "smb3", "smbfs", "9p", "
 """File systems whose locks and write-ahead log SQLite can't rely on (sqlite.org/wal.html)."""
 DAMAGED = frozenset({sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB})
 ELSEWHERE = "move it away, or give Seamark another directory (paths.state, or XDG_STATE_HOME)"
-_PUT_SHARD = f"INSERT INTO shards VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?) {REPLACE_SHARD}"
 
 
-class Database(DatabaseReader):
+class Database(Store):
     """The open database. ``epoch`` rises with each opening.
 
     Args:
@@ -127,7 +122,7 @@ class Database(DatabaseReader):
 
     def _unusable(self, error: sqlite3.DatabaseError) -> DatabaseFileError:
         if not _is_damage(error):
-            return DatabaseFileError(f"{self.path}: {error}: {self._hint(error)}")
+            return self._explained(error)
         return DatabaseFileError(self._no_backup(f"is not a usable database ({error})"))
 
     def _restore_backup(self, why: str) -> bool:
@@ -174,8 +169,9 @@ class Database(DatabaseReader):
                 f"{self.path} has schema version {found}, this Seamark writes {SCHEMA_VERSION}: "
                 "start the Seamark that wrote it"
             )
-        if environment_cleanup.used_by_first_release(self._connection):
-            clear_nodes(self._connection)
+        if environment_cleanup.used_by_first_release(self._connection) and self.has_table("nodes"):
+            # Release 0.1.0 does not update this table, and nodes may have come and gone while it ran.
+            run("DELETE FROM nodes")
         clean = environment_cleanup.clean(self._connection, self.path)
         self.epoch = self._begin_epoch(clean=clean)
         backup_paths = backups.backup_paths(self.path)
@@ -195,71 +191,46 @@ class Database(DatabaseReader):
         return epoch
 
     def commit(self, batch: Iterable[Persist | DeleteJob], records: Iterable[ShardChanges] = ()) -> None:
-        """Writes these changes in one transaction.
-
-        Raises:
-            DatabaseFileError: nothing was written.
-        """
+        """Writes these changes in one transaction, and then erases the environments of ended jobs from the log."""
         batch = list(batch)
         try:
-            self._connection.execute("BEGIN IMMEDIATE")
-            try:
-                for item in batch:
-                    if isinstance(item, DeleteJob):
-                        self._delete_job(item.job)
-                    else:
-                        self._put_job(item)
-                for record in records:
-                    self._put_shards(record)
-            except BaseException:
-                # After an error such as a full disk, SQLite may have rolled back already.
-                if self._connection.in_transaction:
-                    self._connection.execute("ROLLBACK")
-                raise
-            self._connection.execute("COMMIT")
-        except sqlite3.Error as error:
+            super().commit(batch, records)
+        except DatabaseFileError:
             self._delete_ballast()
-            raise DatabaseFileError(f"{self.path}: {error}: {self._hint(error)}") from error
+            raise
+        except sqlite3.Error as error:  # the previous run could not be read
+            raise self._explained(error) from error
         for item in batch:
             if isinstance(item, DeleteJob):
                 self._environments.written(item.job, None)
             else:
-                self._environments.written(
-                    item.record.spec.name, environment_cleanup.without_old_environment(item.record)
-                )
+                self._environments.written(item.record.spec.name, without_old_environment(item.record))
         self._environments.truncate_log()
 
     def nodes(self) -> dict[str, NodeRecord]:
-        """What the last coordinator knew of its nodes."""
-        return read_nodes(self._connection) if self._keeps_nodes else {}
+        """What the last coordinator knew of its nodes; nothing for a standalone job."""
+        return super().nodes() if self._keeps_nodes else {}
 
     def save_nodes(self, records: Mapping[str, NodeRecord | None]) -> None:
-        """Writes these records of nodes in one transaction; None deletes one.
-
-        Raises:
-            DatabaseFileError: nothing was written.
-        """
-        if not self._keeps_nodes:
-            return
-        try:
-            write_nodes(self._connection, records)
-        except sqlite3.Error as error:
-            raise DatabaseFileError(f"{self.path}: {error}: {self._hint(error)}") from error
+        """Writes these records of nodes, unless this is the database of a standalone job."""
+        if self._keeps_nodes:
+            super().save_nodes(records)
 
     def save_accounts(self, records: Mapping[str, bytes | None], unix: float, *, tidy: bool = True) -> None:
-        """Writes these accounts in one transaction; None deletes one. They alone are no reason for another backup.
-
-        Raises:
-            DatabaseFileError: nothing was written.
-        """
+        """Writes these accounts. They alone are no reason for another backup."""
         before = self._connection.total_changes
-        try:
-            write_accounts(self._connection, records, unix, tidy=tidy)
-        except sqlite3.Error as error:
-            raise DatabaseFileError(f"{self.path}: {error}: {self._hint(error)}") from error
+        super().save_accounts(records, unix, tidy=tidy)
         self._backed_up += self._connection.total_changes - before
 
-    def _hint(self, error: sqlite3.Error) -> str:
+    def _write(self, changes: Sequence[Change]) -> None:
+        try:
+            sqlite_changes.write(self._connection, changes)
+        except sqlite_changes.NewerShardError as error:
+            raise DatabaseFileError(f"{self.path}: {error}") from error
+        except sqlite3.Error as error:
+            raise self._explained(error) from error
+
+    def _explained(self, error: sqlite3.Error) -> DatabaseFileError:
         # SQLite reports a file system that became read-only as an I/O error.
         hints = {
             sqlite3.SQLITE_BUSY: "another coordinator is using it",
@@ -268,7 +239,8 @@ class Database(DatabaseReader):
             sqlite3.SQLITE_FULL: "the disk is full, free some space",
         }
         known = hints.get(getattr(error, "sqlite_errorcode", 0) & 0xFF)
-        return known or trouble(self.path.parent) or "check the disk"
+        cure = known or trouble(self.path.parent) or "check the disk"
+        return DatabaseFileError(f"{self.path}: {error}: {cure}")
 
     def _delete_ballast(self) -> None:
         """Frees disk space for the next attempt."""
@@ -277,89 +249,12 @@ class Database(DatabaseReader):
             if self._ballast.stat().st_size == BALLAST_BYTES and not self._ballast.read_bytes().strip(b"\0"):
                 self._ballast.unlink()
 
-    def _delete_job(self, job: str) -> None:
-        self._connection.execute("DELETE FROM jobs WHERE name = ?", (job,))
-        self._delete_previous_run(job, ())
-
-    def _delete_previous_run(self, job: str, kept: tuple[SavedDataset, ...]) -> None:
-        """Deletes all data of a job's previous run, except these data sets, which the next run resumes."""
-        run, many = self._connection.execute, self._connection.executemany
-        numbers, names = {one.number for one in kept}, {one.spec.name for one in kept}
-        for (number,) in run("SELECT number FROM datasets WHERE job = ?", (job,)).fetchall():
-            if number not in numbers:
-                self._delete_dataset(number)
-        remaining = {one.number for one in self.decisions(job) if one.dataset in names} if kept else set()
-        for (number,) in run("SELECT number FROM decisions WHERE job = ?", (job,)).fetchall():
-            if number not in remaining:
-                run("DELETE FROM decisions WHERE number = ?", (number,))
-        for table in ("incidents", "replies"):
-            run(f"DELETE FROM {table} WHERE job = ?", (job,))
-        for one in kept:
-            # The leases of the previous run have ended, so these rows may replace any other.
-            rows = [shard_values(one.number, row) for row in one.rows if row.state != ShardState.DONE]
-            many("INSERT OR REPLACE INTO shards VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", rows)
-
-    def _delete_dataset(self, dataset: int) -> None:
-        self._connection.execute("DELETE FROM shards WHERE dataset = ?", (dataset,))
-        self._connection.execute("DELETE FROM datasets WHERE number = ?", (dataset,))
-
-    def _put_job(self, item: Persist) -> None:
-        name = item.record.spec.name
-        if item.fresh:
-            self._delete_previous_run(name, item.kept)
-        record = to_json(environment_cleanup.without_old_environment(item.record))
-        self._connection.execute("INSERT OR REPLACE INTO jobs VALUES (?, ?)", (name, record))
-        self._connection.executemany(
-            "INSERT OR REPLACE INTO incidents VALUES (?, ?, ?)",
-            [(name, one.number, to_json(one)) for one in item.incidents],
-        )
-
-    def _put_shards(self, record: ShardChanges) -> None:
-        many = self._connection.executemany
-        for dataset in record.dropped:
-            self._delete_dataset(dataset)
-        many(
-            "INSERT OR REPLACE INTO datasets VALUES (?, ?, ?)",
-            [(number, record.job, to_json(spec)) for number, spec in record.datasets.items()],
-        )
-        before = self._connection.total_changes
-        many(_PUT_SHARD, [shard_values(dataset, row) for (dataset, _), row in record.rows.items()])
-        if self._connection.total_changes - before != len(record.rows):
-            raise DatabaseFileError(
-                f"{self.path}: job {record.job}: the database has a newer state of a shard than this daemon"
-            )
-        kept = [reply for reply in record.answers.values() if reply is not None]
-        many(
-            "INSERT OR REPLACE INTO replies VALUES (?, ?, ?, ?)",
-            [(record.job, one.consumer, one.request, _pack(one.answer)) for one in kept],
-        )
-        gone = [(record.job, consumer) for consumer, reply in record.answers.items() if reply is None]
-        many("DELETE FROM replies WHERE job = ? AND consumer = ?", gone)
-        many(
-            "INSERT OR REPLACE INTO decisions VALUES (?, ?, ?)",
-            [(number, record.job, to_json(one)) for number, one in record.decisions.items()],
-        )
-
-    def extract(self, job: str) -> tuple[Path, JobRecord] | None:
-        """Writes the data of a job into a database of its own. None if the job wants no copies.
-
-        Raises:
-            DatabaseFileError, sqlite3.Error, OSError: it failed.
-        """
-        record = self.job(job)
-        if record is None or not record.books:
-            return None
-        target = self.temporary(f"{job}.extract")
-        extract(self._connection, record, target)
-        return target, record
+    def _fill_copy(self, job: str, copy: Path) -> None:
+        sqlite_changes.fill_copy(self._connection, job, copy)
 
     def adopt(self, copy: Path, record: JobRecord, ahead: float) -> None:
-        """Replaces the data of a job by those of a copy; see ``job_copies.adopt``.
-
-        Raises:
-            sqlite3.Error: nothing was changed.
-        """
-        adopt(self._connection, copy, record, ahead)
+        """Replaces the data of a job by those of a copy; see ``Store.adopt``."""
+        sqlite_changes.adopt(self._connection, copy, record, ahead)
 
     def back_up(self) -> None:
         """Makes a backup, unless nothing was written since the last one.
@@ -393,16 +288,16 @@ class Database(DatabaseReader):
         try:
             self._connection.execute("INSERT OR IGNORE INTO starts VALUES (?)", (CLEAN_END,))
         except sqlite3.Error as error:
-            raise DatabaseFileError(f"{self.path}: {error}: {self._hint(error)}") from error
+            raise self._explained(error) from error
         self.back_up()
 
     def temporary(self, name: str) -> Path:
         """The path of a file beside the database, for the caller to write and remove."""
         return self.path.with_name(f"{self.path.name}.{name}")
 
-    def upkeep(self, disk: Executor, copies: str) -> FileUpkeep:
-        """Regular backups, and copies of them in a directory; see ``Store.upkeep``."""
-        return FileUpkeep(self, disk, copies)
+    def schedule_backups(self, disk: Executor, copies: str) -> BackupSchedule:
+        """Regular backups, and copies of them in a directory; see ``Store.schedule_backups``."""
+        return BackupSchedule(self, disk, copies)
 
     @property
     def was_restored(self) -> bool:
@@ -412,8 +307,7 @@ class Database(DatabaseReader):
     @property
     def first_since_restore(self) -> bool:
         """Whether this is the first start with that copy."""
-        restored = epoch_of_restore(self.path)
-        return restored is not None and self.epoch == restored + 1
+        return epoch_of_restore(self.path) == self.epoch - 1
 
     @property
     def newest_backup(self) -> Path:
@@ -470,9 +364,6 @@ def trouble(directory: Path) -> str:
         f"the disk of {directory} has {free >> 10} KiB left, and {FREE_BYTES >> 20} MiB are kept free for "
         "the jobs that run: free some space"
     )
-
-
-_pack = msgspec.msgpack.Encoder().encode
 
 
 def _is_damage(error: sqlite3.DatabaseError) -> bool:

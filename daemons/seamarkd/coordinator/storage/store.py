@@ -1,120 +1,114 @@
-"""What the coordinator needs of the store that survives it: an SQLite file (``database.py``) or PostgreSQL
-(``postgres_database.py``)."""
+"""The coordinator's database as its shell sees it: an SQLite file (``sqlite.py``) or PostgreSQL (``postgres/``)."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import Executor
 from pathlib import Path
-from typing import Protocol
 
-from seamark.protocol.messages import Dataset, Incident, ShardDecision, ShardEntry
+from seamarkd.common.json_records import to_json
 from seamarkd.coordinator.model.effects import DeleteJob, Persist
 from seamarkd.coordinator.model.job import JobRecord
 from seamarkd.coordinator.model.node_states import NodeRecord
-from seamarkd.coordinator.shards.records import SavedShards, ShardChanges
-from seamarkd.coordinator.shards.resume import PreviousRun
+from seamarkd.coordinator.shards.records import ShardChanges
+from seamarkd.coordinator.storage.account_table import delete_oldest
+from seamarkd.coordinator.storage.backup_schedule import Backups
+from seamarkd.coordinator.storage.changes import Change, commit_changes, record_changes
+from seamarkd.coordinator.storage.job_copies import new_copy
+from seamarkd.coordinator.storage.reader import DatabaseReader
 
 
-class Upkeep(Protocol):
-    """What a store needs regularly while the coordinator serves."""
+class Store(DatabaseReader, ABC):
+    """Jobs, incidents, shards, nodes and accounts.
 
-    @property
-    def trouble(self) -> str:
-        """What is wrong, for the user; empty if nothing is."""
+    The shell calls all methods but ``trouble`` on one thread. Those that write raise ``DatabaseFileError`` if the
+    database can't be used.
 
-    def tend(self) -> None:
-        """Does in the background what is due. Called after each commit, and each second."""
-
-    async def close(self) -> None:
-        """Does what is left before the coordinator ends."""
-
-
-class Store(Protocol):
-    """Jobs, incidents, shards, nodes and accounts. All methods raise ``DatabaseFileError`` if the store can't be used.
-
-    The shell calls them on one thread, but for ``trouble``.
+    Attributes:
+        epoch: higher than in any earlier coordinator.
     """
 
-    @property
-    def epoch(self) -> int:
-        """Higher than in any earlier coordinator."""
+    epoch: int
 
     @property
+    @abstractmethod
     def was_restored(self) -> bool:
         """Whether the jobs come from a copy, which may be older than the last start or end of a job."""
 
     @property
+    @abstractmethod
     def first_since_restore(self) -> bool:
         """Whether this is the first coordinator that has the jobs of that copy."""
-
-    def job(self, name: str) -> JobRecord | None:
-        """The record of a job."""
-
-    def jobs(self) -> list[JobRecord]:
-        """All job records."""
-
-    def each_job(self) -> Iterator[JobRecord]:
-        """All job records, one at a time."""
-
-    def incidents(self, job: str) -> list[Incident]:
-        """The latest incidents of a job, oldest first."""
-
-    def datasets(self, job: str) -> list[tuple[int, Dataset]]:
-        """The data sets of a job, by number."""
-
-    def shards(self, job: str) -> SavedShards:
-        """All data about a job's shards."""
-
-    def page(self, dataset: int, first: int, limit: int, *, living: bool = True) -> list[ShardEntry]:
-        """Shards of a data set that were ever leased, from ``first`` on."""
-
-    def decisions(self, job: str) -> list[ShardDecision]:
-        """The latest decisions about a job's shards, oldest first."""
-
-    def previous_run(self, job: str) -> PreviousRun | None:
-        """The last run of a job that has ended, for the next run of the same name."""
-
-    def nodes(self) -> dict[str, NodeRecord]:
-        """What the last coordinator knew of its nodes."""
-
-    def accounts(self, after: str, before: str, limit: int) -> list[tuple[str, bytes]]:
-        """The accounts between these two names, in their order; see ``account_table.py``."""
 
     def commit(self, batch: Iterable[Persist | DeleteJob], records: Iterable[ShardChanges] = ()) -> None:
         """Writes these changes in one transaction. They are durable when this returns.
 
         After an error, the same changes can be committed again, alone or with later ones.
         """
+        self._write(commit_changes(batch, records, self))
 
     def save_nodes(self, records: Mapping[str, NodeRecord | None]) -> None:
         """Writes these records of nodes in one transaction; None deletes one."""
+        encoded = {name: None if record is None else to_json(record) for name, record in records.items()}
+        self._write(record_changes("nodes", encoded))
 
     def save_accounts(self, records: Mapping[str, bytes | None], unix: float, *, tidy: bool = True) -> None:
         """Writes these accounts in one transaction; None deletes one.
 
         ``unix`` is the present time. With ``tidy``, the oldest are deleted if there are too many.
         """
+        self._write(record_changes("time_accounts", records) + (delete_oldest(unix) if tidy else []))
 
     def extract(self, job: str) -> tuple[Path, JobRecord] | None:
-        """Writes the data of a job into an SQLite file of its own. None if the job wants no copies."""
+        """Writes the data of a job into an SQLite file of its own. None if the job wants no copies.
 
+        Raises:
+            DatabaseFileError, sqlite3.Error, OSError: it failed.
+        """
+        record = self.job(job)
+        if record is None or not record.books:
+            return None
+        copy = self.temporary(f"{job}.extract")
+        new_copy(copy, record)
+        self._fill_copy(job, copy)
+        return copy, record
+
+    @abstractmethod
     def adopt(self, copy: Path, record: JobRecord, ahead: float) -> None:
-        """Replaces the data of a job by those of such a file; see ``job_copies.adopt``."""
+        """Replaces the data of a job by those of such a file, in one transaction.
 
+        Args:
+            copy: a complete copy on a local disk.
+            record: the new record of the job.
+            ahead: seconds by which this host's clock is ahead of the clock in the copy.
+
+        Raises:
+            DatabaseFileError, sqlite3.Error: nothing was changed.
+            LostConnectionError: it is not known whether the data were replaced. The call can be repeated.
+        """
+
+    @abstractmethod
     def temporary(self, name: str) -> Path:
         """The path of a file of this name on a local disk, for the caller to write and remove."""
 
+    @abstractmethod
     def trouble(self) -> str:
         """Why the next commit will probably fail, and what the user can do; empty if nothing is known. Never waits."""
 
-    def upkeep(self, disk: Executor, copies: str) -> Upkeep:
-        """The regular work for this store.
+    @abstractmethod
+    def schedule_backups(self, disk: Executor, copies: str) -> Backups:
+        """The regular backups of this database.
 
         Args:
-            disk: the thread that uses the store.
+            disk: the thread that uses the database.
             copies: the directory for copies of the SQLite file (``coordinator.copies``); empty for none.
         """
 
-    def close(self) -> None:
-        """Ends the use of the store."""
+    @abstractmethod
+    def _write(self, changes: Sequence[Change]) -> None:
+        """Runs these changes as one transaction, which is durable when this returns."""
+
+    @abstractmethod
+    def _fill_copy(self, job: str, copy: Path) -> None:
+        """Adds the job's shards and its rows of ``JOB_TABLES`` to a file that ``new_copy`` has made."""

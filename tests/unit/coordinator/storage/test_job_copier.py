@@ -10,8 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from seamark.protocol.messages import StoreAddress
-from seamarkd.coordinator.handlers.lifecycle import CopyResult
-from seamarkd.coordinator.model.effects import Persist
+from seamarkd.coordinator.model.effects import CopyResult, Persist
 from seamarkd.coordinator.model.job import JobRecord
 from seamarkd.coordinator.storage.job_copier import JobCopier
 from seamarkd.coordinator.storage.job_copies import copy_path, record_in

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 import psycopg
 from psycopg import errors
 
-from seamarkd.coordinator.storage.postgres.changes import Statement, with_nul, without_nul
+from seamarkd.coordinator.storage.postgres.changes import Statement, translated, with_nul
 from seamarkd.coordinator.storage.postgres.schema import NEWER_SHARD, OLD_CONNECTION, OTHER_LEADER, prepare
 from seamarkd.errors import DatabaseFileError, LostConnectionError, LostLeadershipError
 from seamarkd.runtime.postgres import ENCODING, WRITABLE, why_not
@@ -90,11 +90,7 @@ class PostgresConnection:
 
     def execute(self, statement: str, parameters: Sequence[Any] = (), /) -> Rows:
         """Runs a statement that reads. Its placeholders are question marks, as for SQLite."""
-        values = [without_nul(one) if isinstance(one, str) else one for one in parameters]
-        rows = self._attempt(lambda connection: run(connection, statement.replace("?", "%s"), values))
-        if rows and any(isinstance(value, str) for value in rows[0]):
-            rows = [tuple(with_nul(value) if isinstance(value, str) else value for value in row) for row in rows]
-        return Rows(rows)
+        return self._attempt(lambda connection: query(connection, statement, parameters))
 
     def write(self, statements: Sequence[Statement]) -> None:
         """Runs these statements in one transaction, which is durable when this returns.
@@ -209,6 +205,14 @@ def run(connection: Connection, text: str, parameters: Sequence[Any] = ()) -> li
         while cursor.nextset():
             pass
         return cursor.fetchall() if cursor.description else []
+
+
+def query(connection: Connection, statement: str, parameters: Sequence[Any]) -> Rows:
+    """Runs a statement of ``DatabaseReader``, and returns its rows as SQLite would."""
+    rows = run(connection, *translated(statement, parameters))
+    if rows and any(isinstance(value, str) for value in rows[0]):
+        rows = [tuple(with_nul(value) if isinstance(value, str) else value for value in row) for row in rows]
+    return Rows(rows)
 
 
 def run_all(connection: Connection, statements: Sequence[Statement]) -> list[tuple[Any, ...]]:

@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import sqlite3
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import psycopg
 
-from seamarkd.common.json_records import from_json, to_json
-from seamarkd.coordinator.model.job import JobRecord
-from seamarkd.coordinator.storage.account_table import has_accounts
+from seamarkd.common.json_records import to_json
 from seamarkd.coordinator.storage.environment_cleanup import used_by_first_release, without_old_environment
 from seamarkd.coordinator.storage.head_restore import Restored, prepare_copy
-from seamarkd.coordinator.storage.node_table import read_nodes
-from seamarkd.coordinator.storage.postgres.changes import without_nul
+from seamarkd.coordinator.storage.postgres.changes import storable
 from seamarkd.coordinator.storage.postgres.connection import Connection, connect, place_of, run
 from seamarkd.coordinator.storage.postgres.schema import prepare
+from seamarkd.coordinator.storage.reader import DatabaseReader
 from seamarkd.errors import DatabaseFileError
 from seamarkd.runtime.daemon_epoch import HIGHEST, epoch_of_new_head, last_epoch
 from seamarkd.runtime.leadership import TABLES
@@ -76,15 +74,15 @@ def _refuse_used(connection: Connection, place: str) -> None:
 
 
 def _copy(connection: Connection, file: sqlite3.Connection) -> None:
-    records = (from_json(record, JobRecord) for (record,) in file.execute("SELECT record FROM jobs"))
-    _add(connection, "jobs", ((one.spec.name, to_json(without_old_environment(one))) for one in records))
+    reader = DatabaseReader(file)
+    _add(connection, "jobs", ((job.spec.name, to_json(without_old_environment(job))) for job in reader.each_job()))
     for table in UNCHANGED:
         _add(connection, table, file.execute(f"SELECT * FROM {table}"))
     run(connection, "DELETE FROM nodes")
     if not used_by_first_release(file):
-        _add(connection, "nodes", ((name, to_json(record)) for name, record in read_nodes(file).items()))
+        _add(connection, "nodes", ((name, to_json(record)) for name, record in reader.nodes().items()))
     run(connection, "DELETE FROM time_accounts")
-    if has_accounts(file):
+    if reader.has_table("time_accounts"):
         _add(connection, "time_accounts", file.execute("SELECT name, record FROM time_accounts"))
     # The first coordinator replaces the 0 by its epoch.
     run(connection, "INSERT INTO seamark VALUES ('restored', 0) ON CONFLICT (name) DO UPDATE SET value = 0")
@@ -92,13 +90,8 @@ def _copy(connection: Connection, file: sqlite3.Connection) -> None:
 
 def _add(connection: Connection, table: str, rows: Iterable[Any]) -> None:
     with connection.cursor() as cursor, cursor.copy(f"COPY {table} FROM STDIN".encode()) as copy:
-        for row in _storable(rows):
-            copy.write_row(row)
-
-
-def _storable(rows: Iterable[Any]) -> Iterator[list[Any]]:
-    for row in rows:
-        yield [without_nul(value) if isinstance(value, str) else value for value in row]
+        for row in rows:
+            copy.write_row(storable(row))
 
 
 def _raise_epochs(connection: Connection, epoch: int, place: str) -> None:

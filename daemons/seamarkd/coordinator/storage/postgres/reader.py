@@ -8,10 +8,22 @@ from typing import Any
 
 import psycopg
 
-from seamarkd.coordinator.storage.postgres.changes import with_nul, without_nul
-from seamarkd.coordinator.storage.postgres.connection import Connection, Rows, connect, place_of, reason, run
+from seamarkd.coordinator.storage.postgres.connection import Connection, Rows, connect, place_of, query, reason, run
 from seamarkd.coordinator.storage.reader import DatabaseReader
+from seamarkd.coordinator.storage.schema import SCHEMA_VERSION
 from seamarkd.errors import DatabaseFileError
+
+
+class PostgresReader(DatabaseReader):
+    """Answers the two questions that the reader would put to SQLite's catalogue."""
+
+    def version(self) -> int:
+        """The version of the SQLite tables that have the same columns."""
+        return SCHEMA_VERSION
+
+    def has_table(self, table: str) -> bool:
+        """Always true, because a coordinator creates all tables when it connects."""
+        return True
 
 
 class _Reading:
@@ -22,9 +34,7 @@ class _Reading:
         self.close = connection.close
 
     def execute(self, statement: str, parameters: Sequence[Any] = (), /) -> Rows:
-        values = [without_nul(one) if isinstance(one, str) else one for one in parameters]
-        found = run(self._connection, statement.replace("?", "%s"), values)
-        return Rows(tuple(with_nul(one) if isinstance(one, str) else one for one in row) for row in found)
+        return query(self._connection, statement, parameters)
 
 
 @contextmanager
@@ -38,7 +48,7 @@ def open_postgres(url: str) -> Iterator[DatabaseReader]:
     try:
         with closing(connect(url)) as connection:
             run(connection, "SET default_transaction_read_only = on")
-            yield DatabaseReader(_Reading(connection))
+            yield PostgresReader(_Reading(connection))
     except psycopg.errors.UndefinedTable:
         raise DatabaseFileError(f"{place} has no jobs: no coordinator has used it") from None
     except psycopg.Error as error:
