@@ -115,12 +115,12 @@ class Standalone:
         lighthouse_address = lighthouse_address_of(self.coordinator)
         events_address = f"ipc://{self._run}/events"
         try:
-            manifest = Database(self._state / "manifest.db", standalone=True)
-            await self._clean_up_killed_run(manifest)
+            database = Database(self._state / "manifest.db", standalone=True)
+            await self._clean_up_killed_run(database)
             lighthouse = LighthouseShell(
                 context, lighthouse_address, events_address, EPOCH, beat_interval=BEAT_INTERVAL
             )
-            coordinator = CoordinatorShell(context, self.coordinator, lighthouse_address, events_address, manifest)
+            coordinator = CoordinatorShell(context, self.coordinator, lighthouse_address, events_address, database)
             # The daemons share the loop, and whatever they do concerns the only job.
             report_unexpected("a daemon", lambda _, why: coordinator.failed(self._state.name, why))
             agent = AgentShell(
@@ -148,10 +148,10 @@ class Standalone:
         finally:
             context.destroy(linger=0)
 
-    async def _clean_up_killed_run(self, manifest: Database) -> None:
+    async def _clean_up_killed_run(self, database: Database) -> None:
         """Waits for the workers of a killed run of the same name, and marks its job as failed.
 
-        The manifest can be opened only once, so no other run of this name is alive.
+        The database can be opened only once, so no other run of this name is alive.
         """
         address = self._state / ADDRESS_FILE
         old_run = run_directory_of(address)
@@ -162,8 +162,8 @@ class Standalone:
                 shutil.rmtree(old_run, ignore_errors=True)
         address.unlink(missing_ok=True)
         now = time.monotonic()
-        left = [on_clock(record, this_clock()) for record in manifest.jobs() if record.state not in ENDED]
-        manifest.commit([Persist(over(record, now), ()) for record in left])
+        left = [on_clock(record, this_clock()) for record in database.jobs() if record.state not in ENDED]
+        database.commit([Persist(over(record, now), ()) for record in left])
 
     async def _wait_for_keepers(self, old_run: Path) -> None:
         deadline = time.monotonic() + KEEPERS_TIMEOUT

@@ -18,7 +18,7 @@ JOB_KEY = "seamark/job"
 
 
 def get_handler() -> Callable[[Any], Any]:
-    """The entry point ``torchrun.handlers``: what makes a rendezvous of its parameters."""
+    """The entry point ``torchrun.handlers``: returns the function that creates the rendezvous."""
     return create
 
 
@@ -32,7 +32,7 @@ def create(params: Any) -> Any:
     from torch.distributed.elastic.rendezvous.dynamic_rendezvous import create_handler
 
     class Backend(C10dRendezvousBackend):  # type: ignore[misc]
-        """The same under the name that the user has given."""
+        """The backend ``c10d``, under the name by which the user has chosen it."""
 
         @property
         def name(self) -> str:

@@ -1,4 +1,4 @@
-"""Commands that send one order to the coordinator or the lighthouse: drain, undrain, cancel, fail and forget."""
+"""Commands that change a running suite: cancel and fail for jobs; drain, undrain and forget for nodes."""
 
 from __future__ import annotations
 
@@ -29,6 +29,67 @@ from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
 from seamarkd.remote.client import ANSWER_TIMEOUT, REPEAT_INTERVAL, DaemonClient, ask_coordinator
 from seamarkd.remote.errors import CommandError, RefusedError, UnreachableError
+
+
+@click.command()
+@click.argument("job")
+@click.option("--reason", default="by seamark cancel", show_default=True, help="Shown as the job's result.")
+@config_option
+def cancel(job: str, reason: str, config: Path | None) -> int:
+    """Ends JOB. Its workers get SIGTERM, and SIGKILL a moment later. seamark status lists the jobs.
+
+    \b
+    Examples:
+      seamark cancel train-3f2a
+      seamark run --attach train-3f2a     follow the job; Ctrl-C there ends it, too
+    """
+    status = ask_coordinator(config, lambda number: StopJob(number, job, reason), JobStatus)
+    click.echo(f"job {job}: {status.state.lower()}")
+    return 0
+
+
+INJECT_TIMEOUT = REPEAT_INTERVAL
+"""``seamark fail`` gives up before its request would be repeated, because that would inject a second failure."""
+
+
+@click.command()
+@click.argument("job")
+@click.argument("member")
+@click.option(
+    "--group",
+    type=click.Choice([RANKS, REPLICAS]),
+    default=RANKS,
+    show_default=True,
+    help="Whether MEMBER is a rank or a replica group.",
+)
+@config_option
+def fail(job: str, member: str, group: str, config: Path | None) -> int:
+    """Tests how JOB recovers from a failure of MEMBER.
+
+    The failure is only reported, and no process is killed. MEMBER is the number of a rank, or the id of a replica
+    group. All ranks leave their iteration and begin the next one together. Replica groups form a new quorum, which the
+    failed one joins again.
+
+    \b
+    Examples:
+      seamark fail train-3f2a 2
+      seamark fail train-3f2a replica_0 --group replicas
+    """
+    settings = load(config, os.environ, {})
+    name = f"{job}/{member}" if group == RANKS and member.isdecimal() else member
+    address = settings.lighthouse.address
+    try:
+        with DaemonClient(connectable(address), settings.key("operator")) as lighthouse:
+            lighthouse.ask(lambda number: InjectFailure(number, job, group, name), Acknowledged, INJECT_TIMEOUT)
+    except RefusedError as error:
+        raise click.UsageError(str(error)) from None
+    except UnreachableError:
+        raise UnreachableError(
+            f"no answer from the lighthouse at {address} within {INJECT_TIMEOUT:g} s: seamark events shows whether the "
+            "failure was reported"
+        ) from None
+    click.echo(f"published the failure of {name}: seamark events {job}")
+    return 0
 
 
 @click.command()
@@ -69,67 +130,6 @@ def undrain(node: str, config: Path | None) -> int:
 
 
 @click.command()
-@click.argument("job")
-@click.option("--reason", default="by seamark cancel", show_default=True, help="Shown as the job's result.")
-@config_option
-def cancel(job: str, reason: str, config: Path | None) -> int:
-    """Ends JOB. Its workers get SIGTERM, and SIGKILL a moment later. seamark status lists the jobs.
-
-    \b
-    Examples:
-      seamark cancel train-3f2a
-      seamark run --attach train-3f2a     follow the job; Ctrl-C there ends it, too
-    """
-    status = ask_coordinator(config, lambda number: StopJob(number, job, reason), JobStatus)
-    click.echo(f"job {job}: {status.state.lower()}")
-    return 0
-
-
-ASK_TIMEOUT = REPEAT_INTERVAL
-"""Short enough that the request is not repeated: that would be a second failure."""
-
-
-@click.command()
-@click.argument("job")
-@click.argument("member")
-@click.option(
-    "--group",
-    type=click.Choice([RANKS, REPLICAS]),
-    default=RANKS,
-    show_default=True,
-    help="Whether MEMBER is a rank or a replica group.",
-)
-@config_option
-def fail(job: str, member: str, group: str, config: Path | None) -> int:
-    """Tests how JOB recovers from a failure of MEMBER.
-
-    The failure is only reported, and no process is killed. MEMBER is the number of a rank, or the id of a replica
-    group. All ranks leave their iteration and begin the next one together. Replica groups form a new quorum, which the
-    failed one joins again.
-
-    \b
-    Examples:
-      seamark fail train-3f2a 2
-      seamark fail train-3f2a replica_0 --group replicas
-    """
-    settings = load(config, os.environ, {})
-    name = f"{job}/{member}" if group == RANKS and member.isdecimal() else member
-    address = settings.lighthouse.address
-    try:
-        with DaemonClient(connectable(address), settings.key("operator")) as lighthouse:
-            lighthouse.ask(lambda number: InjectFailure(number, job, group, name), Acknowledged, ASK_TIMEOUT)
-    except RefusedError as error:
-        raise click.UsageError(str(error)) from None
-    except UnreachableError:
-        raise UnreachableError(
-            f"no answer from the lighthouse at {address} within {ASK_TIMEOUT:g} s: seamark events shows whether the "
-            "failure was reported"
-        ) from None
-    click.echo(f"published the failure of {name}: seamark events {job}")
-    return 0
-
-
-@click.command()
 @click.argument("nodes", metavar="NODE...", nargs=-1, required=True)
 @config_option
 def forget(nodes: tuple[str, ...], config: Path | None) -> int:
@@ -148,7 +148,7 @@ def forget(nodes: tuple[str, ...], config: Path | None) -> int:
     try:
         for node in nodes:
             _forget_in_coordinator(settings, node)
-            # Without a lighthouse, nothing there has to be forgotten.
+            # A lighthouse that does not run remembers no nodes.
             with suppress(UnreachableError):
                 _forget_in_lighthouse(settings, node)
             click.echo(f"{node} is removed")
@@ -166,7 +166,7 @@ def _forget_in_coordinator(settings: Settings, node: str) -> None:
 
 
 def _forget_in_lighthouse(settings: Settings, node: str) -> None:
-    """The lighthouse waits for a silent node if it can't know whether its own network has failed."""
+    """The lighthouse may know the node, too: it keeps silent nodes if its own network may have failed."""
     with DaemonClient(connectable(settings.lighthouse.address), settings.key("operator")) as lighthouse:
         lighthouse.ask(StatusRequest, LighthouseStatus, ANSWER_TIMEOUT)
         if takes_new_fields(lighthouse.release):

@@ -1,0 +1,8 @@
+"""How commands, the web page and torchrun's handler ask the daemons.
+
+client          requests and their answers
+event_feed      the subscription to the lighthouse's events, which event_reader puts in order
+addresses       whether something listens at an address, and on which host
+zmtp_greeting   whether a listener uses keys
+errors          the errors that end a command, with their exit codes
+"""

@@ -1,4 +1,7 @@
-"""How a command talks to a daemon: it sends a request, repeats it, and waits for the answer until a deadline."""
+"""How a command talks to a daemon: it sends a request, repeats it, and waits for the answer until a deadline.
+
+``DaemonClient`` is one connection. The functions below it open a connection for a single request.
+"""
 
 from __future__ import annotations
 
@@ -33,8 +36,8 @@ T = TypeVar("T", bound=Message)
 Status = TypeVar("Status", CoordinatorStatus, LighthouseStatus)
 REPEAT_INTERVAL = 1.0
 """Seconds until a request without an answer is sent again."""
-SEEK_TIME = 0.25
-"""Seconds for which a client of several heads waits for one that leads, before it looks at the time."""
+LEADER_TIMEOUT = 0.25
+"""Seconds that one attempt to send waits for a connection to the leading head."""
 WAIT_NOTICE_AFTER = 2.0
 """Seconds without an answer until the command prints that it waits."""
 ANSWER_TIMEOUT = 5.0
@@ -55,8 +58,8 @@ class DaemonClient:
         self._context: zmq.Context[Any] = zmq.Context()
         self._socket = make_socket(self._context, zmq.DEALER)
         connect(self._socket, address, key)
-        self._seeks = len(each_address(address)) > 1
-        self._patience = REPEAT_INTERVAL
+        self._has_several_heads = len(each_address(address)) > 1
+        self._repeat_after = REPEAT_INTERVAL
         """Seconds until the last request is sent again."""
         self._requests = itertools.count(1)
         self.release = ""
@@ -73,7 +76,7 @@ class DaemonClient:
     @property
     def silence_hint(self) -> str:
         """Why no daemon answers: no head leads, or it ignores users without the right key. Empty if unknown."""
-        if self._seeks and not security_mechanism(self._address, SEEK_TIME):
+        if self._has_several_heads and not security_mechanism(self._address, LEADER_TIMEOUT):
             return " (no head leads: seamark doctor on a head says whether it reaches the database)"
         if self._key is not None:
             return f" (with the key {self._key.name}: does seamark keys list on the head still show it?)"
@@ -99,15 +102,16 @@ class DaemonClient:
         return request
 
     def _send(self, message: Message) -> None:
-        if self._seeks:
+        if self._has_several_heads:
             # With several heads, the socket takes a message only when it has found the one that leads.
-            self._socket.poll(int(SEEK_TIME * 1_000), zmq.POLLOUT)
-        self._patience = REPEAT_INTERVAL
+            self._socket.poll(int(LEADER_TIMEOUT * 1_000), zmq.POLLOUT)
+        self._repeat_after = REPEAT_INTERVAL
         try:
             self._socket.send_multipart(encode(message), zmq.NOBLOCK)
         except zmq.Again:
-            # With one head, the queue is full only after thousands of seconds without the daemon.
-            self._patience = 0.0 if self._seeks else REPEAT_INTERVAL
+            # With several heads none leads yet, so try again at once. With one, the queue is full only after thousands
+            # of seconds without the daemon.
+            self._repeat_after = 0.0 if self._has_several_heads else REPEAT_INTERVAL
 
     def receive(self, timeout: float, *others: int | zmq.Socket[Any]) -> Message | None:
         """The next message; None after ``timeout`` seconds, or when one of the others is readable.
@@ -149,7 +153,7 @@ class DaemonClient:
         request = self.send(make)
         now = time.monotonic()
         deadline = now + timeout
-        repeat_at = now + self._patience
+        repeat_at = now + self._repeat_after
         notice_at = now + WAIT_NOTICE_AFTER
         while (now := time.monotonic()) < deadline:
             if now >= notice_at:
@@ -160,7 +164,7 @@ class DaemonClient:
             if now >= repeat_at:
                 self._send(make(request))
                 now = time.monotonic()
-                repeat_at = now + self._patience
+                repeat_at = now + self._repeat_after
             message = self._read(min(deadline, repeat_at) - now)
             if isinstance(message, Refused) and message.request in (request, 0):
                 raise RefusedError(message.reason)
@@ -180,23 +184,6 @@ def ask_coordinator(config: Path | None, make: Callable[[int], Message], answer:
             return coordinator.ask(make, answer, ANSWER_TIMEOUT)
     except RefusedError as error:
         raise click.UsageError(str(error)) from None
-
-
-@contextmanager
-def first_request(max_nodes: int) -> Iterator[None]:
-    """If there is no answer to the first request of a command, adds how to start a suite for several nodes."""
-    try:
-        yield
-    except UnreachableError as error:
-        if max_nodes == 1:
-            raise
-        raise UnreachableError(f"{error}. {SEVERAL_NODES}") from None
-
-
-def how_to_start(address: str) -> str:
-    """How to start the suite whose coordinator or lighthouse has this address."""
-    owner = owner_of(address) if address.startswith("ipc://") else os.geteuid()
-    return "seamark up starts a suite" if owner == os.geteuid() else f"{user_name(owner)} starts it with seamark up"
 
 
 def ask(settings: Settings) -> tuple[CoordinatorStatus | str, LighthouseStatus | str]:
@@ -235,3 +222,20 @@ def with_real_version(status: Status, release: str) -> Status:
     new one. But it is the only release that names none when it accepts a connection.
     """
     return status if release else replace(status, software=f"seamark {FIRST}")
+
+
+@contextmanager
+def first_request(max_nodes: int) -> Iterator[None]:
+    """If there is no answer to the first request of a command, adds how to start a suite for several nodes."""
+    try:
+        yield
+    except UnreachableError as error:
+        if max_nodes == 1:
+            raise
+        raise UnreachableError(f"{error}. {SEVERAL_NODES}") from None
+
+
+def how_to_start(address: str) -> str:
+    """How to start the suite whose coordinator or lighthouse has this address."""
+    owner = owner_of(address) if address.startswith("ipc://") else os.geteuid()
+    return "seamark up starts a suite" if owner == os.geteuid() else f"{user_name(owner)} starts it with seamark up"

@@ -1,1 +1,9 @@
-"""``seamark-web``: the suite as a web page, for reading only."""
+"""``seamark-web``: the suite as a web page, for reading only.
+
+    HTTP            main starts the server with the routes of application; live sends the changes of open pages
+    who may read    access, token, visitors
+    the daemons     suite_view asks them over a daemon_link, and keeps shared_answers and recent_faults
+    the pages       overview, job_view, time_view, log_text and tones are pure; rendering fills the templates
+
+What the terminal shows, too, is computed in ``seamarkd.views``.
+"""

@@ -56,7 +56,7 @@ def cookie_name(token: str) -> str:
 def cookie_of(token: str, ends_at: float) -> str:
     """The value of the cookie of a browser that has shown the token, valid until this Unix time.
 
-    The token can't be found from it, and only who has the token can make one.
+    The token can't be found from it, and making one needs the token.
     """
     end = str(int(ends_at))
     return f"{end}.{hmac.digest(token.encode(), f'cookie of seamark-web until {end}'.encode(), hashlib.sha256).hex()}"

@@ -180,12 +180,12 @@ def application(suite: SuiteView, token: str, names: Collection[str], *, token_f
             Mount("/static", StaticFiles(directory=Path(__file__).parent / "static")),
         ],
         middleware=[Middleware(Guard, token=token, names=names, token_for_all=token_for_all)],
-        exception_handlers={404: _not_found, ClientDisconnect: _has_left},
+        exception_handlers={404: _not_found, ClientDisconnect: _disconnected},
     )
 
 
 class Guard:
-    """Lets only those in who may read, and adds the headers."""
+    """Refuses visitors who may not read, and adds the security headers to each answer."""
 
     def __init__(self, app: ASGIApp, token: str, names: Collection[str], *, token_for_all: bool) -> None:
         self._app = app
@@ -254,7 +254,7 @@ def _number(request: Request, key: str) -> int:
     return int(text) if text.isascii() and text.isdigit() and len(text) < 16 else -1
 
 
-async def _has_left(_: Request, __: Exception) -> Response:
+async def _disconnected(_: Request, __: Exception) -> Response:
     """The connection ended before the whole request was there. The server drops this answer."""
     return PlainTextResponse("", 400)
 

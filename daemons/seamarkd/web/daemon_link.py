@@ -28,7 +28,8 @@ class DaemonLink:
         self._address = connectable(address)
         socket = make_socket(context, zmq.DEALER)
         connect(socket, self._address, key)
-        # Not only from the head with the highest epoch: most answers have none, and each belongs to a request.
+        # Answers of any head are taken, not only of the one with the highest epoch: most answers have no epoch, and
+        # each belongs to a request.
         self._channel = Channel(socket, self._received, server=self._address)
         self._requests = itertools.count(1)
         self._waiting: dict[int, asyncio.Future[Message]] = {}

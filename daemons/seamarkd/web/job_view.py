@@ -111,12 +111,12 @@ def job_view(
         sentence=sentence,
         incidents=[
             _incident(
-                one,
-                (dates or {}).get(one.number),
+                incident,
+                (dates or {}).get(incident.number),
                 unix_time,
-                has_ended_job=one.number == status.incidents and status.state in FAILED,
+                has_ended_job=incident.number == status.incidents and status.state in FAILED,
             )
-            for one in shown
+            for incident in shown
         ],
         older=status.incidents - len(shown),
         ranks=ranks[:limit],
@@ -156,7 +156,7 @@ def _incident(
     # The ranks may still come together while the coordinator ends the job.
     rows = segments(incident) if incident.next_iteration >= 0 and not has_ended_job else []
     seconds = total(rows)
-    consequences = [f"{subject_of(one)}: {first_line(one.cause.text)}" for one in incident.consequences]
+    consequences = [f"{subject_of(failure)}: {first_line(failure.cause.text)}" for failure in incident.consequences]
     phases = []
     for row in rows:
         if row.end is None or row.duration is None:
@@ -172,12 +172,12 @@ def _incident(
         cause=describe(first),
         details="\n".join(first.cause.text.strip().splitlines()[1:]),
         check=first_check(first),
-        also=[describe(one) for one in others],
+        also=[describe(times) for times in others],
         consequences=consequences[:CONSEQUENCES_SHOWN],
         more_consequences=len(consequences[CONSEQUENCES_SHOWN:]),
         duration=in_words(seconds) if rows else "",
         cost=cost(incident) if rows and stamps else "",
-        is_over=len(stamps) >= len(incident.members) and all(one.first_step >= 0 for one in stamps.values()),
+        is_over=len(stamps) >= len(incident.members) and all(times.first_step >= 0 for times in stamps.values()),
         has_ended_job=has_ended_job,
         phases=phases,
     )

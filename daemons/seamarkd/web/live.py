@@ -16,13 +16,13 @@ from seamarkd.web.suite_view import SuiteView
 MOST = 64
 """Pages that are live at a time."""
 INTERVAL = 1.0
-"""Seconds between two looks at what has changed; an event of the lighthouse is shown at once."""
+"""Seconds until a page is drawn again; an event of the lighthouse is shown at once."""
 PAUSE = 0.1
 """Seconds after a change, so that a storm of faults costs little."""
 SHARED = 0.5
-"""Seconds for which browsers with the same page share what was drawn for one of them, unless there are news."""
-SIGN_OF_LIFE = 15
-"""Looks without a change after which the browser gets a comment, so that a lost one is noticed."""
+"""Seconds for which browsers with the same page share what was drawn for one of them, unless an event arrives."""
+KEEP_ALIVE = 15
+"""After so many drawings without a change the browser gets a comment, so that a lost connection is noticed."""
 
 Draw = Callable[[], Awaitable[dict[str, str]]]
 """Returns the HTML of each part, by the id of its element."""
@@ -32,8 +32,8 @@ class Drawing(NamedTuple):
     """The parts of a page, or the wait for them."""
 
     began_at: float
-    news: asyncio.Event
-    """What was ``SuiteView.news`` then."""
+    changed: asyncio.Event
+    """``SuiteView.changed`` at that time. If the suite has another one now, this drawing is out of date."""
     parts: asyncio.Future[dict[str, str]]
 
 
@@ -53,11 +53,13 @@ class Streams:
 
     async def drawn(self, page: str, draw: Draw) -> dict[str, str]:
         """The parts of a page. Drawing a large suite takes 20 ms, so that is not done for each browser."""
-        now, news = asyncio.get_running_loop().time(), self._suite.news
+        now, changed = asyncio.get_running_loop().time(), self._suite.changed
         known = self._drawings.get(page)
-        if known is None or known.news is not news or now - known.began_at >= SHARED:
-            self._drawings = {name: one for name, one in self._drawings.items() if now - one.began_at < SHARED}
-            known = self._drawings[page] = Drawing(now, news, asyncio.ensure_future(draw()))
+        if known is None or known.changed is not changed or now - known.began_at >= SHARED:
+            self._drawings = {
+                name: drawing for name, drawing in self._drawings.items() if now - drawing.began_at < SHARED
+            }
+            known = self._drawings[page] = Drawing(now, changed, asyncio.ensure_future(draw()))
             # If all browsers leave before the end, no other code reads its error.
             known.parts.add_done_callback(lambda parts: parts.cancelled() or parts.exception())
         return await asyncio.shield(known.parts)
@@ -68,7 +70,7 @@ class Streams:
             sent: dict[str, str] = {}
             problem, quiet = "", 0
             while not self._suite.closed:
-                news, before = self._suite.next_news(), problem
+                wait_for_change, before = self._suite.next_change(), problem
                 try:
                     parts, problem = await draw(), ""
                 except (RefusedError, UnreachableError) as error:
@@ -81,8 +83,8 @@ class Streams:
                     event = "event: problem\n" if problem else ""
                     yield f"{event}data: {json.dumps(problem or changed)}\n\n"
                     await asyncio.sleep(PAUSE)
-                elif quiet % SIGN_OF_LIFE == 0:
+                elif quiet % KEEP_ALIVE == 0:
                     yield ": nothing has changed\n\n"
-                await news(INTERVAL)
+                await wait_for_change(INTERVAL)
         finally:
             self._open -= 1

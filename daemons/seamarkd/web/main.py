@@ -22,7 +22,7 @@ from seamarkd.web.token import read_token
 
 log = logging.getLogger(__name__)
 NICENESS = 5
-"""The page takes only what training leaves."""
+"""The page runs at a lower priority, so that it takes no processor time from training."""
 
 
 @click.command()

@@ -118,7 +118,7 @@ def overview(
 
 
 def _title(problems: int, failed: int) -> str:
-    """How many entries follow."""
+    """The heading, which counts the problems and the failed jobs."""
     if not problems and not failed:
         return "Everything works"
     parts = [
@@ -149,7 +149,7 @@ def _job_line(row: JobRow) -> JobLine:
 
 
 def _run(job: JobStatus, details: Mapping[str, JobDetails]) -> Run:
-    """The present run of a job's name."""
+    """The times of the job that has this name now."""
     began = details.get(job.job, JobDetails()).submitted_at
     return Run(began, began + job.running_for if began >= 0 and job.state in FAILED else math.inf)
 

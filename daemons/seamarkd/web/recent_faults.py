@@ -11,7 +11,7 @@ from seamarkd.common.event_cursor import EventCursor
 
 KEPT = 200
 EXPLAINED = 24
-"""So many of the newest faults get their whole cause: a page shows few more."""
+"""The whole cause is requested for so many of the newest faults. A page shows fewer."""
 
 
 @dataclass(slots=True)
@@ -23,7 +23,7 @@ class Fault:
         failure: what the lighthouse says about it.
         at: Unix time; None if it happened before this process knew the lighthouse's clock.
         back_after: seconds until all ranks began the next iteration; None until then.
-        asked: whether somebody has begun to ask for the whole cause.
+        asked: whether the coordinator has been asked for the whole cause.
     """
 
     job: str
@@ -49,15 +49,15 @@ class RecentFaults:
 
     def newest_first(self) -> list[Fault]:
         """The faults, those without a time last."""
-        return sorted(self._faults.values(), key=lambda one: one.at or 0.0, reverse=True)
+        return sorted(self._faults.values(), key=lambda fault: fault.at or 0.0, reverse=True)
 
     def date(self, offset: float) -> None:
-        """Gives faults without a time theirs, when the lighthouse's clock is known."""
+        """Dates the faults that have no time yet, now that the offset of the lighthouse's clock is known."""
         for fault in self._faults.values():
             if fault.at is None:
                 fault.at = fault.failure.published_at + offset
 
-    def hear(self, event: Event, offset: float | None) -> bool:
+    def add(self, event: Event, offset: float | None) -> bool:
         """Takes an event of the subscription.
 
         Args:
@@ -81,7 +81,7 @@ class RecentFaults:
         if self._cursor.turn(snapshot.epoch) == "old":
             return
         missed: list[FailureEvent | QuorumEvent] = [*snapshot.failures, *snapshot.quorums]
-        for event in sorted(missed, key=lambda one: one.sequence):
+        for event in sorted(missed, key=lambda event: event.sequence):
             if event.sequence > self._cursor.position(snapshot.job):
                 self._take(event, offset)
         self._cursor.advance(snapshot.job, snapshot.sequence)
@@ -97,7 +97,7 @@ class RecentFaults:
             Whether a fault has changed.
         """
         # A process may hang several times, and the incident of a hang may name another rank.
-        known = {_key(one): one for incident in incidents for one in incident.failures}
+        known = {_key(failure): failure for incident in incidents for failure in incident.failures}
         changed = False
         for fault in self._faults.values():
             if fault.job == job and fault.is_vague:

@@ -22,18 +22,18 @@ IDLE = 30
 """Seconds until a connection without a complete request ends."""
 LONGEST_HEAD = 16_384
 """Bytes of the head of a request."""
-FAREWELL = 2
+SHUTDOWN_TIMEOUT = 2
 """Seconds for open requests when the server ends."""
 
 
 class _Connection(H11Protocol):
-    """Ends when no complete request comes. Uvicorn itself looks only for silence after an answer."""
+    """Is closed if no complete request arrives in time. Uvicorn's own timeout begins only after an answer."""
 
-    _patience: asyncio.TimerHandle | None = None
+    _idle_timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        self._patience = self.loop.call_later(IDLE, transport.close)
+        self._idle_timer = self.loop.call_later(IDLE, transport.close)
 
     def data_received(self, data: bytes) -> None:
         super().data_received(data)
@@ -51,13 +51,13 @@ class _Connection(H11Protocol):
         """The next request has to be complete in time. An answer may take as long as it wants."""
         if self.conn.their_state not in (h11.IDLE, h11.SEND_BODY):
             self._stop()
-        elif self._patience is None:
-            self._patience = self.loop.call_later(IDLE, self.transport.close)
+        elif self._idle_timer is None:
+            self._idle_timer = self.loop.call_later(IDLE, self.transport.close)
 
     def _stop(self) -> None:
-        if self._patience is not None:
-            self._patience.cancel()
-            self._patience = None
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+            self._idle_timer = None
 
 
 class _Server(uvicorn.Server):
@@ -83,10 +83,10 @@ class WebServer:
             server_header=False,
             limit_concurrency=CONNECTIONS,
             timeout_keep_alive=IDLE,
-            timeout_graceful_shutdown=FAREWELL,
+            timeout_graceful_shutdown=SHUTDOWN_TIMEOUT,
             h11_max_incomplete_event_size=LONGEST_HEAD,
         )
-        # At its start and end it has much to say, in colours.
+        # Uvicorn would log several coloured lines at its start and its end.
         logging.getLogger("uvicorn").setLevel(logging.WARNING)
         self._suite = suite
         self._server = _Server(config)
@@ -103,7 +103,7 @@ def listen(host: str, port: int) -> socket.socket:
     """The socket of the server.
 
     Raises:
-        SettingsError: another program has the address, or it is none of this host.
+        SettingsError: another program has the address, or it is not one of this host.
     """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:

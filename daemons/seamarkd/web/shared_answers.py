@@ -9,9 +9,9 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 KEPT = 256
 SHARE = 20
-"""An answer that took long is valid for so many times as long: large suites are asked less often."""
+"""An answer stays valid for this multiple of the time that it took, so that large suites are asked less often."""
 LONGEST = 5.0
-"""Seconds for which an answer is valid at most because of that. An error is never valid for longer."""
+"""The limit in seconds for that rule, and for how long an error stays valid."""
 SHOWN_MEANWHILE = 10.0
 """Seconds for which an old answer is shown while a newer one is on its way."""
 

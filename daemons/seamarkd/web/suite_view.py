@@ -53,17 +53,18 @@ ACCOUNTS_FRESH = 60.0
 TIMEOUT = 2.0
 SLOW_TIMEOUT = 5.0
 """For answers that the coordinator gets from an agent or from its database."""
-PIECE_PAUSES = 5
+LOG_ATTEMPTS = 5
+"""How often a piece of a log is requested while the coordinator asks for a pause."""
 LOGS_FRESH = 30.0
 EXPLAIN_PAUSES = (0.2, 1.0, 3.0)
 """Seconds before each request for the whole cause of new faults, which the coordinator may not know at once."""
-OLD = 5.0
+CAUSE_KNOWN_AFTER = 5.0
 """Seconds after which the coordinator surely knows the whole cause of a fault."""
-FIRST_CAUSES = 0.5
-"""Seconds that the first look at older faults waits for their causes."""
+CAUSE_TIMEOUT = 0.5
+"""Seconds that a page waits for the causes of older faults when it shows them for the first time."""
 
 
-class JobDetails(NamedTuple):
+class JobHistory(NamedTuple):
     """A job's status, with the end of its log if it has failed, and its incidents, oldest first."""
 
     status: JobStatus
@@ -84,36 +85,36 @@ class SuiteView:
         socket.subscribe(b"")
         events = connectable(settings.lighthouse.events)
         connect(socket, events, key)
-        self._events = Channel(socket, self._hear, server=events, one_leader=True)
+        self._events = Channel(socket, self._on_event, server=events, one_leader=True)
         self._answers = SharedAnswers()
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}
         """By what they do, and the job."""
         self._offset = time.time() - time.monotonic() if on_this_host(settings.lighthouse.address) else None
         self._is_local = self._offset is not None and len(each_address(settings.lighthouse.address)) == 1
         """The lighthouse has the clock of this host, and will keep it."""
-        self.news = asyncio.Event()
-        """Is set by the next event. Then another one takes its place."""
+        self.changed = asyncio.Event()
+        """Is set when the next event of the lighthouse arrives, and is then replaced by a new one."""
         self.faults = RecentFaults()
         self.exposed = exposed(settings)
         self.closed = False
 
     def close(self) -> None:
-        """Ends the connections, and wakes all who wait for news."""
+        """Ends the connections, and wakes the pages that wait for a change."""
         self.closed = True
-        self._tell()
+        self._announce_change()
         for task in list(self._tasks.values()):
             task.cancel()
         for link in (self._coordinator, self._lighthouse, self._events):
             link.close()
 
-    def next_news(self) -> Callable[[float], Awaitable[None]]:
+    def next_change(self) -> Callable[[float], Awaitable[None]]:
         """A function that waits for the first event after this call, for so many seconds at most."""
-        news = self.news
+        changed = self.changed
 
         async def wait(timeout: float) -> None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout):
-                    await news.wait()
+                    await changed.wait()
 
         return wait
 
@@ -134,48 +135,49 @@ class SuiteView:
         )
 
     def latest_faults(self) -> list[Fault]:
-        """The faults, newest first. Only if somebody looks at them, the coordinator is asked for their whole cause."""
+        """The faults, newest first. The coordinator is asked for their whole cause only when a page shows them."""
         for job in {fault.job for fault in self.faults.to_explain()}:
-            self._begin("explain", job, self._explain)
+            self._start_task("explain", job, self._explain)
         return self.faults.newest_first()
 
     async def explained_faults(self) -> list[Fault]:
-        """The same, after a moment in which the cause of older faults becomes known. New ones are shown at once."""
+        """As ``latest_faults``, but waits briefly for the causes of older faults. New ones don't wait."""
         vague = self.faults.to_explain()
-        old = {fault.job for fault in vague if fault.at is not None and time.time() - fault.at > OLD}
+        old = {fault.job for fault in vague if fault.at is not None and time.time() - fault.at > CAUSE_KNOWN_AFTER}
         faults = self.latest_faults()
         if old:
-            await asyncio.wait([self._tasks["explain", job] for job in old], timeout=FIRST_CAUSES)
+            await asyncio.wait([self._tasks["explain", job] for job in old], timeout=CAUSE_TIMEOUT)
         return faults
 
-    async def job(self, job: str) -> JobDetails:
+    async def job(self, job: str) -> JobHistory:
         """Raises RefusedError if there is no such job, and UnreachableError."""
         status = await self._job_status(job)
-        # There may be a thousand incidents. Of the last one, more becomes known for a while.
+        # There may be a thousand incidents, so they are requested only after a change, or every few seconds while the
+        # ranks still report their times for the last one.
         version = (status.incidents, status.iteration)
         ask_incidents = partial(self._incidents, job)
         known = await self._answers.get(("incidents", job), INCIDENTS_FRESH, ask_incidents, version)
-        return JobDetails(status, *known)
+        return JobHistory(status, *known)
 
     async def _job_status(self, job: str) -> JobStatus:
         """The status of a job.
 
-        Who asks for a single job gets ten messages a second about it as long as it runs. Nothing here reads them, so
-        only jobs that have ended are asked for in this way.
+        A request for a single job subscribes to ten messages a second for as long as it runs. Nothing here reads them,
+        so only jobs that have ended are requested in this way.
         """
         coordinator = await self._coordinator_status()
         if isinstance(coordinator, str):
             raise UnreachableError(coordinator)
-        for one in coordinator.jobs:
-            if one.job == job and one.state not in ENDED:
-                return one
+        for status in coordinator.jobs:
+            if status.job == job and status.state not in ENDED:
+                return status
         ask = partial(self._coordinator.ask, partial(FollowJob, job=job), JobStatus, TIMEOUT)
         return await self._answers.get(("job", job), FRESH, ask)
 
     async def _incidents(self, job: str) -> tuple[list[Incident], dict[int, float]]:
         known = await self._coordinator.ask(partial(IncidentsRequest, job=job), Incidents, TIMEOUT)
         if self.faults.explain(job, known.incidents):
-            self._tell()
+            self._announce_change()
         return [on_one_clock(incident) for incident in known.incidents], dates_of(known)
 
     async def logs(self, job: str) -> LogList:
@@ -188,7 +190,7 @@ class SuiteView:
         make = partial(ReadLog, job=job, rank=rank, generation=generation, offset=offset, place=place, most=most)
 
         async def ask() -> LogPiece:
-            for _ in range(PIECE_PAUSES):
+            for _ in range(LOG_ATTEMPTS):
                 piece = await self._coordinator.ask(make, LogPiece, SLOW_TIMEOUT)
                 if not piece.pause:
                     return piece
@@ -217,20 +219,20 @@ class SuiteView:
         """The Unix time of a moment of the lighthouse's clock; None if it is not known."""
         return None if self._offset is None or moment < 0 else moment + self._offset
 
-    def _hear(self, _: bytes, message: Message) -> None:
+    def _on_event(self, _: bytes, message: Message) -> None:
         if isinstance(message, EventBeat):
             for job in self.faults.missed(message.epoch, message.latest):
-                self._begin("catch up", job, self._catch_up)
+                self._start_task("catch up", job, self._catch_up)
         elif isinstance(message, Event):
             if not self._is_local and (published := published_at(message)) >= 0:
                 self._offset = time.time() - published
                 self.faults.date(self._offset)
-            if self.faults.hear(message, self._offset):
-                self._begin("catch up", message.job, self._catch_up)
-            self._tell()
+            if self.faults.add(message, self._offset):
+                self._start_task("catch up", message.job, self._catch_up)
+            self._announce_change()
 
-    def _begin(self, what: str, job: str, work: Callable[[str], Coroutine[Any, Any, None]]) -> None:
-        """Does something for a job, unless that is being done."""
+    def _start_task(self, what: str, job: str, work: Callable[[str], Coroutine[Any, Any, None]]) -> None:
+        """Starts a task for a job, unless one of this kind runs for it already."""
         if (what, job) not in self._tasks:
             task = self._tasks[what, job] = asyncio.create_task(work(job))
             task.add_done_callback(lambda _: self._tasks.pop((what, job), None))
@@ -243,7 +245,7 @@ class SuiteView:
         for pause in EXPLAIN_PAUSES:
             await asyncio.sleep(pause)
             with suppress(RefusedError, UnreachableError):
-                # Shared answers may be from before the fault.
+                # This bypasses the shared answers, which may be older than the fault.
                 await self._incidents(job)
             if not any(fault.is_vague for fault in faults):
                 return
@@ -252,10 +254,10 @@ class SuiteView:
         try:
             snapshot = await self._lighthouse.ask(partial(SnapshotRequest, job=job), Snapshot, TIMEOUT)
         except (RefusedError, UnreachableError):
-            return  # the next beat shows whether something is missing still
+            return  # The next beat shows whether events are still missing.
         self.faults.catch_up(snapshot, self._offset)
-        self._tell()
+        self._announce_change()
 
-    def _tell(self) -> None:
-        news, self.news = self.news, asyncio.Event()
-        news.set()
+    def _announce_change(self) -> None:
+        changed, self.changed = self.changed, asyncio.Event()
+        changed.set()

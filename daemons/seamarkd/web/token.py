@@ -11,7 +11,7 @@ from seamarkd.errors import StateError
 
 NAME = "web.token"
 SHORTEST = 20
-"""Characters of a token that somebody has written into the file."""
+"""Characters that a token needs at least. An administrator may write one into the file."""
 
 
 def read_token(state: Path) -> str:

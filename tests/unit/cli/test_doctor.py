@@ -114,7 +114,7 @@ def test_a_finding_has_its_level_and_says_what_to_do(check: Check, level: str, s
     assert bool(check.advice) == (level != "ok")
 
 
-def test_the_deepest_mount_decides_and_the_last_one_there() -> None:
+def test_the_file_system_of_a_path_is_the_last_one_at_its_deepest_mount_point() -> None:
     mounts = [("/", "ext4"), ("/home", "nfs4"), ("/home", "ext4"), ("/home/a", "tmpfs")]
     expected = {"/": "ext4", "/homestead": "ext4", "/home/b": "ext4", "/home/a/state": "tmpfs"}
     assert {path: file_system(Path(path), mounts) for path in expected} == expected
@@ -124,7 +124,7 @@ def test_the_deepest_mount_decides_and_the_last_one_there() -> None:
     ("text", "expected"),
     [("2.6.0+cu124", (2, 6, 0)), ("6.1.0-13-amd64", (6, 1, 0)), ("27.0rc1", (27, 0)), ("", ()), ("x", ())],
 )
-def test_the_numbers_of_a_version(text: str, expected: tuple[int, ...]) -> None:
+def test_a_version_is_parsed_into_its_leading_numbers(text: str, expected: tuple[int, ...]) -> None:
     assert numbers(text) == expected
 
 
@@ -192,14 +192,14 @@ def test_a_hostfile_is_read_as_cluster_up_does(tmp_path: Path) -> None:
         (0, Gpus(1, 3, "CUDA_VISIBLE_DEVICES", 7), "ok", "slots: 3 (one for each GPU)"),
     ],
 )
-def test_slots_and_their_reason(configured: int, gpus: Gpus, level: str, said: str) -> None:
+def test_the_number_of_slots_is_shown_with_its_reason(configured: int, gpus: Gpus, level: str, said: str) -> None:
     checks = gpus_and_slots(configured, gpus, 2)
     assert [check.level for check in checks] == [level, "ok"]
     assert said in "; ".join(check.text for check in checks)
     assert bool(checks[0].advice) == (level != "ok")
 
 
-def test_keys_are_there_and_safe_or_not_needed(tmp_path: Path) -> None:
+def test_the_key_check_passes_if_keys_are_private_or_not_needed(tmp_path: Path) -> None:
     assert keys(load(None, {}, {})).level == "ok"
     open_to_all = load(None, {}, {"security.insecure": True})
     assert (keys(open_to_all).level, "--insecure" in keys(open_to_all).text) == ("warning", True)
@@ -242,7 +242,9 @@ def test_keys_are_there_and_safe_or_not_needed(tmp_path: Path) -> None:
         ({"coordinator.address": "ipc:///srv/c", "security.keys": "/k"}, "ok", "only ann"),
     ],
 )
-def test_who_may_run_programs_as_whom(configured: dict[str, object], level: str, said: str, tmp_path: Path) -> None:
+def test_the_access_check_says_who_can_run_programs_as_which_user(
+    configured: dict[str, object], level: str, said: str, tmp_path: Path
+) -> None:
     settings = load(None, {"XDG_RUNTIME_DIR": str(tmp_path)}, configured)
     check = access_check(suite_access(settings, "ann"))
     assert (check.level, said in check.text) == (level, True), check

@@ -1,4 +1,4 @@
-"""What supervisord would write over, rename or remove."""
+"""Files of other programs that supervisord would overwrite, rename or remove are found first."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from seamarkd.cli.suite.file_conflicts import foreign_files
 PROGRAMS = ("lighthouse", "agent-0")
 
 
-def test_a_new_directory_and_one_that_was_used_before_are_free(tmp_path: Path) -> None:
+def test_a_new_directory_and_one_that_seamark_has_used_have_no_conflicts(tmp_path: Path) -> None:
     assert foreign_files(tmp_path, tmp_path, PROGRAMS) == []
     with socket.socket(socket.AF_UNIX) as left:
         left.bind(str(tmp_path / "supervisor.sock"))
@@ -33,7 +33,7 @@ def test_a_new_directory_and_one_that_was_used_before_are_free(tmp_path: Path) -
         ("lighthouse.log.5", "mine"),
     ],
 )
-def test_a_file_of_somebody_elses_is_foreign_files(tmp_path: Path, name: str, text: str) -> None:
+def test_a_file_of_another_program_is_a_conflict(tmp_path: Path, name: str, text: str) -> None:
     (tmp_path / name).write_text(text)
     (tmp_path / "agent-1.log").write_text("not to be written")
     assert foreign_files(tmp_path, tmp_path, PROGRAMS) == [tmp_path / name]

@@ -44,7 +44,7 @@ def signals() -> Iterator[None]:
 @pytest.mark.parametrize(
     ("answers", "nodes", "expected"), [(0, 2, f"no answer. {SEVERAL_NODES}"), (0, 1, "no answer"), (1, 2, "no answer")]
 )
-def test_how_to_start_a_suite_is_said_only_if_there_is_none(answers: int, nodes: int, expected: str) -> None:
+def test_advice_on_starting_a_suite_is_given_only_if_none_answers(answers: int, nodes: int, expected: str) -> None:
     command = Follower(Silent(answers), "job")  # type: ignore[arg-type]
     with pytest.raises(UnreachableError) as raised:
         command.run(job_spec(min_nodes=nodes, max_nodes=nodes), "", "", "")

@@ -50,12 +50,12 @@ def test_the_file_is_named_after_the_host_because_hosts_may_share_a_home_directo
         {},
     ],
 )
-def test_a_written_file_says_what_it_was_given(values: dict[str, object]) -> None:
+def test_saved_settings_are_read_back_unchanged(values: dict[str, object]) -> None:
     read = tomllib.loads(as_toml(values))
     assert {f"{section}.{name}": value for section, keys in read.items() for name, value in keys.items()} == values
 
 
-def test_commands_find_the_head_and_the_system_s_file_says_the_rest(environ: dict[str, str]) -> None:
+def test_the_file_of_the_host_names_the_head_and_the_system_file_adds_other_settings(environ: dict[str, str]) -> None:
     loading.SYSTEM_FILE.write_text('[agent]\nslots = 3\n[coordinator]\naddress = "tcp://127.0.0.1:1"\n')
     assert save(path_of(environ), HEAD) == f"settings: {path_of(environ)}"
     found = load(None, environ, {})
@@ -66,7 +66,7 @@ def test_commands_find_the_head_and_the_system_s_file_says_the_rest(environ: dic
     assert load(named, environ, {}).coordinator.address.startswith("ipc://"), "a named file is the only one"
 
 
-def test_what_was_chosen_is_what_is_saved(environ: dict[str, str]) -> None:
+def test_only_settings_that_the_user_has_chosen_are_saved(environ: dict[str, str]) -> None:
     loading.SYSTEM_FILE.write_text('[agent]\nnode = "of-all"\n')
     named = Path(environ["HOME"], "named.toml")
     named.write_text('[log]\nlevel = "debug"\n')
@@ -78,7 +78,7 @@ def test_what_was_chosen_is_what_is_saved(environ: dict[str, str]) -> None:
     assert chosen_values(named, environ, {}) == {"log.level": "debug"}
 
 
-def test_a_new_head_replaces_all_settings_and_fewer_of_them_are_added(environ: dict[str, str]) -> None:
+def test_settings_with_a_head_replace_the_saved_ones_and_others_are_added(environ: dict[str, str]) -> None:
     path = path_of(environ)
     save(path, {**HEAD, "agent.slots": 8})
     save(path, {"agent.node": "a"})
@@ -101,7 +101,7 @@ def test_a_changed_file_stays_and_the_user_is_told_what_to_add(environ: dict[str
     assert save(path, HEAD) == f"settings: {path}", "it says the same already"
 
 
-def test_a_link_is_somebody_s_file(tmp_path: Path) -> None:
+def test_a_symbolic_link_is_never_replaced_or_removed(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to(tmp_path / "absent")
     assert not write(tmp_path / "link", "x")
     assert not (tmp_path / "absent").exists()

@@ -1,4 +1,4 @@
-"""What signals to a launcher ask of its job: when, how often, and what an older suite makes of it."""
+"""Which requests the signals to ``seamark run`` cause, when they are repeated, and what an older suite gets."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_sigterm_leaves_time_to_save_and_a_second_one_changes_nothing() -> None:
     assert signals.stopping
 
 
-def test_a_coordinator_that_was_away_is_asked_for_the_same_again_and_an_older_one_for_what_it_knows() -> None:
+def test_a_stop_request_is_repeated_and_has_no_new_fields_for_an_older_coordinator() -> None:
     signals = JobSignals("job", terminal=False)
     signals.received(10.0, signal.SIGTERM)
     asked(signals, 10.0)
@@ -45,7 +45,7 @@ def test_a_coordinator_that_was_away_is_asked_for_the_same_again_and_an_older_on
 
 
 @pytest.mark.parametrize("terminal", [False, True])
-def test_a_person_at_a_terminal_has_to_mean_ctrl_c(terminal: bool) -> None:
+def test_on_a_terminal_only_a_second_ctrl_c_stops_the_job(terminal: bool) -> None:
     signals = JobSignals("job", terminal=terminal)
     note = signals.received(0.0, signal.SIGINT)
     assert note.startswith("press Ctrl-C again") is terminal
@@ -76,12 +76,12 @@ def test_a_signal_is_passed_on_until_it_is_answered() -> None:
     assert asked(signals, 100.0) == []
 
 
-def test_each_signal_is_one_of_its_own() -> None:
+def test_each_signal_gets_its_own_request() -> None:
     signals = JobSignals("job", terminal=False)
     signals.received(1.0, signal.SIGUSR1)
     signals.received(1.0, signal.SIGUSR2)
     both = asked(signals, 1.0)
-    assert [one.signal for one in both if isinstance(one, SignalJob)] == ["SIGUSR1", "SIGUSR2"]
+    assert [request.signal for request in both if isinstance(request, SignalJob)] == ["SIGUSR1", "SIGUSR2"]
     signals.received(1.1, signal.SIGUSR1)
     assert signal_in(asked(signals, 1.1)) not in both
 
@@ -148,7 +148,7 @@ def test_a_signal_may_arrive_at_any_instruction() -> None:
 
 @pytest.mark.parametrize(("seconds", "grace"), [(60.0, 60.0), (0.0, 0.1)])
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT])
-def test_the_user_says_how_long_the_ranks_may_take(signum: int, seconds: float, grace: float) -> None:
+def test_the_shutdown_timeout_is_the_grace_period_of_the_ranks(signum: int, seconds: float, grace: float) -> None:
     signals = JobSignals("job", terminal=False, grace=seconds)
     signals.received(10.0, signum)
     (stop,) = asked(signals, 10.0)

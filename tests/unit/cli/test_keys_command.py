@@ -49,13 +49,13 @@ def test_init_makes_a_suite_s_keys_once(directory: Path) -> None:
     }
 
 
-def test_by_default_they_are_in_the_state_directory(directory: Path, tmp_path: Path) -> None:
+def test_keys_are_in_the_state_directory_by_default(directory: Path, tmp_path: Path) -> None:
     done = CliRunner().invoke(keys_group, ["init"])
     assert done.exit_code == 0
     assert (tmp_path / "state/seamark/keys/daemon.key").exists()
 
 
-def test_add_revoke_and_add_again(directory: Path) -> None:
+def test_a_revoked_name_can_be_added_again(directory: Path) -> None:
     keys(directory, "init")
     keys(directory, "add", "gpu-07")
     first = read(directory / "gpu-07.key")
@@ -73,7 +73,7 @@ def test_add_revoke_and_add_again(directory: Path) -> None:
     listed = keys(directory, "list").output
     assert first.public in listed
     assert second.public in listed
-    assert listed.count("revoked") == 2
+    assert listed.split().count("revoked") == 2
     assert first.secret not in listed
     assert second.secret not in listed
 
@@ -90,14 +90,14 @@ def test_add_revoke_and_add_again(directory: Path) -> None:
         (["revoke", "daemon"], "every host knows the daemons by this key"),
     ],
 )
-def test_what_is_wrong_is_said(directory: Path, arguments: list[str], said: str) -> None:
+def test_a_wrong_keys_command_is_refused_with_the_reason(directory: Path, arguments: list[str], said: str) -> None:
     keys(directory, "init")
     before = contents(directory)
     assert said in keys(directory, *arguments, code=2).output  # seamark itself makes 64 of it
     assert contents(directory) == before
 
 
-def test_a_directory_that_is_no_suite_s_or_open_to_others_is_refused(directory: Path) -> None:
+def test_a_directory_without_the_keys_of_a_suite_or_open_to_others_is_refused(directory: Path) -> None:
     failed = CliRunner().invoke(keys_group, ["list", "--keys", str(directory)])
     assert isinstance(failed.exception, StateError)
     assert "make it with seamark keys init" in str(failed.exception)
@@ -112,7 +112,7 @@ def test_a_directory_that_is_no_suite_s_or_open_to_others_is_refused(directory: 
     assert list(directory.iterdir()) == []
 
 
-def test_the_node_is_this_host_s_by_default(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_init_names_the_key_of_the_node_after_this_host(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("SEAMARK_AGENT_NODE")
     keys(directory, "init")
     assert read(directory / f"{socket.gethostname()}.key").role == "node"

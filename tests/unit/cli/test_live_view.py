@@ -47,7 +47,7 @@ def test_the_worst_comes_first_with_a_mark_that_needs_no_colour() -> None:
     assert [jobs[0].split()[:2], jobs[2].split()[0]] == [["!", "j"], "well"]
 
 
-def test_a_daemon_that_is_away_is_shown_and_what_the_other_one_knows() -> None:
+def test_an_unreachable_daemon_is_shown_beside_what_the_other_one_knows() -> None:
     lines = drawn(assess("no answer", lighthouse()))
     assert lines[0].endswith("lighthouse up · coordinator unreachable")
     assert "nodes" in lines
@@ -64,5 +64,7 @@ def test_a_daemon_that_is_away_is_shown_and_what_the_other_one_knows() -> None:
         ([4], -3, [0]),
     ],
 )
-def test_how_lines_are_shared(wanted: list[int], room: int, given: list[int]) -> None:
+def test_small_sections_get_all_their_lines_and_large_ones_share_the_rest(
+    wanted: list[int], room: int, given: list[int]
+) -> None:
     assert share(wanted, room) == given

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from seamarkd.cli.suite import programs as suite
+from seamarkd.cli.suite import programs
 from seamarkd.cli.suite.programs import locked_run_directory
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
@@ -36,8 +36,8 @@ def test_a_command_waits_until_another_one_has_ended(settings: Settings) -> None
     assert order == ["first", "second"]
 
 
-def test_it_does_not_wait_for_ever(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(suite, "LOCK_TIMEOUT", 0.0)
+def test_a_command_gives_up_if_another_one_keeps_the_lock(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(programs, "LOCK_TIMEOUT", 0.0)
     with (
         locked_run_directory(settings),
         pytest.raises(CommandError, match="another seamark up, down or restart is running"),

@@ -28,7 +28,7 @@ def file_of(text: bytes) -> Any:
     return file
 
 
-def test_the_suites_logs_go_before_those_of_a_standalone_job(tmp_path: Path) -> None:
+def test_logs_of_the_suite_are_preferred_to_those_of_a_standalone_job(tmp_path: Path) -> None:
     suite, standalone = tmp_path / "jobs", tmp_path / "standalone"
     for directory in (suite / "both/logs", standalone / "both/logs", standalone / "alone/logs", suite / "nologs"):
         directory.mkdir(parents=True)
@@ -42,14 +42,14 @@ def test_the_suites_logs_go_before_those_of_a_standalone_job(tmp_path: Path) -> 
         find("both", [tmp_path / "nowhere"])
 
 
-def test_ranks_and_generations_are_ordered_as_numbers_and_other_files_are_none(tmp_path: Path) -> None:
+def test_log_files_are_ordered_by_rank_and_generation_and_other_files_are_ignored(tmp_path: Path) -> None:
     ranks = ("rank_10.log", "rank_2.log", "rank_2.generation_10.log", "rank_2.generation_9.log", "rank_0.log")
     others = ("keeper.log", "rank_x.log", "rank_1.log.gz", "rank_1.log.1", "rank_1.generation_x.log", "rank_².log")
     for name in (*ranks, *others):
         (tmp_path / name).touch()
     files = log_files(tmp_path)
     assert [(file.rank, file.generation) for file in files] == [(0, 0), (2, 0), (2, 9), (2, 10), (10, 0)]
-    assert {rank: [one.generation for one in group] for rank, group in by_rank(files).items()} == {
+    assert {rank: [file.generation for file in group] for rank, group in by_rank(files).items()} == {
         0: [0],
         2: [0, 9, 10],
         10: [0],
@@ -72,7 +72,7 @@ def files_of(*numbers: tuple[int, int]) -> list[LogFile]:
         (Selection(failed=frozenset()), []),
     ],
 )
-def test_which_files_are_wanted(wanted: Selection, taken: list[tuple[int, int]]) -> None:
+def test_log_files_are_selected_by_rank_generation_and_failure(wanted: Selection, taken: list[tuple[int, int]]) -> None:
     there = files_of((0, 0), (0, 1), (2, 0), (2, 1))
     assert list(filter(wanted.includes, there)) == files_of(*taken)
 
@@ -90,7 +90,9 @@ def test_which_files_are_wanted(wanted: Selection, taken: list[tuple[int, int]])
         ),
     ],
 )
-def test_what_is_said_when_there_is_nothing_to_show(wanted: Selection, there: list[tuple[int, int]], said: str) -> None:
+def test_without_a_matching_log_the_message_lists_the_existing_ones(
+    wanted: Selection, there: list[tuple[int, int]], said: str
+) -> None:
     assert no_match("j", wanted, files_of(*there)) == said
 
 
@@ -113,7 +115,7 @@ def incident(failures: list[tuple[str, str]], consequences: list[tuple[str, str]
         ([("replica-a", "heartbeat")], [], set()),
     ],
 )
-def test_who_failed_by_itself(
+def test_failed_ranks_exclude_those_that_were_stopped_because_of_another(
     failures: list[tuple[str, str]], consequences: list[tuple[str, str]], expected: set[int]
 ) -> None:
     assert ranks_at_fault([incident(failures, consequences)]) == expected
@@ -130,13 +132,13 @@ def test_who_failed_by_itself(
         (b"a\n\n\n", 2, b"\n\n"),
     ],
 )
-def test_the_last_lines(text: bytes, lines: int, expected: bytes) -> None:
+def test_only_the_requested_number_of_last_lines_is_read(text: bytes, lines: int, expected: bytes) -> None:
     with file_of(text) as file:
         assert text[start_of_last(file, lines, len(text)) :] == expected
 
 
 @given(st.lists(st.binary(max_size=9).map(lambda line: line.replace(b"\n", b"")), max_size=30), st.integers(1, 12))
-def test_the_last_lines_are_those_of_a_simple_reading_whatever_the_block(lines: list[bytes], wanted: int) -> None:
+def test_the_last_lines_do_not_depend_on_the_block_size(lines: list[bytes], wanted: int) -> None:
     text = b"".join(line + b"\n" for line in lines)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(log_reading, "BLOCK", 4)
@@ -163,7 +165,7 @@ def numbered(numbers: range) -> bytes:
 
 
 @pytest.mark.parametrize("lines", [None, 3, 10**6])
-def test_of_a_file_whose_beginning_is_gone_the_rest_is_shown(tmp_path: Path, lines: int | None) -> None:
+def test_the_rest_of_a_log_is_shown_if_its_beginning_was_deleted(tmp_path: Path, lines: int | None) -> None:
     path = create_log(tmp_path / "rank_0.log")
     path.write_bytes(numbered(range(10_000)))
     shorten(path, 65_536)
@@ -173,7 +175,7 @@ def test_of_a_file_whose_beginning_is_gone_the_rest_is_shown(tmp_path: Path, lin
     assert len(shown) == lines if lines == 3 else 32_768 // 13 <= len(shown) <= (32_768 + 4_096) // 13
 
 
-def test_the_last_lines_are_those_of_the_beginning_and_who_follows_gets_the_others_next(tmp_path: Path) -> None:
+def test_lines_written_while_the_last_lines_are_read_come_with_the_next_read(tmp_path: Path) -> None:
     path = tmp_path / "rank_0.log"
     path.write_bytes(numbered(range(10)))
     tail = Tail(path)
@@ -184,7 +186,7 @@ def test_the_last_lines_are_those_of_the_beginning_and_who_follows_gets_the_othe
     assert list(tail.read()) == numbered(range(10, 15)).splitlines()
 
 
-def test_who_follows_a_file_whose_beginning_goes_sees_no_line_twice_and_no_half_one(tmp_path: Path) -> None:
+def test_following_a_log_whose_beginning_is_deleted_gives_whole_lines_once(tmp_path: Path) -> None:
     path = create_log(tmp_path / "rank_0.log")
     tail = Tail(path)
     shown: list[bytes] = []
@@ -201,7 +203,9 @@ def test_who_follows_a_file_whose_beginning_goes_sees_no_line_twice_and_no_half_
     assert len(shown) < len(expected)
 
 
-def test_what_goes_while_it_is_read_is_not_taken_for_lines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_part_that_is_deleted_during_a_read_gives_no_false_lines(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path = create_log(tmp_path / "rank_0.log")
     path.write_bytes(numbered(range(100_000)))
     monkeypatch.setattr(log_reading, "BLOCK", 5_000)
@@ -213,7 +217,7 @@ def test_what_goes_while_it_is_read_is_not_taken_for_lines(tmp_path: Path, monke
     assert shown[-2_000:] == numbered(range(98_000, 100_000)).splitlines()
 
 
-def test_a_file_that_goes_or_is_cut_while_it_is_read_ends_the_reading(tmp_path: Path) -> None:
+def test_reading_ends_if_the_log_is_removed_or_truncated(tmp_path: Path) -> None:
     path = tmp_path / "rank_0.log"
     path.write_bytes(numbered(range(100_000)))
     tail = Tail(path)
@@ -239,6 +243,6 @@ def test_a_line_without_an_end_is_shown_when_it_is_too_long_or_nothing_follows(
     assert list(tail.read()) == [b"bar" * 9]
 
 
-def test_each_line_says_its_rank(capsysbinary: pytest.CaptureFixture[bytes]) -> None:
+def test_each_line_begins_with_its_rank(capsysbinary: pytest.CaptureFixture[bytes]) -> None:
     show(3, iter([b"loss 0.5", b"\xff"]))
     assert capsysbinary.readouterr().out == b"[rank 3] loss 0.5\n[rank 3] \xff\n"

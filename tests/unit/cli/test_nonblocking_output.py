@@ -1,4 +1,4 @@
-"""A launcher's output: no write fails or waits, and what can be written is."""
+"""The output of ``seamark run``: no write fails or waits, and nothing is dropped that can be written."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from contextlib import suppress
 from seamarkd.cli.run.nonblocking_output import MAX_QUEUED, NonBlockingFile
 
 
-def test_what_is_written_arrives_in_its_order() -> None:
+def test_writes_arrive_in_order() -> None:
     reader, writer = os.pipe()
     output = NonBlockingFile(writer)
     for number in range(100):
@@ -50,6 +50,6 @@ raise SystemExit(7)
 """
 
 
-def test_standard_files_that_were_closed_are_no_socket_s_numbers() -> None:
+def test_closed_standard_files_are_reopened_so_that_no_socket_gets_their_numbers() -> None:
     command = ["sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh", sys.executable, "-c", PROGRAM]
     assert subprocess.run(command, timeout=60, check=False).returncode == 7

@@ -54,16 +54,21 @@ def events(found: dict[str, Any], *phases: str) -> list[dict[str, Any]]:
 
 
 def track(found: dict[str, Any], name: str) -> int:
-    (label,) = [one for one in events(found, "M") if one["name"] == "thread_name" and one["args"]["name"] == name]
+    (label,) = [
+        event for event in events(found, "M") if event["name"] == "thread_name" and event["args"]["name"] == name
+    ]
     return int(label["tid"])
 
 
 def test_each_rank_has_a_track_with_its_phases() -> None:
     found = trace("job", [incident()])
     assert json.loads(json.dumps(found)) == found
-    titles = [one["args"]["name"] for one in events(found, "M") if one["name"].endswith("_name")]
+    titles = [event["args"]["name"] for event in events(found, "M") if event["name"].endswith("_name")]
     assert titles == ["job job", "incidents", "rank 0", "rank 1", "rank 2", "rank 3"]
-    on = {name: [one["name"] for one in events(found, "X") if one["tid"] == track(found, name)] for name in titles[1:]}
+    on = {
+        name: [event["name"] for event in events(found, "X") if event["tid"] == track(found, name)]
+        for name in titles[1:]
+    }
     assert on["incidents"] == ["#1 rank 2 lost"]
     assert on["rank 0"] == [
         "abort the process groups",
@@ -84,11 +89,11 @@ def test_each_rank_has_a_track_with_its_phases() -> None:
 def test_an_arrow_leads_from_the_fault_to_each_rank_that_was_told() -> None:
     found = trace("job", [incident(), incident(number=2)])
     begins, ends = events(found, "s"), events(found, "f")
-    assert [one["id"] for one in begins] == [one["id"] for one in ends] == list(range(1, 7))
-    assert {one["tid"] for one in begins} == {track(found, "rank 2")}
-    assert [one["tid"] for one in ends[:3]] == [track(found, f"rank {rank}") for rank in (0, 1, 3)]
-    for one in (*begins, *ends):
-        around = [each for each in events(found, "X") if each["tid"] == one["tid"] and each["ts"] == one["ts"]]
+    assert [event["id"] for event in begins] == [event["id"] for event in ends] == list(range(1, 7))
+    assert {event["tid"] for event in begins} == {track(found, "rank 2")}
+    assert [event["tid"] for event in ends[:3]] == [track(found, f"rank {rank}") for rank in (0, 1, 3)]
+    for event in (*begins, *ends):
+        around = [each for each in events(found, "X") if each["tid"] == event["tid"] and each["ts"] == event["ts"]]
         assert around, "Perfetto ties the end of an arrow to the slice that begins there"
 
 
@@ -96,21 +101,21 @@ def test_an_arrow_leads_from_the_fault_to_each_rank_that_was_told() -> None:
 def test_the_times_of_several_hosts_are_put_on_one_clock(ahead: float) -> None:
     found = trace("job", [incident(ahead)])
     slices = events(found, "X")
-    assert min(one["ts"] for one in found["traceEvents"] if "ts" in one) == 0
-    assert max(one["ts"] + one["dur"] for one in slices) == pytest.approx(0.5e6, abs=2_000)
-    for number in {one["tid"] for one in slices}:
-        for one, following in pairwise(one for one in slices if one["tid"] == number):
-            assert one["ts"] + one["dur"] <= following["ts"] + 0.002, "slices of a track don't overlap"
+    assert min(event["ts"] for event in found["traceEvents"] if "ts" in event) == 0
+    assert max(event["ts"] + event["dur"] for event in slices) == pytest.approx(0.5e6, abs=2_000)
+    for number in {event["tid"] for event in slices}:
+        for event, following in pairwise(event for event in slices if event["tid"] == number):
+            assert event["ts"] + event["dur"] <= following["ts"] + 0.002, "slices of a track don't overlap"
     assert total(segments(on_one_clock(incident(ahead)))) == pytest.approx(0.5, abs=0.002)
 
 
-def test_a_fault_without_a_quorum_from_a_host_with_another_clock() -> None:
+def test_a_fault_without_a_quorum_is_drawn_although_its_host_has_another_clock() -> None:
     alone = replace(incident(AHEAD), members=[], stamps={}, started={}, next_iteration=-1, quorum_at=-1.0)
-    (fault,) = [one for one in events(trace("job", [alone]), "X") if one["name"].startswith("lost")]
+    (fault,) = [event for event in events(trace("job", [alone]), "X") if event["name"].startswith("lost")]
     assert fault["dur"] < 2
 
 
-def test_the_file(tmp_path: Path) -> None:
+def test_the_trace_is_written_to_a_file_or_the_error_is_reported(tmp_path: Path) -> None:
     write_trace(tmp_path / "t.json", "job", [])
     assert events(json.loads((tmp_path / "t.json").read_text()), "X") == []
     with pytest.raises(CommandError, match="--perfetto: can't write .*none/t.json: No such file"):

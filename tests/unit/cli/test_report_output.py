@@ -61,7 +61,7 @@ def test_the_tables_fit_a_terminal_and_have_the_totals(by: By | None) -> None:
     ],
 )
 def test_the_groups_begin_with_the_worst(by: By, expected: list[tuple[str, int]]) -> None:
-    assert [(one.name, one.faults) for one in grouped(ACCOUNTS, by)] == expected
+    assert [(group.name, group.faults) for group in grouped(ACCOUNTS, by)] == expected
 
 
 def test_a_value_that_begins_like_a_formula_stays_text() -> None:
@@ -84,7 +84,7 @@ def test_json_has_all_records() -> None:
     assert found["faults"][1]["steps"] == -1
 
 
-def test_since_when() -> None:
+def test_since_takes_a_duration_or_a_date() -> None:
     now = datetime(2026, 3, 8, 12)
     assert beginning("7d", now) == datetime(2026, 3, 1, 12)
     assert beginning("2026-03-01", now) == datetime(2026, 3, 1)
@@ -114,5 +114,5 @@ def test_a_damaged_file_costs_only_its_own_records(
     with Database(jobs / "good" / "manifest.db") as database:
         database.save_accounts({f"{int(NOON):012d}/t/run/0": to_json(JobTime("good", "", "run", NOON))}, NOON)
     found = from_this_host(tmp_path, NOON)
-    assert [one.job for one in found.times] == ["good"]
+    assert [record.job for record in found.times] == ["good"]
     assert f"without {jobs}/bad/manifest.db: " in capsys.readouterr().err

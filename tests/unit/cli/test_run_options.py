@@ -25,7 +25,7 @@ kind = "transient"
 """
 
 
-def test_a_file_gives_parameters_and_patterns(tmp_path: Path) -> None:
+def test_a_runtime_config_gives_parameters_and_failure_patterns(tmp_path: Path) -> None:
     file = tmp_path / "retries.toml"
     file.write_text(TOML)
     runtime, patterns = _runtime(file)
@@ -49,7 +49,7 @@ def test_a_file_gives_parameters_and_patterns(tmp_path: Path) -> None:
         ("[[failure_patterns]]\nregexp = 'x'", "regexp"),
     ],
 )
-def test_what_can_not_be_used_is_named_with_its_file(tmp_path: Path, text: str, why: str) -> None:
+def test_a_mistake_in_a_runtime_config_is_reported_with_the_file(tmp_path: Path, text: str, why: str) -> None:
     file = tmp_path / "retries.toml"
     file.write_text(text)
     with pytest.raises(SettingsError) as caught:
@@ -95,13 +95,15 @@ def test_of_several_mistakes_each_is_named_with_its_key_and_number(tmp_path: Pat
 
 @pytest.mark.parametrize(("name", "text"), [("r.toml", "oom_retries = 7 # é\r\n"), ("r.JSON", '{"oom_retries": 7}')])
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_file_is_read_as_windows_saves_it(tmp_path: Path, name: str, text: str, encoding: str) -> None:
+def test_a_runtime_config_that_was_saved_on_windows_is_read(
+    tmp_path: Path, name: str, text: str, encoding: str
+) -> None:
     file = tmp_path / name
     file.write_bytes(text.encode(encoding))
     assert RuntimeConfig.from_dict(json.loads(_runtime(file)[0])).oom_retries == 7
 
 
-def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_a_missing_runtime_config_is_reported_by_name(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match=r"retries.toml: No such file"):
         _runtime(tmp_path / "retries.toml")
 

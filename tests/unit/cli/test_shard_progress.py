@@ -15,7 +15,7 @@ def dataset(done: int, total: int = 1_000, name: str = "a", **more: int) -> Data
 REST = ("leased", "quarantined", "failed", "skipped")
 
 
-def test_rate_and_time_are_of_what_was_done_since_it_is_looked_at() -> None:
+def test_the_rate_counts_only_shards_that_were_done_while_the_command_watched() -> None:
     progress = ShardProgress()
     assert progress.text(0.0, []) == ""
     assert progress.text(0.0, [dataset(271)]) == "shards 271/1000"
@@ -31,7 +31,7 @@ def test_shards_that_failed_are_named_and_not_waited_for() -> None:
     assert progress.text(90.0, [dataset(8, 10, failed=1, quarantined=1)]) == "shards 8/10, 2 failed, 5.3/min"
 
 
-def test_the_rate_is_that_of_the_last_while() -> None:
+def test_the_rate_follows_the_recent_speed() -> None:
     progress = ShardProgress()
     for second in range(100):
         progress.text(float(second), [dataset(second * 100, 100_000)])
@@ -52,5 +52,5 @@ def test_the_rate_is_that_of_the_last_while() -> None:
         (2e5, "2 d 7 h"),
     ],
 )
-def test_the_time_left_is_short(seconds: float, text: str) -> None:
+def test_the_time_left_has_at_most_two_units(seconds: float, text: str) -> None:
     assert time_left(seconds) == text

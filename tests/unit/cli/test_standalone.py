@@ -18,13 +18,13 @@ RECORD = JobRecord(SPEC, "RUNNING", 0, 3, 3, 1, "", [], StoreAddress("h", 1, "i"
 
 
 @pytest.mark.parametrize("state", ["PENDING", "STARTING", "RUNNING", "RESTARTING", "STOPPING"])
-def test_a_job_that_nobody_serves_is_over(state: str) -> None:
+def test_a_standalone_job_without_its_coordinator_has_failed(state: str) -> None:
     left = replace(RECORD, state=state)  # type: ignore[arg-type]
     assert over(left, 7.0) == replace(left, state="FAILED", result=KILLED, ended_at=7.0)
 
 
 @pytest.mark.parametrize("state", sorted(ENDED))
-def test_one_that_has_ended_did_so_as_it_says(state: str) -> None:
+def test_a_job_that_had_ended_keeps_its_result(state: str) -> None:
     ended = replace(RECORD, state=state, result="so it was", ended_at=3.0)  # type: ignore[arg-type]
     assert over(ended, 7.0) == ended
 
@@ -38,7 +38,9 @@ def test_one_that_has_ended_did_so_as_it_says(state: str) -> None:
         (None, None),
     ],
 )
-def test_where_its_sockets_were(tmp_path: Path, text: str | None, directory: Path | None) -> None:
+def test_the_run_directory_is_read_from_a_complete_address_file(
+    tmp_path: Path, text: str | None, directory: Path | None
+) -> None:
     address = tmp_path / "coordinator.address"
     if text is not None:
         address.write_text(text)

@@ -44,7 +44,7 @@ def test_without_a_suite_the_standalone_jobs_are_shown() -> None:
     assert {name: data["code"] for name, data in found.items()} == {"a": 0, "b": 1}
 
 
-def test_the_quorums_sentence_goes_before_the_coordinators_while_a_job_lives() -> None:
+def test_a_running_job_shows_what_its_quorum_waits_for() -> None:
     waiting = {"j": "waits for rank 3"}
     assert "waits for rank 3" in drawn(coordinator(job()), lighthouse(waiting=waiting))
     assert "waits for rank 3" not in drawn(coordinator(job(state="SUCCEEDED")), lighthouse(waiting=waiting))
@@ -63,23 +63,23 @@ def test_replica_groups_are_shown_with_their_quorum_and_the_failed_ones_first() 
     assert "and 6 more" in drawn(coordinator(), lighthouse(replicas(replica_lost(), count=25)))
 
 
-def test_replica_groups_are_in_the_data() -> None:
+def test_replica_groups_are_in_the_json_output() -> None:
     answers = (coordinator(), lighthouse(replicas(replica_lost())))
     (group,) = as_data(*answers, assess(*answers))["lighthouse"]["groups"]
     assert [member["member"] for member in group["members"]] == ["r0", "r1"]
     assert group["failures"][0]["failure"]["cause"]["kind"] == "heartbeat"
 
 
-def test_what_a_job_wrote_is_shown_and_does_not_steer_the_terminal() -> None:
+def test_markup_and_control_characters_of_a_job_are_printed_as_text() -> None:
     text = drawn(coordinator(job(sentence="[red]x[/] \x1b[2J \udc80 \n[/oops]")), lighthouse())
     assert r"[red]x[/] \x1b[2J \udc80 \n[/oops]" in text
 
 
-def test_an_open_address_is_said() -> None:
+def test_an_address_without_keys_on_the_network_gives_a_warning() -> None:
     assert "tcp://*:29710 is open to the network" in drawn(coordinator(), lighthouse(), exposed=["tcp://*:29710"])
 
 
-def test_what_was_refused_is_said_of_each_daemon() -> None:
+def test_refused_messages_are_reported_for_each_daemon() -> None:
     counts = {"unknown_key": 3, "other_node": 1, "fields": 2, "send:No route to host": 9}
     with_agent = replace(coordinator(), nodes=[NodeStatus("n", 8, 2, "", {"not_allowed": 4})], dropped={"header": 1})
     text = drawn(with_agent, replace(lighthouse(), dropped=counts))
@@ -95,7 +95,7 @@ def test_what_was_refused_is_said_of_each_daemon() -> None:
     assert assess(with_agent, lighthouse()).code == 0
 
 
-def test_the_time_alone_is_no_change() -> None:
+def test_watch_ignores_fields_that_change_with_time_alone() -> None:
     def seen(age: float, alive: int) -> object:
         return without_clocks(as_data(coordinator(job(alive=alive)), lighthouse(age=age), assess("", "")))
 

@@ -43,8 +43,8 @@ def test_a_command_for_torchrun_means_the_same(command: Command) -> None:
 
 def test_every_option_of_torchrun_is_known() -> None:
     with run.make_context("run", ["x.py"]) as context:
-        known = {full_name(name.lstrip("-")) for one in run.params for name in one.opts} | {"h", "help"}
-        flags = {full_name(one.opts[0].lstrip("-")): getattr(one, "is_flag", False) for one in run.params}
+        known = {full_name(name.lstrip("-")) for param in run.params for name in param.opts} | {"h", "help"}
+        flags = {full_name(param.opts[0].lstrip("-")): getattr(param, "is_flag", False) for param in run.params}
     assert context is not None
     for action in get_args_parser()._actions:
         for name in action.option_strings:
@@ -53,7 +53,7 @@ def test_every_option_of_torchrun_is_known() -> None:
                 assert flags[full_name(name[2:])] == (action.nargs == 0), name
 
 
-def test_torchs_variables_are_defaults(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_pet_variables_of_torchrun_are_the_defaults_of_options(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {
         "NNODES": "2:3",
         "NPROC_PER_NODE": "4",
@@ -107,13 +107,13 @@ def test_an_empty_filter_selects_all_local_ranks() -> None:
         (["--nnodes", "2", "--standalone"], "--standalone has one node"),
     ],
 )
-def test_a_wrong_value_is_refused_with_a_correct_one(words: list[str], why: str) -> None:
+def test_a_wrong_value_is_refused_with_an_example_of_a_correct_one(words: list[str], why: str) -> None:
     found = CliRunner().invoke(cli, ["run", *words, __file__])
     assert found.exit_code == 2
     assert why in " ".join(found.output.replace("│", " ").split())
 
 
-def test_standalone_goes_before_the_variables_of_a_launcher(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_standalone_overrides_the_variables_of_an_outer_launcher(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PET_NNODES", "2")
 
     def refusal(*words: str) -> str:
@@ -139,7 +139,9 @@ def test_a_job_has_no_common_name_unless_an_option_gives_one() -> None:
     ("kind", "gpus", "count"),
     [("gpu", Gpus(8, 4), 4), ("auto", Gpus(8, 8), 8), ("auto", Gpus(), 6), ("cpu", Gpus(8, 8), 6), ("gpu", Gpus(), 0)],
 )
-def test_what_is_counted_on_this_host(kind: str, gpus: Gpus, count: int) -> None:
+def test_a_standalone_job_gets_a_worker_for_each_gpu_or_processor_of_this_host(
+    kind: str, gpus: Gpus, count: int
+) -> None:
     if count:
         assert on_this_host(kind, gpus, 6) == count  # type: ignore[arg-type]
     else:
@@ -160,7 +162,7 @@ def test_what_is_counted_on_this_host(kind: str, gpus: Gpus, count: int) -> None
         ("gpu", [], 2, None, 0),
     ],
 )
-def test_what_is_counted_on_the_nodes_of_a_suite(
+def test_a_job_of_a_suite_gets_as_many_workers_as_enough_nodes_have_slots(
     kind: str, slots: list[int], min_nodes: int, visible: str | None, count: int
 ) -> None:
     env = {} if visible is None else {"CUDA_VISIBLE_DEVICES": visible}
@@ -171,7 +173,7 @@ def test_what_is_counted_on_the_nodes_of_a_suite(
             on_nodes(kind, slots, min_nodes, env)  # type: ignore[arg-type]
 
 
-def test_which_ranks_are_printed_and_with_which_prefix() -> None:
+def test_tee_and_the_filter_choose_the_printed_ranks_and_their_prefix() -> None:
     def shown(tee: str, only: frozenset[int] | None = None, **more: str) -> list[str | None]:
         streams = Streams.TYPE.convert(tee, None, None)
         ranks = ShownRanks(streams, only, workers=2, role="trainer", hostname="a", **more)
@@ -183,7 +185,7 @@ def test_which_ranks_are_printed_and_with_which_prefix() -> None:
     assert shown("0") == [None] * 4
 
 
-def test_the_variables_of_torchruns_workers() -> None:
+def test_workers_get_the_variables_that_torchrun_sets() -> None:
     def made(**environ: str) -> dict[str, str]:
         return worker_environment(environ, ["A=b=c"], role="trainer", virtual_local_rank=False)
 

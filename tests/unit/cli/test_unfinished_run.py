@@ -1,4 +1,4 @@
-"""The run that a command without a name goes on with."""
+"""Which earlier run ``seamark run`` continues if it has no --name."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ def leave(home: Path, name: str, state: str, *, shards: bool = True) -> None:
     ("state", "shards", "found"),
     [("RUNNING", True, True), ("FAILED", True, True), ("SUCCEEDED", True, False), ("FAILED", False, False)],
 )
-def test_it_is_one_that_has_left_shards(tmp_path: Path, state: str, shards: bool, found: bool) -> None:
+def test_only_a_run_that_has_left_shards_is_continued(tmp_path: Path, state: str, shards: bool, found: bool) -> None:
     leave(tmp_path, "infer-12ab", state, shards=shards)
     assert unfinished_run(tmp_path, "infer", ARGV, "/here") == ("infer-12ab" if found else "")
 
 
-def test_other_commands_and_files_are_passed_over(tmp_path: Path) -> None:
+def test_runs_of_other_commands_and_unreadable_files_are_skipped(tmp_path: Path) -> None:
     assert unfinished_run(tmp_path, "infer", ARGV, "/here") == ""
     leave(tmp_path, "infer-12ab", "FAILED")
     (tmp_path / "infer-34cd").mkdir()

@@ -25,7 +25,7 @@ def status(*nodes: str) -> CoordinatorStatus:
         pytest.param(False, ["no answer"], "a, a-1 did not reach the coordinator yet: no answer", id="no head yet"),
     ],
 )
-def test_it_waits_until_the_coordinator_knows_the_agents(
+def test_up_waits_until_the_coordinator_knows_the_agents(
     has_head: bool,
     answers: list[CoordinatorStatus | str],
     said: str,

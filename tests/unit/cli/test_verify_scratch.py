@@ -38,7 +38,9 @@ def hidden(scratch: Scratch, outputs: set[Path]) -> set[str]:
         ("ckpt_100.pt", {"ckpt_90.pt", "ckpt_100.pt"}),
     ],
 )
-def test_the_place_of_a_write_is_left_out(scratch: Scratch, written: str, expected: set[str]) -> None:
+def test_the_files_where_the_script_writes_are_left_out_of_the_scratch_directory(
+    scratch: Scratch, written: str, expected: set[str]
+) -> None:
     outputs = scratch.output_for(str(scratch.inside(scratch.cwd / written)))
     assert scratch.output_for(str(scratch.cwd / written)) == outputs, "the script may resolve the link"
     assert hidden(scratch, outputs) == expected

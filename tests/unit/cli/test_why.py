@@ -15,8 +15,6 @@ from seamarkd.cli.show.history import Target
 from seamarkd.cli.show.why import TargetParam
 from seamarkd.cli.show.why_output import INCIDENTS_SHOWN, show_decisions, show_incidents
 from seamarkd.common.timeline import cost
-from seamarkd.common.worker_exits import exit_cause
-from seamarkd.views.failures import first_check
 
 
 @pytest.mark.parametrize(
@@ -28,12 +26,12 @@ from seamarkd.views.failures import first_check
         ("infer/inputs/12", Target("infer", dataset="inputs", shard=12)),
     ],
 )
-def test_what_may_be_asked_about(text: str, target: Target) -> None:
+def test_the_target_is_a_job_a_rank_a_data_set_or_a_shard(text: str, target: Target) -> None:
     assert TargetParam().convert(text, None, None) == target
 
 
 @pytest.mark.parametrize("text", ["infer/inputs/twelve", "a/b/1/2"])
-def test_anything_else_says_what_to_write(text: str) -> None:
+def test_a_wrong_target_is_refused_with_the_allowed_forms(text: str) -> None:
     with pytest.raises(click.BadParameter, match="JOB/DATASET/SHARD"):
         TargetParam().convert(text, None, None)
 
@@ -62,7 +60,7 @@ def test_a_decision_has_a_date_that_no_takeover_changes() -> None:
     assert "2026-03-01 14:05:07" in printed(Target("infer"), [replace(decision(1), unix=at)])
 
 
-def test_of_many_the_latest_are_shown_and_of_one_shard_all() -> None:
+def test_a_job_shows_its_latest_decisions_and_a_shard_all_of_them() -> None:
     many = [decision(number) for number in range(1, 31)]
     text = printed(Target("infer"), many)
     assert "oom 30 of 3" in text
@@ -71,7 +69,7 @@ def test_of_many_the_latest_are_shown_and_of_one_shard_all() -> None:
     assert "oom 1 of 3" in printed(Target("infer", dataset="inputs", shard=1), many)
 
 
-def test_a_shard_that_never_failed_is_said_to_be_so() -> None:
+def test_a_shard_without_decisions_is_reported_as_never_failed() -> None:
     assert "never failed" in printed(Target("infer", dataset="inputs", shard=4), [])
     assert printed(Target("infer"), []) == ""
 
@@ -82,18 +80,18 @@ def incident(number: int, text: str) -> Incident:
 
 
 def test_the_cost_is_the_time_of_all_ranks_and_the_repeated_steps() -> None:
-    one = incident(1, "x")
-    assert cost(replace(one, stamps={"j/0": Stamps(joined=1.5, first_step=2.0)})) == "1.00 rank-seconds"
+    fault = incident(1, "x")
+    assert cost(replace(fault, stamps={"j/0": Stamps(joined=1.5, first_step=2.0)})) == "1.00 rank-seconds"
     for steps, said in ((0, "no step"), (1, "1 step"), (7, "7 steps")):
         stamps = {f"j/{rank}": Stamps(first_step=2.0 + rank, repeated_steps=steps) for rank in range(2)}
-        assert cost(replace(one, stamps=stamps)) == f"3.00 rank-seconds, {said} repeated"
+        assert cost(replace(fault, stamps=stamps)) == f"3.00 rank-seconds, {said} repeated"
 
 
 def test_the_cost_begins_with_the_first_sign_of_a_fault() -> None:
-    one = incident(1, "x")
-    late = replace(one.failures[0], occurred_at=-1.0, detected_at=60.0)
+    fault = incident(1, "x")
+    late = replace(fault.failures[0], occurred_at=-1.0, detected_at=60.0)
     stamps = {"j/0": Stamps(first_step=62.0)}
-    assert cost(replace(one, failures=[late, one.failures[0]], stamps=stamps)) == "60.90 rank-seconds"
+    assert cost(replace(fault, failures=[late, fault.failures[0]], stamps=stamps)) == "60.90 rank-seconds"
 
 
 def shown(incidents: list[Incident]) -> str:
@@ -104,7 +102,7 @@ def shown(incidents: list[Incident]) -> str:
     return out.getvalue()
 
 
-def test_what_failed_is_shown_as_it_was_written() -> None:
+def test_markup_and_control_characters_in_a_cause_are_printed_as_text() -> None:
     text = shown([incident(1, "ValueError: [/] [red]:x: \x1b]0;title\x07 \r\u202e\n#2 rank 1 on n lost: a row")])
     assert r"rank 0 on n\x1b[2J[red] faulted: ValueError: [/] [red]:x: \x1b]0;title\x07 \r\u202e" in text
     assert "seen by [/]" in text
@@ -117,16 +115,3 @@ def test_of_many_incidents_the_latest_are_shown_with_their_number() -> None:
     assert f"the last {INCIDENTS_SHOWN} of 1000" in text
     assert "#1000 " in text
     assert "#900 " not in text
-
-
-def test_a_cause_outside_of_the_script_has_a_first_check() -> None:
-    def check(cause: Cause, detector: str = "exit status") -> str:
-        failure = incident(1, "").failures[0]
-        return first_check(replace(failure, node="gpu-07", cause=cause, detector=detector))
-
-    assert "dmesg on gpu-07" in check(exit_cause(-9))
-    assert check(exit_cause(-9, oom_kill=True)) == "", "the cause says it already"
-    assert "dmesg" not in check(exit_cause(-15))
-    assert "PYTHONFAULTHANDLER" in check(exit_cause(-11))
-    assert "whether gpu-07 is back" in check(Cause(kind="node"), "missed heartbeats")
-    assert check(Cause(kind="node", text="drains"), "agent") == check(exit_cause(1)) == ""

@@ -92,7 +92,7 @@ def test_an_agent_that_does_not_answer_keeps_nobody_waiting() -> None:
     assert sent(there.handle(1.0 + PATIENCE / 2, b"person", LIST)) == {}, "a repeated question asks nobody again"
     found = sent(there.handle(1.0 + REPEAT_INTERVAL, b"person", LIST))[b"person"]
     assert (found.files, found.missing) == ([file(0, "n0")], {"n1": "its agent does not answer"})
-    assert REPEAT_INTERVAL < remote_logs.PATIENCE, "who follows the logs hears it in time"
+    assert REPEAT_INTERVAL < remote_logs.FOLLOW_TIMEOUT, "who follows the logs hears it in time"
 
 
 def test_a_node_that_the_job_has_left_is_asked_too_but_not_for_what_is_new() -> None:

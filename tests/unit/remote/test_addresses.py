@@ -11,7 +11,7 @@ from seamarkd.config.loading import load
 from seamarkd.remote.addresses import exposed
 
 
-def test_keys_make_no_address_open(tmp_path: Path) -> None:
+def test_an_address_with_keys_is_not_exposed(tmp_path: Path) -> None:
     flags = {"security.insecure": True, "coordinator.address": "tcp://10.0.0.1:5"}
     assert exposed(load(None, {}, flags)) == ["tcp://10.0.0.1:5"]
     assert exposed(load(None, {}, flags | {"security.keys": str(tmp_path)})) == []
@@ -31,7 +31,7 @@ def test_keys_make_no_address_open(tmp_path: Path) -> None:
         ("tcp://head:1", False),
     ],
 )
-def test_which_addresses_stay_on_this_host(address: str, expected: bool) -> None:
+def test_only_loopback_and_unix_sockets_count_as_local(address: str, expected: bool) -> None:
     assert on_loopback(address) is expected
 
 

@@ -50,7 +50,7 @@ def test_history_is_in_order_and_says_what_is_no_longer_kept() -> None:
     ]
 
 
-def test_returns_are_part_of_the_history() -> None:
+def test_recoveries_are_part_of_the_history() -> None:
     history = [replica_lost(), recovered(4)]
     reader = EventReader(Lighthouse(snapshot(*history, latest=4)))
     assert reader.history("j") == ["j: events 1-2 were no longer kept by the lighthouse", *history]
@@ -69,7 +69,7 @@ def test_an_event_comes_out_once_and_a_gap_is_filled_from_a_snapshot() -> None:
     assert lighthouse.asked == 2
 
 
-def test_a_lost_tail_is_found_by_the_beat_and_only_then_is_anything_asked() -> None:
+def test_a_snapshot_is_requested_only_if_the_beat_shows_missed_events() -> None:
     lighthouse = Lighthouse(snapshot(lost(1), latest=1))
     reader = EventReader(lighthouse)
     reader.history("j")
@@ -79,7 +79,7 @@ def test_a_lost_tail_is_found_by_the_beat_and_only_then_is_anything_asked() -> N
     assert reader.beat(EventBeat(1, {"j": 2}, {}), None) == ["j: event 2 was missed and requested again", quorum(2)]
 
 
-def test_a_new_lighthouse_numbers_anew_whether_or_not_it_knows_the_job_yet() -> None:
+def test_numbers_begin_again_after_a_restart_of_the_lighthouse() -> None:
     for answer in (None, snapshot(lost(1, 2), latest=1, epoch=2)):
         lighthouse = Lighthouse(snapshot(quorum(9), latest=9))
         reader = EventReader(lighthouse)
@@ -91,7 +91,7 @@ def test_a_new_lighthouse_numbers_anew_whether_or_not_it_knows_the_job_yet() -> 
         assert reader.event(quorum(2, 2)) == [quorum(2, 2)]
 
 
-def test_a_lighthouse_that_gives_no_snapshot_loses_no_event_that_came() -> None:
+def test_a_received_event_is_returned_although_no_snapshot_arrives() -> None:
     def silent(name: str) -> Snapshot | None:
         raise UnreachableError("no answer")
 

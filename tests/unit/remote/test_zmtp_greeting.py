@@ -22,7 +22,7 @@ def test_a_listener_says_whether_it_has_keys(keys: bool, said: str) -> None:
             assert security_mechanism(f"tcp://127.0.0.1:{port}") == said
 
 
-def test_of_who_says_nothing_or_something_else_nothing_is_said() -> None:
+def test_a_silent_listener_or_one_of_another_protocol_has_no_mechanism() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         assert security_mechanism(f"tcp://127.0.0.1:{listener.getsockname()[1]}", 0.05) == ""
         port = listener.getsockname()[1]

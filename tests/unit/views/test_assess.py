@@ -123,7 +123,7 @@ def test_an_agent_that_is_too_old_for_the_lighthouse_is_named() -> None:
         ("no answer", "no answer", 2, "the lighthouse is unreachable"),
     ],
 )
-def test_the_exit_code_and_the_sentence_behind_it(
+def test_each_problem_gives_its_exit_code_and_its_sentence(
     first: CoordinatorStatus | str, second: LighthouseStatus | str, code: int, problem: str
 ) -> None:
     report = assess(first, second)
@@ -132,7 +132,7 @@ def test_the_exit_code_and_the_sentence_behind_it(
     assert json.loads(json.dumps(as_data(first, second, report)))["code"] == code
 
 
-def test_without_a_suite_and_a_standalone_job_that_is_said_plainly() -> None:
+def test_a_host_without_a_suite_or_a_job_is_told_how_to_start_one() -> None:
     report = without_suite({})
     assert report.code == 2
     assert report.problems == ["no suite and no standalone job runs on this host: seamark up starts a suite"]
@@ -144,7 +144,7 @@ def test_ranks_without_daemons_are_a_problem_with_its_cure() -> None:
     assert "ranks of a, b do: seamark up continues these jobs" in report.problems[0]
 
 
-def test_members_come_worst_first_and_not_more_than_people_read() -> None:
+def test_ranks_are_listed_worst_first_and_up_to_a_limit() -> None:
     members = [member(rank) for rank in range(25)]
     members[7] = member(7, step=-1)
     members[9] = member(9, step=40)
@@ -168,13 +168,13 @@ def test_ranks_that_have_finished_before_the_others_are_not_missed() -> None:
     ]
 
 
-def test_a_late_lighthouse_is_said_and_is_no_fault() -> None:
+def test_a_late_lighthouse_is_a_warning_and_no_problem() -> None:
     report = assess(coordinator(job()), lighthouse(late=0.8))
     assert report.code == 0
     assert any("runs 0.8 s late" in note for note in report.notes)
 
 
-def test_what_was_refused_long_ago_alarms_nobody() -> None:
+def test_old_refusals_are_a_remark_and_recent_ones_a_warning() -> None:
     ago = {"unknown_key": 7_000.0, "other_node": 9_000.0}
     old = replace(lighthouse(), dropped={"unknown_key": 3, "other_node": 1}, dropped_ago=ago)
     node = NodeStatus("n", 8, 2, "", {"not_allowed": 4}, "", {"not_allowed": 200.0})

@@ -81,9 +81,9 @@ def refused(url: str) -> tuple[int, str]:
 def samples(text: str) -> dict[tuple[str, ...], float]:
     """By the name and the values of the labels."""
     return {
-        (one.name, *one.labels.values()): one.value
+        (sample.name, *sample.labels.values()): sample.value
         for family in text_string_to_metric_families(text)
-        for one in family.samples
+        for sample in family.samples
     }
 
 
@@ -142,7 +142,7 @@ def test_an_error_ends_only_the_request(caplog: pytest.LogCaptureFixture) -> Non
     assert "can't answer a request for metrics: a mistake" in caplog.text
 
 
-def test_a_loop_that_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_blocked_event_loop_gives_an_error_instead_of_metrics(monkeypatch: pytest.MonkeyPatch) -> None:
     go_on = threading.Event()
     with served() as (page, url):
         get(url)
@@ -188,8 +188,8 @@ def test_silent_clients_take_no_more_than_their_share() -> None:
         silent = [clients.enter_context(socket.create_connection(("127.0.0.1", port))) for _ in range(MOST_REQUESTS)]
         with socket.create_connection(("127.0.0.1", port), timeout=30.0) as refused:
             assert refused.recv(1) == b"", "it is closed at once"
-        for one in silent:
-            one.close()
+        for client in silent:
+            client.close()
         for _ in range(2_000):
             try:
                 assert "seamark_build_info" in get(url)
@@ -234,7 +234,7 @@ def test_threads_that_can_not_be_started_take_no_share(monkeypatch: pytest.Monke
             assert client.recv(8) == b"HTTP/1.0"
 
 
-def test_ipv6() -> None:
+def test_metrics_are_served_over_ipv6() -> None:
     try:
         with socket.socket(socket.AF_INET6) as probe:
             probe.bind(("::1", 0))

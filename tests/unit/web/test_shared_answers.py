@@ -10,7 +10,7 @@ from seamarkd.web import shared_answers
 from seamarkd.web.shared_answers import KEPT, SharedAnswers
 
 
-def test_all_who_ask_at_a_time_share_one_question() -> None:
+def test_concurrent_callers_share_one_request() -> None:
     asked = []
 
     async def ask() -> int:
@@ -27,23 +27,23 @@ def test_all_who_ask_at_a_time_share_one_question() -> None:
     asyncio.run(run())
 
 
-def test_nobody_waits_for_a_newer_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_old_answer_is_returned_while_a_newer_one_is_on_its_way(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shared_answers, "LONGEST", 0.0)
 
     async def run() -> None:
-        answers, gate = SharedAnswers(), asyncio.Event()
+        answers, may_answer = SharedAnswers(), asyncio.Event()
 
         async def first() -> int:
             return 1
 
         async def second() -> int:
-            await gate.wait()
+            await may_answer.wait()
             return 2
 
         assert await answers.get("status", 0.0, first) == 1
         await asyncio.sleep(0.01)
         assert await answers.get("status", -1.0, second) == 1
-        gate.set()
+        may_answer.set()
         await asyncio.sleep(0)
         await asyncio.sleep(0)
         assert await answers.get("status", 60.0, first) == 2

@@ -134,7 +134,7 @@ def test_a_login_ends_and_its_end_can_not_be_changed() -> None:
         ("GPU-01:80", ("gpu-01", 80)),
     ],
 )
-def test_addresses_of_the_page(address: str, place: tuple[str, int]) -> None:
+def test_the_address_of_the_page_is_parsed_into_host_and_port(address: str, place: tuple[str, int]) -> None:
     assert web_endpoint(address) == place
 
 
@@ -144,7 +144,7 @@ def test_a_wrong_address_is_explained(address: str) -> None:
         web_endpoint(address)
 
 
-def test_what_people_write_into_a_browser() -> None:
+def test_the_printed_link_is_one_that_a_browser_can_open() -> None:
     assert page_at("29720", "gpu-01") == "http://127.0.0.1:29720"
     assert page_at("0.0.0.0:29720", "gpu-01") == "http://gpu-01:29720"
     assert page_at("*:29720", "127.0.0.1") == "http://127.0.0.1:29720"

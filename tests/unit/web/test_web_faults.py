@@ -33,25 +33,25 @@ def shown(faults: RecentFaults) -> list[tuple[int, float | None, float | None]]:
 
 def test_a_fault_is_shown_at_once_and_later_how_long_it_took() -> None:
     faults = RecentFaults()
-    assert not faults.hear(failed(1, 3), OFFSET)
+    assert not faults.add(failed(1, 3), OFFSET)
     assert shown(faults) == [(3, 1_001.0, None)]
-    assert not faults.hear(answered(2), OFFSET)
+    assert not faults.add(answered(2), OFFSET)
     assert shown(faults) == [(3, 1_001.0, 1.25)]
 
 
-def test_the_next_job_of_this_name_ends_no_fault() -> None:
+def test_a_later_job_of_the_same_name_does_not_count_as_a_recovery() -> None:
     faults = RecentFaults()
-    faults.hear(failed(1, 3), OFFSET)
-    faults.hear(answered(2, restarts=0), OFFSET)
+    faults.add(failed(1, 3), OFFSET)
+    faults.add(answered(2, restarts=0), OFFSET)
     assert shown(faults) == [(3, 1_001.0, None)]
 
 
 def test_ranks_that_join_or_leave_a_node_that_drains_are_no_faults() -> None:
     faults = RecentFaults()
-    faults.hear(failed(1, 3, "joined"), OFFSET)
-    faults.hear(failed(2, 3, "node", detector="drain"), OFFSET)
+    faults.add(failed(1, 3, "joined"), OFFSET)
+    faults.add(failed(2, 3, "node", detector="drain"), OFFSET)
     assert shown(faults) == []
-    faults.hear(failed(3, 3, "node", detector=MISSED_HEARTBEATS), OFFSET)
+    faults.add(failed(3, 3, "node", detector=MISSED_HEARTBEATS), OFFSET)
     assert [rank for rank, _, _ in shown(faults)] == [3]
 
 
@@ -63,7 +63,7 @@ def test_events_arrive_in_any_order_with_snapshots_between_them() -> None:
         faults = RecentFaults()
         for event in events:
             if chance.random() < 0.5:
-                faults.hear(event, OFFSET)
+                faults.add(event, OFFSET)
             if chance.random() < 0.2:
                 faults.catch_up(snapshot(events, event.sequence), OFFSET)
         if faults.missed(1, {"j": 6}):
@@ -81,15 +81,15 @@ def snapshot(events: list[FailureEvent | QuorumEvent], until: int) -> Snapshot:
 
 def test_a_missed_event_is_noticed_and_a_restarted_lighthouse_counts_again() -> None:
     faults = RecentFaults()
-    assert faults.hear(failed(2, 1), OFFSET)
-    assert not faults.hear(failed(1, 7, epoch=2), OFFSET)
-    assert not faults.hear(failed(9, 5, epoch=1), OFFSET), "a late event of the former lighthouse"
+    assert faults.add(failed(2, 1), OFFSET)
+    assert not faults.add(failed(1, 7, epoch=2), OFFSET)
+    assert not faults.add(failed(9, 5, epoch=1), OFFSET), "a late event of the former lighthouse"
     assert {rank for rank, _, _ in shown(faults)} == {1, 7}
 
 
 def test_faults_get_their_time_when_the_clock_is_known() -> None:
     faults = RecentFaults()
-    faults.hear(failed(1, 1), None)
+    faults.add(failed(1, 1), None)
     assert shown(faults) == [(1, None, None)]
     faults.date(OFFSET)
     assert shown(faults) == [(1, 1_001.0, None)]
@@ -98,7 +98,7 @@ def test_faults_get_their_time_when_the_clock_is_known() -> None:
 def test_the_signal_of_a_death_comes_from_the_incident() -> None:
     faults = RecentFaults()
     event = failed(1, 1)
-    faults.hear(event, OFFSET)
+    faults.add(event, OFFSET)
     (vague,) = faults.to_explain()
     known = replace(event.failure, cause=Cause("signal", 9, "killed by SIGKILL"))
     incidents = [Incident(1, "ranks", 0, [known], [], -1, -1.0, [], {}, {}, [])]
@@ -115,7 +115,7 @@ def test_each_hang_of_a_process_gets_its_own_cause_and_the_rank_that_is_waited_f
     events = [replace(event, failure=replace(event.failure, kind="faulted")) for event in events]
     incidents = []
     for number, event in enumerate(events, 1):
-        faults.hear(event, OFFSET)
+        faults.add(event, OFFSET)
         known = replace(event.failure, rank=number, incarnation="x", cause=Cause("hang", text=f"hangs\nplace {number}"))
         incidents.append(Incident(number, "ranks", 0, [known], [], -1, -1.0, [], {}, {}, []))
     faults.explain("j", incidents)
@@ -126,19 +126,19 @@ def test_each_hang_of_a_process_gets_its_own_cause_and_the_rank_that_is_waited_f
 def test_the_cause_of_a_fault_is_asked_for_once_and_not_for_old_faults() -> None:
     faults = RecentFaults()
     for number in range(1, 2 * EXPLAINED):
-        faults.hear(failed(number, number), OFFSET)
+        faults.add(failed(number, number), OFFSET)
     asked = faults.to_explain()
     assert [fault.failure.rank for fault in asked] == list(range(2 * EXPLAINED - 1, EXPLAINED - 1, -1))
     for fault in asked:
         fault.asked = True
     assert faults.to_explain() == []
-    faults.hear(failed(2 * EXPLAINED, 7), OFFSET)
+    faults.add(failed(2 * EXPLAINED, 7), OFFSET)
     assert [fault.failure.rank for fault in faults.to_explain()] == [7]
 
 
-def test_the_list_has_a_limit() -> None:
+def test_only_the_latest_faults_are_kept() -> None:
     faults = RecentFaults()
     for number in range(1, 2 * KEPT):
-        faults.hear(failed(number, number), OFFSET)
+        faults.add(failed(number, number), OFFSET)
     assert len(shown(faults)) == KEPT
     assert shown(faults)[0][0] == 2 * KEPT - 1

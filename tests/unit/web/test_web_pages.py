@@ -93,7 +93,7 @@ class Balanced(HTMLParser):
         assert self.open.pop() == tag
 
 
-def test_a_healthy_suite() -> None:
+def test_the_overview_of_a_healthy_suite_says_that_everything_works() -> None:
     view = overview(coordinator(job()), lighthouse(), [])
     html = whole_page("overview.html", {"view": view})
     Balanced(html)
@@ -153,7 +153,7 @@ def test_the_fault_that_ended_a_job_was_not_overcome() -> None:
 def test_the_job_that_failed_last_is_shown_although_it_was_submitted_first() -> None:
     short = [job(f"short-{number}", state="SUCCEEDED", running_for=60.0) for number in range(20)]
     long = job("a-week", state="FAILED", result="CUDA error", running_for=7 * 86_400.0)
-    details = {one.job: JobDetails(submitted_at=NOW + 1_000.0 * number) for number, one in enumerate(short)}
+    details = {status.job: JobDetails(submitted_at=NOW + 1_000.0 * number) for number, status in enumerate(short)}
     status = replace(coordinator(long, *short), details=details | {"a-week": JobDetails(submitted_at=NOW)})
     view = overview(status, lighthouse(), [])
     assert [line.name for line in view.jobs[:2]] == ["a-week", "short-19"]
@@ -185,7 +185,7 @@ def test_missing_daemons_are_named() -> None:
 
 def incident(text: str = "killed by SIGKILL", kind: str = "signal") -> Incident:
     members = [Member(f"train/{rank}", f"i{rank}", rank, "gpu-01", rank) for rank in range(3)]
-    stamps = {one.member: Stamps(5.01, 5.02, 5.03, 5.04, 5.05, 5.07, 5.1) for one in members}
+    stamps = {member.member: Stamps(5.01, 5.02, 5.03, 5.04, 5.05, 5.07, 5.1) for member in members}
     return Incident(1, "ranks", 2, [failure(2, text, kind)], [failure(1, "reset")], 3, 5.05, members, stamps, {}, [])
 
 
@@ -291,7 +291,7 @@ def test_the_parts_of_a_log_are_linked() -> None:
     assert log_text.earlier(middle, log_text.PIECE) is None, "what was before it is deleted"
 
 
-def test_the_time_of_the_last_weeks() -> None:
+def test_the_time_page_sums_up_days_and_ranks_hosts_by_cost() -> None:
     days = [
         JobTime("a", "", "r", NOW, productive=7_200.0, recovering=800.0),
         JobTime("b", "", "s", NOW, productive=1_000.0, waiting=1_000.0),

@@ -96,13 +96,13 @@ def test_a_connection_without_a_complete_request_ends(
     assert caplog.records == []
 
 
-def test_the_coordinator_is_asked_about_a_fault_only_if_somebody_looks(tmp_path: Path) -> None:
+def test_the_cause_of_a_fault_is_requested_only_when_a_page_shows_it(tmp_path: Path) -> None:
     failure = Failure("lost", "j/0", "i", 0, "n", 0, Cause("signal"), 1.0, 1.0, 1.0, "canary")
 
     async def run() -> None:
         with zmq.Context() as context:
             suite = SuiteView(context, load(None, {"XDG_RUNTIME_DIR": str(tmp_path)}, {}))
-            suite._hear(b"", FailureEvent("j", "ranks", 1, 1, failure))
+            suite._on_event(b"", FailureEvent("j", "ranks", 1, 1, failure))
             assert suite._tasks == {}
             assert len(suite.latest_faults()) == 1
             assert suite._tasks.keys() == {("explain", "j")}
@@ -126,7 +126,7 @@ def test_the_first_look_at_an_old_fault_shows_its_cause(tmp_path: Path) -> None:
         with zmq.Context() as context:
             suite = SuiteView(context, load(None, {"XDG_RUNTIME_DIR": str(tmp_path)}, {}))
             link, suite._coordinator = suite._coordinator, Coordinator()  # type: ignore[assignment]
-            suite._hear(b"", FailureEvent("j", "ranks", 1, 1, failure))
+            suite._on_event(b"", FailureEvent("j", "ranks", 1, 1, failure))
             shown = [fault.failure.cause.text for fault in await suite.explained_faults()]
             suite._coordinator = link
             suite.close()
@@ -140,8 +140,8 @@ def test_the_restarts_of_a_job_on_several_hosts_have_one_clock(tmp_path: Path) -
     ahead = 86_400.0
     members = [Member(f"j/{rank}", f"i{rank}", rank, "ab"[rank], 0) for rank in range(2)]
     stamps = {
-        one.member: Stamps(5.1 + late, 5.2 + late, 5.3 + late, 5.4 + late, 5.5 + late, 5.6 + late, 6.0 + late)
-        for one, late in zip(members, (0.0, ahead), strict=True)
+        member.member: Stamps(5.1 + late, 5.2 + late, 5.3 + late, 5.4 + late, 5.5 + late, 5.6 + late, 6.0 + late)
+        for member, late in zip(members, (0.0, ahead), strict=True)
     }
     lost = Failure("lost", "j/1", "i", 1, "b", 0, Cause("signal"), 5.0 + ahead, 5.0 + ahead, 5.0, "canary")
     incident = Incident(1, "ranks", 0, [lost], [], 1, 5.5, members, stamps, {}, [])
@@ -169,7 +169,7 @@ def test_the_restarts_of_a_job_on_several_hosts_have_one_clock(tmp_path: Path) -
     asyncio.run(run())
 
 
-def test_browsers_with_the_same_page_share_what_is_drawn_until_there_are_news(tmp_path: Path) -> None:
+def test_browsers_with_the_same_page_share_a_drawing_until_an_event_arrives(tmp_path: Path) -> None:
     made: list[str] = []
 
     async def run() -> None:
@@ -189,7 +189,7 @@ def test_browsers_with_the_same_page_share_what_is_drawn_until_there_are_news(tm
             await ask("/?")
             await ask("/nodes?")
             assert made == ["/?", "/nodes?"]
-            suite._tell()
+            suite._announce_change()
             await ask("/?")
             assert made == ["/?", "/nodes?", "/?"]
             suite.close()
@@ -197,7 +197,7 @@ def test_browsers_with_the_same_page_share_what_is_drawn_until_there_are_news(tm
     asyncio.run(run())
 
 
-def test_an_open_page_hears_that_it_is_stale_and_when_that_is_over(
+def test_an_open_page_is_told_when_it_is_stale_and_when_it_is_live_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(live, "INTERVAL", 0.01)

@@ -24,7 +24,7 @@ def listens_on(pid: int, port: int) -> bool:
         connections = psutil.Process(pid).net_connections("tcp") if pid else []
     except psutil.Error:
         return False
-    return any(one.status == psutil.CONN_LISTEN and one.laddr.port == port for one in connections)
+    return any(found.status == psutil.CONN_LISTEN and found.laddr.port == port for found in connections)
 
 
 def address_mismatch(daemon: str, pid: int, configured: Sequence[str]) -> str:

@@ -32,7 +32,7 @@ def suite_access(settings: Settings, user: str) -> Access:
         trusted = "" if user == "root" else f"; {user} can also run programs as each member with an agent there"
         return Access("group", members + trusted)
     addresses = (settings.lighthouse.address, settings.lighthouse.events, settings.coordinator.address)
-    tcp = [one for address in addresses if address.startswith("tcp://") for one in each_address(address)]
+    tcp = [head for address in addresses if address.startswith("tcp://") for head in each_address(address)]
     if not tcp:
         return Access("user", f"only {user} can run programs, as {user}: the suite's sockets are private")
     # The lighthouse starts no programs.

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 PROGRAM = "seamark.program"
-"""The module by which a worker becomes a program of any kind."""
+"""The module that a worker runs for ``--no-python``. It starts the user's program."""
 
 
 class NodeRange(click.ParamType[tuple[int, int]]):
@@ -132,6 +132,7 @@ class NodeRange(click.ParamType[tuple[int, int]]):
 )
 @click.option(
     "--books",
+    "copies",
     type=click.Path(path_type=Path),
     metavar="DIR",
     help="Copy the records of the job's shards to DIR. On shared storage, the next run of this name can then continue "
@@ -225,7 +226,7 @@ def run(
     max_restarts: int,
     name: str | None,
     resume: bool | None,
-    books: Path | None,
+    copies: Path | None,
     checkpoint_dir: Path | None,
     log_dir: Path | None,
     env: tuple[str, ...],
@@ -285,7 +286,7 @@ def run(
     if script is None:
         raise click.UsageError("which SCRIPT? seamark run --help has examples")
     if standalone and _source("standalone") is ParameterSource.COMMANDLINE:
-        # A launcher's variables are for a job on several hosts.
+        # PET_ variables of an outer launcher describe a job on several hosts, so an explicit --standalone ignores them.
         nnodes = (1, 1) if _source("nnodes") is ParameterSource.ENVIRONMENT else nnodes
         master_port = None if _source("master_port") is ParameterSource.ENVIRONMENT else master_port
     if standalone and nnodes[0] > 1:
@@ -296,22 +297,22 @@ def run(
     if not module and not Path(script).is_file() and not (given.no_python and shutil.which(script)):
         raise click.UsageError(f"{script}: no such script (current directory: {Path.cwd()}); use -m for a module")
     stem = script.rpartition(".")[2] if module else Path(script).stem
-    # A symbolic link stays one: Python tells a script its path as it was given.
+    # Symbolic links are not resolved, because Python also gives a script its path as it was written.
     argv = [script if module else str(Path(script).absolute()), *arguments]
     if given.no_python:
         argv, module = [PROGRAM, script, *arguments], True
         preload = "none" if _source("preload") is ParameterSource.DEFAULT else preload
     settings = None if standalone else load(config, os.environ, {})
     if settings is not None and nnodes == (1, 1) and _never_had_suite(settings):
-        # A command line of torchrun works at once.
+        # So that a command line of torchrun works without any setup.
         click.echo("no suite was ever started here (seamark up): this job runs alone, as with --standalone", err=True)
         standalone, settings = True, None
     # Without a name, the same command continues its last run.
     continues = resume if resume is not None else independent
     common = "" if standalone else common_name(given, nnodes[1], stem, master_port)
-    last_run = _unfinished_run(stem, argv) if standalone and not (name or books) else ""
+    last_run = _unfinished_run(stem, argv) if standalone and not (name or copies) else ""
     job = (
-        name or common or (stem if books else last_run if last_run and continues else f"{stem}-{secrets.token_hex(2)}")
+        name or common or (stem if copies else last_run if last_run and continues else f"{stem}-{secrets.token_hex(2)}")
     )
     if "/" in job or job.startswith("."):
         raise click.UsageError(f"--name {job}: a name can't contain a slash or begin with a dot")
@@ -346,8 +347,7 @@ def run(
         independent=independent,
     )
     resume_mode: Resume = "" if resume is None else "always" if resume else "never"
-    copies = str(books.resolve()) if books else ""
-    name_option = "" if name or common or books or standalone else f"--name {job}"
+    name_option = "" if name or common or copies or standalone else f"--name {job}"
     resume_option = "" if resume_mode == "always" or (independent and not resume_mode) else "--resume"
     continue_options = " ".join(option for option in (name_option, resume_option) if option)
     make_stderr_nonblocking()
@@ -364,10 +364,10 @@ def run(
             job,
             grace=given.shutdown_timeout,
             live=output is None,
-            begun=output.begin if output else None,
+            on_begin=output.begin if output else None,
         )
         with output or nullcontext():
-            return follower.run(spec, resume_mode, copies, continue_options, host)
+            return follower.run(spec, resume_mode, str(copies.resolve()) if copies else "", continue_options, host)
 
     if settings is not None:
         host = f"{socket.gethostname()}/{given.node_rank or 0}" if common else ""
@@ -438,21 +438,21 @@ def _runtime(file: Path) -> tuple[str, list[FailurePattern]]:
 
 
 def _patterns(given: object, problems: list[str]) -> list[FailurePattern]:
-    if not isinstance(given, list) or not all(isinstance(one, dict) for one in given):
+    if not isinstance(given, list) or not all(isinstance(table, dict) for table in given):
         problems.append("failure_patterns: must be a list of tables with regex and kind")
         return []
     found: dict[int, FailurePattern] = {}
-    for number, one in enumerate(given):
-        if unknown := sorted(map(str, one.keys() - set(FailurePattern.__struct_fields__))):
+    for number, table in enumerate(given):
+        if unknown := sorted(map(str, table.keys() - set(FailurePattern.__struct_fields__))):
             problems.append(f"failure_patterns[{number}]: unknown key {', '.join(unknown)}: it has regex and kind")
             continue
         try:
-            found[number] = msgspec.convert(one, FailurePattern)
+            found[number] = msgspec.convert(table, FailurePattern)
         except msgspec.ValidationError as error:
             problems.append(f"failure_patterns[{number}]: {error}")
     # A valid placeholder replaces each invalid pattern, so that messages have the right numbers.
     known = [found.get(number, FailurePattern("x", "oom")) for number in range(len(given))]
-    _collected(problems, lambda: job_patterns((one.regex, one.kind) for one in known))
+    _collected(problems, lambda: job_patterns((pattern.regex, pattern.kind) for pattern in known))
     return list(found.values())
 
 

@@ -63,7 +63,7 @@ class Follower:
         job: the job's name.
         grace: seconds that the ranks have to end after a signal; None for the defaults.
         live: allows the live line. Other output on the same terminal would break it.
-        begun: called with the first status of the job.
+        on_begin: called with the first status of the job.
     """
 
     def __init__(
@@ -73,14 +73,14 @@ class Follower:
         *,
         grace: float | None = None,
         live: bool = True,
-        begun: Callable[[JobStatus], None] | None = None,
+        on_begin: Callable[[JobStatus], None] | None = None,
     ) -> None:
         self._coordinator = coordinator
         self._job = job
         self._submission = secrets.token_hex(8)
         self._console = Console(stderr=True)
         self._live = live
-        self._begun = begun
+        self._on_begin = on_begin
         self._signals = JobSignals(job, terminal=self._console.is_terminal, grace=grace)
         self._shards = ShardProgress()
         self._continue_hint = ""
@@ -93,34 +93,34 @@ class Follower:
         self._printed = ""
         self._printed_at = 0.0
 
-    def run(self, spec: JobSpec, resume: Resume, books: str, continue_options: str, host: str = "") -> int:
+    def run(self, spec: JobSpec, resume: Resume, copies: str, continue_options: str, host: str = "") -> int:
         """Submits the job and follows it; returns the command's exit code.
 
-        ``books`` is the directory for copies of the job's records. With ``continue_options``, the same command
+        ``copies`` is the directory for copies of the job's records. With ``continue_options``, the same command
         continues with the shards that this run leaves. With ``host``, the job may have been submitted by the same
         command on another host.
         """
         self._continue_hint = f"the same command{continue_options and ' with '}{continue_options}"
         try:
-            return self._to_the_end(lambda: self._submit(spec, resume, books, host), f", logs in {spec.log_dir}")
+            return self._to_the_end(lambda: self._submit(spec, resume, copies, host), f", logs in {spec.log_dir}")
         except UnreachableError as error:
             if len(spec.argv) <= MAX_ARGUMENTS_0_1_0:
                 raise
             limit = f"a coordinator of Seamark 0.1.0 takes at most {MAX_ARGUMENTS_0_1_0:,} arguments"
             raise UnreachableError(f"{error}; {limit}, this job has {len(spec.argv):,}") from None
 
-    def _submit(self, spec: JobSpec, resume: Resume, books: str, host: str) -> JobStatus:
+    def _submit(self, spec: JobSpec, resume: Resume, copies: str, host: str) -> JobStatus:
         with first_request(spec.max_nodes):
             self._coordinator.ask(StatusRequest, CoordinatorStatus, ANSWER_TIMEOUT)
         newer = takes_new_fields(self._coordinator.release)
-        if not newer and (resume == "always" or books):
+        if not newer and (resume == "always" or copies):
             raise RefusedError("the coordinator has release 0.1.0, which can't continue an earlier run: upgrade it")
         submit = partial(
             SubmitJob,
             spec=spec,
             submission=self._submission,
             resume=resume if newer else "",
-            books=books,
+            books=copies,
             host=host if newer else "",
             submitter=user_name(os.geteuid()) if newer else "",
         )
@@ -138,8 +138,8 @@ class Follower:
         woken_before = signal.set_wakeup_fd(signals, warn_on_full_buffer=False)
         try:
             status = begin()
-            if self._begun is not None:
-                self._begun(status)
+            if self._on_begin is not None:
+                self._on_begin(status)
             self._print(f"job {self._job}{note}")
             status = self._follow(status)
         except RefusedError as error:
@@ -233,7 +233,8 @@ class Follower:
             self._print("last lines of that rank's log:")
             for text in status.log_tail:
                 self._print(f"  {text.expandtabs()}")
-        done, total = sum(one.done for one in status.datasets), sum(one.total for one in status.datasets)
+        done = sum(dataset.done for dataset in status.datasets)
+        total = sum(dataset.total for dataset in status.datasets)
         if self._continue_hint and 0 < done < total:
             self._print(f"{done} of {total} shards are done: {self._continue_hint} continues with the others")
         if status.incidents:

@@ -51,7 +51,7 @@ class RankOutput:
         return self
 
     def begin(self, status: JobStatus) -> None:
-        """The coordinator has the job."""
+        """Starts printing. Call it when the coordinator has accepted the job."""
         began_at = time.time() - status.running_for - (LATE if status.state in ENDED else 0.0)
         for file, found in self._existing.items():
             self._tails[file] = Tail(file.path, offset=found.st_size if found.st_mtime < began_at else 0)

@@ -9,7 +9,7 @@ from seamark.protocol.messages import DatasetStatus
 
 SAMPLES = 64
 SAMPLE_INTERVAL = 1.0
-"""The least seconds between two samples. The rate covers the last minute, or more if shards take long."""
+"""Seconds between two samples, at least. The rate covers the last minute, or more if shards take long."""
 
 
 class ShardProgress:
@@ -25,14 +25,14 @@ class ShardProgress:
         """The progress at the time ``now``, in seconds; empty for a job without shards."""
         if not datasets:
             return ""
-        for one in datasets:
-            self._done_before.setdefault(one.name, one.done)
-        done, total = sum(one.done for one in datasets), sum(one.total for one in datasets)
+        for dataset in datasets:
+            self._done_before.setdefault(dataset.name, dataset.done)
+        done, total = sum(dataset.done for dataset in datasets), sum(dataset.total for dataset in datasets)
         new = done - sum(self._done_before.values())
         if not self._samples or (new > self._samples[-1][1] and now - self._samples[-1][0] >= SAMPLE_INTERVAL):
             self._samples.append((now, new))
         first_at, first_new = self._samples[0]
-        failed = sum(one.quarantined + one.failed for one in datasets)
+        failed = sum(dataset.quarantined + dataset.failed for dataset in datasets)
         parts = [f"shards {done}/{total}", f"{failed} failed" if failed else ""]
         if new > first_new and now > first_at:
             rate, left = (new - first_new) / (now - first_at), total - done - failed

@@ -40,7 +40,7 @@ class _StreamsType(click.ParamType[Streams]):
             return Streams(frozenset() if text == "0" else None)
         if not BY_RANK.fullmatch(text):
             self.fail(f"{text!r}: write 0, 1, 2 or 3 for all ranks, or RANK:STREAMS,... such as 0:3,1:2", param, ctx)
-        pairs = (one.split(":") for one in text.split(","))
+        pairs = (pair.split(":") for pair in text.split(","))
         return Streams(frozenset(int(rank) for rank, streams in pairs if streams != "0"))
 
 

@@ -45,117 +45,12 @@ NOT_NEEDED = {
 }
 """By option: why it is not needed."""
 NAMES_THE_JOB = frozenset({"rdzv_id", "rdzv_endpoint", "master_addr", "node_rank"})
-"""Options that say which commands on several hosts belong together (``common_job.py``)."""
+"""Options that say which commands on several hosts belong together (see ``common_name``)."""
 
-SHORTEST_BEGINNING = 5
-"""Letters of an option's name that are taken for the whole name."""
+SHORTEST_ABBREVIATION = 5
+"""An abbreviation of an option's name needs at least so many letters."""
 
 _GIVEN = "seamarkd.torchrun"
-
-
-class TorchrunOptions(Struct, frozen=True):
-    """The options with an effect; ``ignored`` has the names of the others that were given."""
-
-    role: str = "default"
-    no_python: bool = False
-    virtual_local_rank: bool = False
-    tee: Streams | None = None
-    local_ranks_filter: frozenset[int] | None = None
-    log_line_prefix_template: str | None = None
-    shutdown_timeout: float | None = None
-    rdzv_id: str | None = None
-    rdzv_endpoint: str | None = None
-    master_addr: str | None = None
-    node_rank: int | None = None
-    ignored: tuple[str, ...] = ()
-
-    def shown_ranks(self, workers: int) -> ShownRanks | None:
-        """The ranks whose output the command prints, of so many on each node; None if it prints none."""
-        if self.tee is None and self.local_ranks_filter is None:
-            return None
-        return ShownRanks(
-            streams=self.tee or Streams(None),
-            only=self.local_ranks_filter,
-            workers=workers,
-            role=self.role,
-            hostname=socket.gethostname(),
-            template=self.log_line_prefix_template or PREFIX,
-        )
-
-
-def full_name(name: str) -> str:
-    """The name of an option, without the leading dashes, for what a user has written.
-
-    As for torchrun, this may have underscores, or be the beginning of a name: many instructions have ``--nnode``. click
-    also asks for the values of a choice. They are shorter, or no beginning of an option of torchrun.
-    """
-    name = name.replace("_", "-")
-    found = [one for one in _LONG_NAMES if one.startswith(name)]
-    return found[0] if len(found) == 1 and len(name) >= SHORTEST_BEGINNING else name
-
-
-def pet(option: str) -> str:
-    """The variable from which torchrun takes the default of an option."""
-    return f"PET_{option.removeprefix('--').replace('-', '_').upper()}"
-
-
-def torchrun_options(command: F) -> F:
-    """Adds the options to a command, which gets their values from ``given_options``."""
-    for names, settings in reversed(_OPTIONS):
-        variables = [pet(names[-1]), *settings.pop("variables", ())]
-        command = click.option(*names, expose_value=False, callback=_remember, envvar=variables, **settings)(command)
-    return command
-
-
-def given_options() -> TorchrunOptions:
-    """The options of the present command line."""
-    given: dict[str, Any] = click.get_current_context().meta.get(_GIVEN, {})
-    known = {name: value for name, value in given.items() if name in TorchrunOptions.__struct_fields__}
-    return TorchrunOptions(**known, ignored=tuple(name for name in given if name in NOT_NEEDED))
-
-
-def notes(ignored: Collection[str], *, common_job: bool) -> list[str]:
-    """A line for each reason why options are not needed.
-
-    Args:
-        ignored: the options that were given.
-        common_job: the commands of several hosts have a job in common, which some of the options name.
-    """
-    reasons: dict[str, list[str]] = {}
-    for name in ignored:
-        if not (common_job and name in NAMES_THE_JOB):
-            reasons.setdefault(NOT_NEEDED[name], []).append(f"--{name.replace('_', '-')}")
-    return [
-        f"seamark: {', '.join(names)} {'is' if len(names) == 1 else 'are'} not needed: {why}"
-        for why, names in reasons.items()
-    ]
-
-
-def _remember(ctx: click.Context, param: click.Parameter, value: Any) -> None:
-    if value is not None and value is not False:
-        assert param.name is not None
-        ctx.meta.setdefault(_GIVEN, {})[param.name] = value
-
-
-def _print_completion(ctx: click.Context, param: click.Parameter, value: str | None) -> None:
-    if value is None or ctx.resilient_parsing:
-        return
-    completion = get_completion_class(value)
-    assert completion is not None
-    click.echo(completion(ctx.find_root().command, {}, "seamark", "_SEAMARK_COMPLETE").source())
-    ctx.exit()
-
-
-def print_completion_option(command: F) -> F:
-    """Adds ``--print-completion SHELL``."""
-    return click.option(
-        "--print-completion",
-        type=click.Choice(["bash", "zsh", "fish"]),
-        is_eager=True,
-        expose_value=False,
-        callback=_print_completion,
-        help="Print a script that completes the seamark command in this shell, and exit.",
-    )(command)
 
 
 _OPTIONS: list[tuple[tuple[str, ...], dict[str, Any]]] = [
@@ -223,6 +118,111 @@ UNSAFE = re.compile(r"[^\w.-]+")
 NO_ID = "none"
 """torchrun's default of ``--rdzv-id``."""
 DEFAULT_PORT = 29500
+
+
+class TorchrunOptions(Struct, frozen=True):
+    """The options with an effect; ``ignored`` has the names of the others that were given."""
+
+    role: str = "default"
+    no_python: bool = False
+    virtual_local_rank: bool = False
+    tee: Streams | None = None
+    local_ranks_filter: frozenset[int] | None = None
+    log_line_prefix_template: str | None = None
+    shutdown_timeout: float | None = None
+    rdzv_id: str | None = None
+    rdzv_endpoint: str | None = None
+    master_addr: str | None = None
+    node_rank: int | None = None
+    ignored: tuple[str, ...] = ()
+
+    def shown_ranks(self, workers: int) -> ShownRanks | None:
+        """The ranks whose output the command prints, of so many on each node; None if it prints none."""
+        if self.tee is None and self.local_ranks_filter is None:
+            return None
+        return ShownRanks(
+            streams=self.tee or Streams(None),
+            only=self.local_ranks_filter,
+            workers=workers,
+            role=self.role,
+            hostname=socket.gethostname(),
+            template=self.log_line_prefix_template or PREFIX,
+        )
+
+
+def full_name(name: str) -> str:
+    """The name of an option, without the leading dashes, for what a user has written.
+
+    As for torchrun, it may have underscores or be abbreviated: many tutorials write ``--nnode``. click also passes the
+    values of a choice through this function. They stay as they are, because none abbreviates an option of torchrun.
+    """
+    name = name.replace("_", "-")
+    found = [option for option in _LONG_NAMES if option.startswith(name)]
+    return found[0] if len(found) == 1 and len(name) >= SHORTEST_ABBREVIATION else name
+
+
+def pet(option: str) -> str:
+    """The variable from which torchrun takes the default of an option."""
+    return f"PET_{option.removeprefix('--').replace('-', '_').upper()}"
+
+
+def torchrun_options(command: F) -> F:
+    """Adds the options to a command, which gets their values from ``given_options``."""
+    for names, settings in reversed(_OPTIONS):
+        variables = [pet(names[-1]), *settings.pop("variables", ())]
+        command = click.option(*names, expose_value=False, callback=_remember, envvar=variables, **settings)(command)
+    return command
+
+
+def given_options() -> TorchrunOptions:
+    """The options of the present command line."""
+    given: dict[str, Any] = click.get_current_context().meta.get(_GIVEN, {})
+    known = {name: value for name, value in given.items() if name in TorchrunOptions.__struct_fields__}
+    return TorchrunOptions(**known, ignored=tuple(name for name in given if name in NOT_NEEDED))
+
+
+def notes(ignored: Collection[str], *, common_job: bool) -> list[str]:
+    """A line for each reason why options are not needed.
+
+    Args:
+        ignored: the options that were given.
+        common_job: the commands of several hosts have a job in common, which some of the options name.
+    """
+    reasons: dict[str, list[str]] = {}
+    for name in ignored:
+        if not (common_job and name in NAMES_THE_JOB):
+            reasons.setdefault(NOT_NEEDED[name], []).append(f"--{name.replace('_', '-')}")
+    return [
+        f"seamark: {', '.join(names)} {'is' if len(names) == 1 else 'are'} not needed: {why}"
+        for why, names in reasons.items()
+    ]
+
+
+def _remember(ctx: click.Context, param: click.Parameter, value: Any) -> None:
+    if value is not None and value is not False:
+        assert param.name is not None
+        ctx.meta.setdefault(_GIVEN, {})[param.name] = value
+
+
+def _print_completion(ctx: click.Context, param: click.Parameter, value: str | None) -> None:
+    if value is None or ctx.resilient_parsing:
+        return
+    completion = get_completion_class(value)
+    assert completion is not None
+    click.echo(completion(ctx.find_root().command, {}, "seamark", "_SEAMARK_COMPLETE").source())
+    ctx.exit()
+
+
+def print_completion_option(command: F) -> F:
+    """Adds ``--print-completion SHELL``."""
+    return click.option(
+        "--print-completion",
+        type=click.Choice(["bash", "zsh", "fish"]),
+        is_eager=True,
+        expose_value=False,
+        callback=_print_completion,
+        help="Print a script that completes the seamark command in this shell, and exit.",
+    )(command)
 
 
 def common_name(given: TorchrunOptions, max_nodes: int, stem: str, master_port: int | None) -> str:

@@ -1,8 +1,8 @@
 """How many workers ``--nproc-per-node`` means, and the environment that ``seamark run`` gives them.
 
-They get its own variables, those of ``--env``, and those that torchrun sets. An agent adds the ones that depend on the
-worker's place (``agent/actions/start_workers.py``). TORCH_NCCL_ASYNC_ERROR_HANDLING, which torchrun also sets, is left
-to ``seamark.inprocess.nccl``.
+Workers get the command's own variables, those of ``--env``, and those that torchrun sets. An agent adds the ones that
+depend on the worker's place (``agent/actions/start_workers.py``). TORCH_NCCL_ASYNC_ERROR_HANDLING, which torchrun also
+sets, is left to ``seamark.inprocess.nccl``.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from seamarkd.config.slots import Gpus, find_gpus, visible_devices
 from seamarkd.remote.client import ask_coordinator
 
 Counted = Literal["gpu", "cpu", "auto", "xpu"]
-MOST = 1_000
+MAX_WORKERS = 1_000
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 COUNT_XPUS = "import torch; print(torch.xpu.device_count())"
 
@@ -36,7 +36,7 @@ class WorkerCount(click.ParamType["int | Counted"]):
         if value in get_args(Counted):
             return cast(Counted, value)
         try:
-            return int(click.IntRange(1, MOST).convert(cast(int, value), param, ctx))
+            return int(click.IntRange(1, MAX_WORKERS).convert(cast(int, value), param, ctx))
         except click.BadParameter as error:
             self.fail(f"{error.message.rstrip('.')}: write a number, gpu, cpu, auto or xpu", param, ctx)
 
@@ -75,7 +75,7 @@ def on_this_host(kind: Counted, gpus: Gpus, processors: int) -> int:
     if kind == "gpu" and not gpus.visible:
         hidden = f" that {gpus.variable} shows" if gpus.variable else ""
         raise click.UsageError(f"--nproc-per-node gpu: this host has no GPU{hidden}: write a number, or cpu")
-    return min(MOST, processors if kind == "cpu" else gpus.visible or processors)
+    return min(MAX_WORKERS, processors if kind == "cpu" else gpus.visible or processors)
 
 
 def on_nodes(kind: Counted, slots: Iterable[int], min_nodes: int, environ: Mapping[str, str]) -> int:
@@ -89,7 +89,7 @@ def on_nodes(kind: Counted, slots: Iterable[int], min_nodes: int, environ: Mappi
     most_first = sorted(slots, reverse=True)[:min_nodes]
     if not most_first or not most_first[-1]:
         raise click.UsageError(f"--nproc-per-node {kind}: the suite has no node for new jobs: write a number")
-    count = min(MOST, most_first[-1])
+    count = min(MAX_WORKERS, most_first[-1])
     if kind == "cpu" or VISIBLE not in environ:
         return count
     visible = visible_devices(count, environ[VISIBLE])
@@ -108,7 +108,7 @@ def intel_gpus(python: str) -> int:
     count = int(done.stdout) if done.returncode == 0 and done.stdout.strip().isdecimal() else 0
     if not count:
         raise click.UsageError("--nproc-per-node xpu: torch finds no Intel GPU on this host: write a number")
-    return min(MOST, count)
+    return min(MAX_WORKERS, count)
 
 
 def worker_environment(

@@ -30,14 +30,13 @@ from seamarkd.common.json_records import with_all_fields
 from seamarkd.config.addresses import connectable
 from seamarkd.config.loading import load
 from seamarkd.errors import StateError
-from seamarkd.remote.client import DaemonClient
+from seamarkd.remote.client import STATUS_TIMEOUT, DaemonClient
 from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.remote.event_feed import EventFeed
 from seamarkd.remote.event_reader import EventReader
 from seamarkd.views.failures import dates_of, describe_event, published_at
 from seamarkd.views.text import printable
 
-ASK_TIMEOUT = 2.0
 NO_TIME = "---------- --:--:--.---"
 
 
@@ -85,14 +84,14 @@ def events(job: str | None, follow: bool, since: float | None, as_json: bool, co
 def _jobs(coordinator: DaemonClient, feed: EventFeed, job: str | None) -> dict[str, int | None]:
     """The jobs to show, each with its number of incidents; None if the coordinator does not answer."""
     try:
-        answer = coordinator.ask(StatusRequest, CoordinatorStatus, ASK_TIMEOUT)
+        answer = coordinator.ask(StatusRequest, CoordinatorStatus, STATUS_TIMEOUT)
     except UnreachableError:
         if job is None:
             raise
         return {job: None}
     # Replica groups can run without a coordinator, so only the lighthouse knows their jobs.
     known: dict[str, int | None] = dict.fromkeys(feed.jobs(), 0)
-    known.update((one.job, one.incidents) for one in answer.jobs)
+    known.update((status.job, status.incidents) for status in answer.jobs)
     if job is None:
         return known
     if job not in known:
@@ -106,24 +105,24 @@ def _stored(coordinator: DaemonClient, job: str, incidents: int | None, config: 
         if incidents is None:
             return history_of(Target(job), config)
         if incidents:
-            answer = coordinator.ask(lambda n: IncidentsRequest(n, job), Incidents, ASK_TIMEOUT)
+            answer = coordinator.ask(lambda n: IncidentsRequest(n, job), Incidents, STATUS_TIMEOUT)
             return History("", answer.incidents, [], 0.0, dates_of(answer))
     except (RefusedError, UnreachableError, StateError):
-        pass  # the lighthouse has the latest events
+        pass  # The latest events are shown anyway, because the lighthouse has them.
     return History("", [], [], 0.0)
 
 
 def past_events(job: str, stored: History, items: Sequence[Event | str]) -> list[tuple[float, FailureEvent]]:
     """The failures in a job's records that are not among these events, each with its Unix time (-1 if unknown)."""
-    known = {_identity(one.failure) for one in items if isinstance(one, FailureEvent)}
-    known |= {_identity(other) for one in items if isinstance(one, QuorumEvent) for other in one.consequences}
+    known = {_identity(item.failure) for item in items if isinstance(item, FailureEvent)}
+    known |= {_identity(other) for item in items if isinstance(item, QuorumEvent) for other in item.consequences}
     found: list[tuple[float, FailureEvent]] = []
     for incident in stored.incidents:
         began = min(failure.published_at for failure in incident.failures)
         at = stored.dates.get(incident.number, -1.0)
         found += [
             (at + failure.published_at - began if at >= 0 else at, FailureEvent(job, incident.group, 0, 0, failure))
-            for failure in sorted(incident.failures, key=lambda one: one.published_at)
+            for failure in sorted(incident.failures, key=lambda failure: failure.published_at)
             if _identity(failure) not in known
         ]
     return found

@@ -25,7 +25,7 @@ from seamarkd.agent.host.own_logs import identity_of
 from seamarkd.cli.log_tail import RemoteTail, Tail
 from seamarkd.cli.options import config_option
 from seamarkd.cli.show.history import Target, history_of
-from seamarkd.cli.show.remote_logs import OtherHosts
+from seamarkd.cli.show.remote_logs import RemoteLogs
 from seamarkd.common.detectors import is_planned
 from seamarkd.config.directories import job_directory
 from seamarkd.config.loading import load
@@ -79,15 +79,15 @@ def logs(
     homes = [settings.state_directory / "jobs", job_directory(job).parent]
     directory = find_log_directory(homes, job)
     is_standalone = directory is not None and find_log_directory(homes[:1], job) != directory
-    others = None if is_standalone else OtherHosts.of(settings, job)
-    with others or nullcontext():
-        printer = _Printer(others, lines, follow=follow)
-        files = _files(directory, others)
-        if directory is None and (others is None or others.refusal):
-            find(job, homes, others.refusal if others is not None else "")
+    remote = None if is_standalone else RemoteLogs.of(settings, job)
+    with remote or nullcontext():
+        printer = _Printer(remote, lines, follow=follow)
+        files = _files(directory, remote)
+        if directory is None and (remote is None or remote.refusal):
+            find(job, homes, remote.refusal if remote is not None else "")
         selection = Selection(rank, generation)
         if not any(map(selection.includes, files)) and not (follow and not files):
-            where = "in this suite" if others is not None and not others.refusal else "on this host"
+            where = "in this suite" if remote is not None and not remote.refusal else "on this host"
             raise click.UsageError(
                 no_match(job, selection, files, where) + (f"; its logs are in {directory}" if directory else "")
             )
@@ -106,15 +106,15 @@ def logs(
                 ask_at = time.monotonic() + FAILED_INTERVAL
             # A new job of the same name may have another directory.
             directory = find_log_directory(homes, job) or directory
-            printer.go_on(list(filter(selection.includes, _files(directory, others, again=True))))
+            printer.print_new(list(filter(selection.includes, _files(directory, remote, again=True))))
     return 0
 
 
-def _files(directory: Path | None, others: OtherHosts | None, *, again: bool = False) -> list[LogFile | RankLog]:
+def _files(directory: Path | None, remote: RemoteLogs | None, *, again: bool = False) -> list[LogFile | RankLog]:
     """The log files of this host, and those of other hosts; if ``again``, only those that may have grown."""
-    if others is None or (again and not others.due):
+    if remote is None or (again and not remote.due):
         return [*log_files(directory)] if directory is not None else []
-    found = others.again() if again else others.find()
+    found = remote.refresh() if again else remote.find()
     here = log_files(directory) if directory is not None else []
     # Hosts may share a log directory.
     known = {identity_of(file.path) for file in here} if found else set()
@@ -133,8 +133,8 @@ def _order(file: LogFile | RankLog) -> tuple[int, int, float]:
 class _Printer:
     """Prints logs, and remembers how far."""
 
-    def __init__(self, others: OtherHosts | None, lines: int | None, *, follow: bool) -> None:
-        self._others = others
+    def __init__(self, remote: RemoteLogs | None, lines: int | None, *, follow: bool) -> None:
+        self._remote = remote
         self._lines = lines
         self._follow = follow
         self._tails: dict[tuple[object, int, int], Tail | RemoteTail] = {}
@@ -151,22 +151,22 @@ class _Printer:
                 # Older files are complete.
                 self._tail(file).skipped = True
 
-    def go_on(self, files: list[LogFile | RankLog]) -> None:
+    def print_new(self, files: list[LogFile | RankLog]) -> None:
         """Prints what is new."""
         for file in files:
             try:
                 self._show(file, self._tail(file).read())
             except UnreachableError:
-                assert self._others is not None
-                self._others.wait()
+                assert self._remote is not None
+                self._remote.retry_later()
                 return
 
     def _tail(self, file: LogFile | RankLog) -> Tail | RemoteTail:
         if isinstance(file, LogFile):
             return self._tails.setdefault((file.path, file.rank, file.generation), Tail(file.path))
-        assert self._others is not None
+        assert self._remote is not None
         # Any of the nodes that share a directory may have listed the file.
-        fresh = self._others.tail(file)
+        fresh = self._remote.tail(file)
         tail = self._tails.setdefault((file.identity or file.node, file.rank, file.generation), fresh)
         if isinstance(tail, RemoteTail):
             tail.piece, tail.size = fresh.piece, fresh.size
@@ -215,8 +215,8 @@ def failed_ranks(job: str, config: Path | None) -> frozenset[int]:
 
 def ranks_at_fault(incidents: list[Incident]) -> frozenset[int]:
     """The ranks that failed themselves, without those that were stopped because of another failure."""
-    failures = [one for incident in incidents for one in incident.failures if not is_planned(one)]
-    members = {one.member for one in failures if one.cause.kind != "store"}
+    failures = [failure for incident in incidents for failure in incident.failures if not is_planned(failure)]
+    members = {failure.member for failure in failures if failure.cause.kind != "store"}
     numbers = {member.rpartition("/")[2] for member in members}
     return frozenset(int(number) for number in numbers if number.isdecimal())
 

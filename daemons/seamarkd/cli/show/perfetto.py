@@ -71,9 +71,9 @@ def trace(job: str, incidents: Iterable[Incident]) -> dict[str, Any]:
 
 
 def _end_before_next(events: Iterable[Event]) -> None:
-    """Perfetto takes slices of one track that overlap for calls within each other."""
+    """Shortens overlapping slices of a track, because Perfetto would draw them as nested calls."""
     last: dict[int, Event] = {}
-    for event in sorted((one for one in events if one["ph"] == "X"), key=lambda one: one["ts"]):
+    for event in sorted((event for event in events if event["ph"] == "X"), key=lambda event: event["ts"]):
         before = last.get(event["tid"])
         if before is not None:
             before["dur"] = min(before["dur"], round(event["ts"] - before["ts"], 3))

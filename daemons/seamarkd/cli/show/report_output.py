@@ -61,11 +61,11 @@ def as_tables(accounts: Accounts, by: By | None) -> Lines:
 
 def _faults(faults: list[FaultCost], amount: _Amount) -> Table:
     table = _table("when", "cause", "host", "job/rank", ">cost", ">steps")
-    for one in faults:
-        rank = f"{one.job}/{one.rank}" if one.rank >= 0 else one.job
-        cause = f"{one.cause} ({one.count} times)" if one.count > 1 else one.cause
-        steps = str(one.steps) if one.steps >= 0 else "?"
-        cells = (date_and_time(one.at), cause, one.host or UNKNOWN, rank, amount(one.rank_seconds), steps)
+    for fault in faults:
+        rank = f"{fault.job}/{fault.rank}" if fault.rank >= 0 else fault.job
+        cause = f"{fault.cause} ({fault.count} times)" if fault.count > 1 else fault.cause
+        steps = str(fault.steps) if fault.steps >= 0 else "?"
+        cells = (date_and_time(fault.at), cause, fault.host or UNKNOWN, rank, amount(fault.rank_seconds), steps)
         table.add_row(*map(printable, cells))
     return table
 
@@ -74,13 +74,13 @@ def _groups(groups: list[Group], everything: Group, by: By, amount: _Amount) -> 
     timed = by in ("job", "user")
     other = "most frequent host" if by == "cause" else "most frequent cause"
     table = _table(by, *([">time", ">productive"] if timed else []), ">faults", ">cost", ">steps", other)
-    for one in [*groups[:GROUPS_SHOWN], everything]:
-        if one is everything:
+    for group in [*groups[:GROUPS_SHOWN], everything]:
+        if group is everything:
             table.add_section()
-        most = (one.hosts if by == "cause" else one.causes).most_common(1)
-        times = [amount(one.time), f"{_percent(one.seconds['productive'], one.time)} %"] if timed else []
+        most = (group.hosts if by == "cause" else group.causes).most_common(1)
+        times = [amount(group.time), f"{_percent(group.seconds['productive'], group.time)} %"] if timed else []
         often = f"{most[0][0]} ({most[0][1]})" if most else ""
-        cells = (one.name, *times, str(one.faults), amount(one.rank_seconds), _steps(one), often)
+        cells = (group.name, *times, str(group.faults), amount(group.rank_seconds), _steps(group), often)
         table.add_row(*map(printable, cells))
     if len(groups) > GROUPS_SHOWN:
         table.caption = f"and {len(groups) - GROUPS_SHOWN} more: --csv and --json have all"
@@ -109,7 +109,7 @@ def as_json(accounts: Accounts, by: By | None) -> str:
     records = {
         "since": accounts.since,
         "total": _data(total(accounts)),
-        "groups": [_data(one) for one in grouped(accounts, by)] if by is not None else [],
+        "groups": [_data(group) for group in grouped(accounts, by)] if by is not None else [],
         "times": with_all_fields(accounts.times),
         "faults": with_all_fields(accounts.faults),
     }
@@ -134,11 +134,13 @@ def as_csv(accounts: Accounts, by: By | None) -> str:
     rows: list[Sequence[object]]
     if by is None:
         rows = [("time", "cause", "host", "job", "rank", "user", "rank_seconds", "steps", "count", "text")]
-        for one in sorted(accounts.faults, key=lambda one: one.at):
-            when = datetime.fromtimestamp(one.at).astimezone().isoformat(" ", "seconds")
-            rank, steps = (value if value >= 0 else "" for value in (one.rank, one.steps))
-            cost = round(one.rank_seconds, 3)
-            rows.append((when, one.cause, one.host, one.job, rank, one.user, cost, steps, one.count, one.text))
+        for fault in sorted(accounts.faults, key=lambda fault: fault.at):
+            when = datetime.fromtimestamp(fault.at).astimezone().isoformat(" ", "seconds")
+            rank, steps = (value if value >= 0 else "" for value in (fault.rank, fault.steps))
+            cost = round(fault.rank_seconds, 3)
+            rows.append(
+                (when, fault.cause, fault.host, fault.job, rank, fault.user, cost, steps, fault.count, fault.text)
+            )
     else:
         timed = CLASSES if by in ("job", "user") else ()
         rows = [(by, "faults", "rank_seconds", "steps", *timed)]

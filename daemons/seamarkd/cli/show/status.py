@@ -76,7 +76,7 @@ def status(as_json: bool, watch: bool, verbose: bool, config: Path | None) -> in
     if as_json:
         click.echo(json.dumps(as_data(coordinator, lighthouse, report), indent=2))
     else:
-        # Importing it takes a seventh of the time of this command, and --json does without.
+        # Importing rich takes a seventh of the time of this command, and --json does not need it.
         from rich.console import Console
 
         from seamarkd.cli.show.status_tables import draw
@@ -125,7 +125,7 @@ def make_report(settings: Settings, coordinator: CoordinatorStatus | str, lighth
             for path in standalone_directory().glob(f"*/{ADDRESS_FILE}")
         }
         jobs = {job: ask_both(at, lighthouse_address_of(at), None) for job, at in sorted(addresses.items()) if at}
-        orphaned = {job for one in without_agents(settings.run_directory) for job in one.jobs}
+        orphaned = {job for orphans in without_agents(settings.run_directory) for job in orphans.jobs}
         address = settings.lighthouse.address
         why = no_permission(address)
         return without_suite(
@@ -156,7 +156,7 @@ def as_data(coordinator: CoordinatorStatus | str, lighthouse: LighthouseStatus |
         "coordinator": None if isinstance(coordinator, str) else with_all_fields(coordinator),
         "lighthouse": None if isinstance(lighthouse, str) else with_all_fields(lighthouse),
         "standalone": {
-            job: as_data(one.coordinator, one.lighthouse, one.report) for job, one in report.standalone.items()
+            job: as_data(part.coordinator, part.lighthouse, part.report) for job, part in report.standalone.items()
         },
     }
 
@@ -193,15 +193,15 @@ def _watch_terminal(settings: Settings, console: Console, *, verbose: bool) -> N
     from rich.live import Live
 
     from seamarkd.cli.show.status_tables import draw, draw_live
-    from seamarkd.cli.show.watch import PushedNews
+    from seamarkd.cli.show.watch import Watcher
 
-    with PushedNews(settings) as news, Live(console=console, auto_refresh=False, vertical_overflow="crop") as live:
+    with Watcher(settings) as watcher, Live(console=console, auto_refresh=False, vertical_overflow="crop") as live:
         while True:
             coordinator, lighthouse = ask(settings)
             if isinstance(coordinator, CoordinatorStatus) and isinstance(lighthouse, LighthouseStatus):
-                news.follow(job.job for job in coordinator.jobs if job.state not in ENDED)
+                watcher.follow(job.job for job in coordinator.jobs if job.state not in ENDED)
             report = make_report(settings, coordinator, lighthouse)
             clock = time.strftime("%Y-%m-%d %H:%M:%S")
-            view = draw_live(report, news.faults, clock=clock, height=console.height)
+            view = draw_live(report, watcher.faults, clock=clock, height=console.height)
             live.update(draw(report, verbose=True) if verbose else view, refresh=True)
-            news.wait(REDRAW_INTERVAL)
+            watcher.wait(REDRAW_INTERVAL)

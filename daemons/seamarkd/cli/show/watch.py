@@ -18,16 +18,16 @@ from seamarkd.remote.event_feed import EventFeed
 from seamarkd.remote.event_reader import EventReader
 from seamarkd.views.failures import describe_event
 
-FAULTS = 50
-FOLLOWED = 50
-"""Jobs whose changes are pushed. Those of others are seen with the next regular look."""
+FAULTS_KEPT = 50
+JOBS_FOLLOWED = 50
+"""Jobs whose changes are pushed. Changes of other jobs appear with the next regular request for the status."""
 FOLLOW_AGAIN = 5.0
-"""Seconds; the coordinator pushes for ten."""
-SHORTEST = 0.1
-"""Seconds between two looks, however much is pushed."""
+"""Seconds until a subscription to a job is renewed. The coordinator ends it after ten."""
+MIN_INTERVAL = 0.1
+"""Seconds between two requests for the status, however much is pushed."""
 
 
-class PushedNews:
+class Watcher:
     """Waits for changes, and keeps the latest faults."""
 
     def __init__(self, settings: Settings) -> None:
@@ -49,8 +49,8 @@ class PushedNews:
         self._coordinator.__exit__()
 
     def follow(self, jobs: Iterable[str]) -> None:
-        """These jobs run. Both daemons answer."""
-        jobs = list(jobs)[-FOLLOWED:]
+        """Subscribes to these running jobs, and reads the earlier faults of new ones. Both daemons must answer."""
+        jobs = list(jobs)[-JOBS_FOLLOWED:]
         new = [job for job in jobs if job not in self._known]
         try:
             if self._offset is None:
@@ -71,9 +71,9 @@ class PushedNews:
         while (left := began + seconds - time.monotonic()) > 0:
             changed = self._has_changed(self._coordinator.receive(left, self._feed.socket))
             while (message := self._feed.receive(0.0)) is not None:
-                changed = self._heard(message) or changed
+                changed = self._on_event(message) or changed
             if changed:
-                time.sleep(max(0.0, began + SHORTEST - time.monotonic()))
+                time.sleep(max(0.0, began + MIN_INTERVAL - time.monotonic()))
                 return
 
     def _has_changed(self, message: object) -> bool:
@@ -84,7 +84,7 @@ class PushedNews:
         before, self._states[message.job] = self._states.get(message.job), state
         return before not in (None, state)
 
-    def _heard(self, message: object) -> bool:
+    def _on_event(self, message: object) -> bool:
         if isinstance(message, EventBeat):
             return self._take(self._reader.beat(message, None))
         return isinstance(message, Event) and self._take(self._reader.event(message))
@@ -94,6 +94,6 @@ class PushedNews:
             if isinstance(item, FailureEvent) and not is_planned(item.failure):
                 at = item.failure.published_at + self._offset if self._offset is not None else -1.0
                 self.faults.append(Fault(at, f"{item.job}: {describe_event(item)}"))
-        self.faults.sort(key=lambda one: -one.at)
-        del self.faults[FAULTS:]
+        self.faults.sort(key=lambda fault: -fault.at)
+        del self.faults[FAULTS_KEPT:]
         return bool(items)

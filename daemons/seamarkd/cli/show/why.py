@@ -101,7 +101,7 @@ def why(
         records = {"incidents": history.incidents, "decisions": history.decisions}
         click.echo(printable_json(msgspec.json.format(msgspec.json.encode(with_all_fields(records))).decode()))
         return 0
-    # Importing it takes a seventh of the time of this command, and --json does without.
+    # Importing rich takes a seventh of the time of this command, and --json does not need it.
     from rich.console import Console
 
     from seamarkd.cli.show.why_output import show_decisions, show_incidents

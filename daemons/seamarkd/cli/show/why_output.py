@@ -34,12 +34,16 @@ def show_decisions(console: Console, target: Target, decisions: list[ShardDecisi
     table = Table(box=None, padding=(0, 1, 0, 2))
     for name in ("when", "shard", "failed on", "decision and reason"):
         table.add_column(name, no_wrap=name in ("when", "shard"), overflow="fold")
-    for one in shown:
-        batch = f" batch {one.batch}" if one.batch >= 0 else ""
-        where = f"{one.dataset}/{one.shard}{batch}"
-        rank = f"rank {one.member.rpartition('/')[2]} on {one.node}"
-        when = date_and_time(one.unix, seconds=True) if one.unix >= 0 else f"{max(0.0, now - one.at):.1f} s ago"
-        cells = (when, where, rank, one.reason)
+    for decision in shown:
+        batch = f" batch {decision.batch}" if decision.batch >= 0 else ""
+        where = f"{decision.dataset}/{decision.shard}{batch}"
+        rank = f"rank {decision.member.rpartition('/')[2]} on {decision.node}"
+        when = (
+            date_and_time(decision.unix, seconds=True)
+            if decision.unix >= 0
+            else f"{max(0.0, now - decision.at):.1f} s ago"
+        )
+        cells = (when, where, rank, decision.reason)
         table.add_row(*(Text(printable(cell)) for cell in cells))
     console.print(table)
 
@@ -84,7 +88,7 @@ def _show_incident(console: Console, incident: Incident, *, every_rank: bool) ->
 
 
 def _explain_hang(console: Console, failure: Failure) -> None:
-    """Prints which ranks a job that hangs waits for, and where each rank is."""
+    """Prints which ranks a hanging job waits for, and where each rank is."""
     if failure.cause.kind in ("hang", "stuck"):
         for line in failure.cause.text.splitlines()[1:]:
             console.print(styled(f"   {line}"))

@@ -22,31 +22,6 @@ from seamarkd.exit_codes import CONFIGURATION
 from seamarkd.remote.errors import CommandError
 
 
-def save(path: Path, values: Mapping[str, object]) -> str:
-    """Writes the values, by key, into this host's settings file; returns a sentence for the user.
-
-    Values with the address of a head are complete. Others are added to those in the file.
-    """
-    there = file_values(path) if path.exists() else {}
-    if "coordinator.address" not in values:
-        both = {**there, **values}
-        values = {key: both[key] for key in KEYS if key in both}
-    try:
-        written = write(path, as_toml(values))
-    except OSError as error:
-        # The daemons can run without the file.
-        return f"the settings are not saved, because {path} can't be written: {error.strerror}"
-    return f"settings: {path}" if written else advice(path, values, there)
-
-
-def advice(path: Path, values: Mapping[str, object], there: Mapping[str, object]) -> str:
-    """What to write into a file that stays as it is; ``there`` are its present values."""
-    missing = {key: value for key, value in values.items() if there.get(key) != value}
-    if not missing:
-        return f"settings: {path}"
-    return f"{path} {FOREIGN}. Write this into it:\n{as_toml(missing)}"
-
-
 @contextmanager
 def installed(values: Mapping[str, object] | None, boot: bool | None) -> Iterator[BootService | None]:
     """Saves the settings and installs the unit; yields the service that starts the daemons at boot, if there is one.
@@ -105,6 +80,31 @@ def forget(*, stop: bool) -> None:
         click.echo(f"{settings} {FOREIGN}")
     for note in _remove(BootService(Path(os.environ["HOME"])), settings, stop=stop):
         click.echo(note)
+
+
+def save(path: Path, values: Mapping[str, object]) -> str:
+    """Writes the values, by key, into this host's settings file; returns a sentence for the user.
+
+    Values that include the address of a head replace the file's content. Others are added to it.
+    """
+    there = file_values(path) if path.exists() else {}
+    if "coordinator.address" not in values:
+        both = {**there, **values}
+        values = {key: both[key] for key in KEYS if key in both}
+    try:
+        written = write(path, as_toml(values))
+    except OSError as error:
+        # The daemons can run without the file.
+        return f"the settings are not saved, because {path} can't be written: {error.strerror}"
+    return f"settings: {path}" if written else advice(path, values, there)
+
+
+def advice(path: Path, values: Mapping[str, object], there: Mapping[str, object]) -> str:
+    """What to write into a file that stays as it is; ``there`` are its present values."""
+    missing = {key: value for key, value in values.items() if there.get(key) != value}
+    if not missing:
+        return f"settings: {path}"
+    return f"{path} {FOREIGN}. Write this into it:\n{as_toml(missing)}"
 
 
 def _remove(service: BootService, settings: Path, *, stop: bool) -> list[str]:

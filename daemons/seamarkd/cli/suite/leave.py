@@ -17,7 +17,7 @@ from seamarkd.remote.addresses import accepts_connections
 from seamarkd.remote.errors import CommandError
 
 HEAD_TIMEOUT = 8.0
-"""Seconds to wait until the former head has ended. It must not miss this node: it would restart the node's jobs."""
+"""Seconds to wait until the former head has ended. If it saw this node go, it would restart the node's jobs."""
 END_TIMEOUT = 20.0
 
 
@@ -69,13 +69,16 @@ def _end_daemons(supervisor: Supervisor) -> None:
     """Raises CommandError if a daemon does not end."""
     supervisord = psutil.Process(supervisor.pid())
     daemons = supervisord.children()
-    # Without supervisord the daemons end as for a restart. If it ended them, the workers would end, too.
+    # When supervisord dies, the daemons exit as for a restart and the workers go on. An orderly shutdown would end
+    # the workers, too.
     supervisord.kill()
     deadline = time.monotonic() + END_TIMEOUT
-    while (left := [one for one in (supervisord, *daemons) if _runs(one)]) and time.monotonic() < deadline:
+    while (left := [process for process in (supervisord, *daemons) if _runs(process)]) and time.monotonic() < deadline:
         time.sleep(POLL)
     if left:
-        raise CommandError(f"daemons do not end: {', '.join(f'{one.name()}, pid {one.pid}' for one in left)}")
+        raise CommandError(
+            f"daemons do not end: {', '.join(f'{process.name()}, pid {process.pid}' for process in left)}"
+        )
 
 
 def _runs(process: psutil.Process) -> bool:

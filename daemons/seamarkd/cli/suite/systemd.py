@@ -59,7 +59,7 @@ class BootService:
             self._systemctl("enable", UNIT)
         except (OSError, CommandError) as error:
             if not was_installed:
-                remove(self.unit)  # otherwise it may be another host's with the same home directory
+                remove(self.unit)  # An older unit stays: another host with this home directory may need it.
             return [f"this host will not rejoin the suite after a reboot: {error}"]
         if self._runs_without_login():
             return [f"starts at boot: {self.unit}"]
@@ -112,21 +112,13 @@ class BootService:
             raise CommandError(f"systemctl {' '.join([*self._scope, *arguments])} failed: {done.stderr.strip()}")
 
     def _run(self, *command: str) -> subprocess.CompletedProcess[str]:
-        # Without it, systemctl does not find the manager of a user.
+        # systemctl finds the service manager of a user only by this variable.
         session = {} if self.is_system else {"XDG_RUNTIME_DIR": f"/run/user/{os.geteuid()}"}
         environment = os.environ | session
         try:
             return subprocess.run(command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True)
         except FileNotFoundError as error:
             return subprocess.CompletedProcess(command, 127, "", str(error))
-
-
-def _systemd_runs() -> bool:
-    return RUNS.is_dir() and shutil.which("systemctl") is not None
-
-
-def _user_name() -> str:
-    return pwd.getpwuid(os.geteuid()).pw_name
 
 
 VARIABLES = (
@@ -139,7 +131,7 @@ VARIABLES = (
     *AMD_VARIABLES,
     ORDER_VARIABLE,
 )
-"""By these the daemons find their directories, programs and GPUs. systemd does not know those of a login."""
+"""The unit gets these from the login, because the daemons find their directories, programs and GPUs by them."""
 
 
 def unit_text(template: str, command: Path, settings: Path, environ: Mapping[str, str], *, system: bool) -> str:
@@ -165,10 +157,18 @@ def unit_text(template: str, command: Path, settings: Path, environ: Mapping[str
 
 
 def quoted(text: str) -> str:
-    """A word as systemd.syntax(7) has it."""
+    """The text as one word of a unit file, quoted according to systemd.syntax(7)."""
     escaped = _percent(text).replace("\\", "\\\\").replace('"', '\\"')
     return f'"{escaped}"' if re.search(r"[^\w@%+=:,./-]", escaped) else escaped
 
 
 def _percent(text: str) -> str:
     return text.replace("%", "%%")
+
+
+def _systemd_runs() -> bool:
+    return RUNS.is_dir() and shutil.which("systemctl") is not None
+
+
+def _user_name() -> str:
+    return pwd.getpwuid(os.geteuid()).pw_name

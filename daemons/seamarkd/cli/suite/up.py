@@ -214,7 +214,8 @@ def _start(
 def _wait_for_head(settings: Settings, roles: tuple[str, ...], began: float) -> None:
     """Waits until this head leads, or the leader knows it as a standby: from then on the other one may stop.
 
-    Its last sign must be later than ``began``, when its daemons were started: the one before was of their predecessors.
+    Its last heartbeat must be later than ``began``, when its daemons were started. An earlier one is from the daemons
+    that ran here before.
     """
     try:
         key = settings.key("operator")
@@ -225,10 +226,10 @@ def _wait_for_head(settings: Settings, roles: tuple[str, ...], began: float) -> 
     deadline = time.monotonic() + HEAD_TIMEOUT
     while True:
         status = ask_one(settings.coordinator.address, CoordinatorStatus, key=key)
-        heads = [] if isinstance(status, str) else [one for one in status.heads if one.address in own]
+        heads = [] if isinstance(status, str) else [head for head in status.heads if head.address in own]
         since = time.monotonic() - began
-        if sum(one.leads or (one.waits and one.seen < since) for one in heads) == len(own):
-            click.echo(f"this head {'leads' if any(one.leads for one in heads) else 'is a standby'}")
+        if sum(head.leads or (head.waits and head.seen < since) for head in heads) == len(own):
+            click.echo(f"this head {'leads' if any(head.leads for head in heads) else 'is a standby'}")
             return
         if time.monotonic() > deadline:
             reasons = [check.text for check in database(settings) if check.level == "problem"]

@@ -26,7 +26,7 @@ from seamarkd.exit_codes import CONFIGURATION, FAILED, SUCCEEDED, TERMINATED
 from seamarkd.remote.errors import CommandError
 from seamarkd.views.text import printable
 
-REPLACED = ("script", "arguments", "checkpoint_dir", "books")
+REPLACED = ("script", "arguments", "checkpoint_dir", "copies")
 """Parameters of ``seamark run`` that are not passed on. Others are overridden by the options of each run."""
 PATHS: dict[str, Any] = {"multiple": True, "metavar": "PATH", "type": click.Path(exists=True)}
 
@@ -50,7 +50,7 @@ class WithOptionsOfRun(click.Command):
                 if param.is_flag:
                     words.append(name if value else param.secondary_opts[0])
                 else:
-                    words += [f"{name}={one}" for one in (value if param.multiple else [value])]
+                    words += [f"{name}={item}" for item in (value if param.multiple else [value])]
         return super().parse_args(ctx, args)
 
 
@@ -88,7 +88,7 @@ def verify(
     without_landlock: bool,
     script: str | None,
     arguments: tuple[str, ...],
-    **of_run: Any,
+    **run_options: Any,
 ) -> int:
     """Tests whether SCRIPT really survives a fault.
 
@@ -115,7 +115,7 @@ def verify(
     """
     if script is None:
         raise click.UsageError("which SCRIPT? seamark verify --help has examples")
-    _check_options(script, of_run)
+    _check_options(script, run_options)
     if not without_landlock and not has_landlock():
         raise CommandError(
             "this kernel can't keep compiled code from writing to your files (Landlock, Linux 5.19). With "
@@ -124,13 +124,13 @@ def verify(
         )
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(TERMINATED))
     home, cwd = Path(tempfile.mkdtemp(prefix="seamark-verify-")).resolve(), Path.cwd()
-    copied = None if of_run["module"] else Path(os.path.abspath(script))
+    copied = None if run_options["module"] else Path(os.path.abspath(script))
     scratch = Scratch(home / "files", cwd, _absolute(outputs), _absolute(inputs + writable), copied)
     options: list[str] = click.get_current_context().meta[__name__]
-    if of_run["checkpoint_dir"] or os.environ.get(CHECKPOINT_DIR):
+    if run_options["checkpoint_dir"] or os.environ.get(CHECKPOINT_DIR):
         options.append(f"--checkpoint-dir={scratch.root}/checkpoint-dir")
     real_inputs = [os.path.realpath(path) for path in inputs]
-    plan = Plan(steps, of_run["module"], str(scratch.root), str(scratch.inside(cwd)), list(writable), real_inputs)
+    plan = Plan(steps, run_options["module"], str(scratch.root), str(scratch.inside(cwd)), list(writable), real_inputs)
     runs = Runs(
         home, scratch, plan, options, [str(scratch.inside(copied) if copied else script), *arguments], step_timeout
     )
@@ -141,23 +141,23 @@ def verify(
                 code = _verify(runs, scratch)
             except FoundOutputs as found:
                 scratch.outputs |= found.paths
-                _say(f"the script uses {_names(found.paths)} for its outputs: each run begins without what is there")
+                _print(f"the script uses {_names(found.paths)} for its outputs: each run begins without what is there")
     finally:
         runs.remove_files(home / "caches", *([] if code else [home]))
     if code:
-        _say(f"The logs of the runs are in {home}")
+        _print(f"The logs of the runs are in {home}")
     return code
 
 
-def _check_options(script: str, of_run: dict[str, Any]) -> None:
-    if not of_run["module"] and not Path(script).is_file() and not given_options().no_python:
+def _check_options(script: str, run_options: dict[str, Any]) -> None:
+    if not run_options["module"] and not Path(script).is_file() and not given_options().no_python:
         raise click.UsageError(f"{script}: no such script (current directory: {Path.cwd()}); use -m for a module")
     refused = {
-        "--attach: verify starts jobs of its own": of_run["attach"],
-        "--nnodes: verify runs on this host alone": of_run["nnodes"][0] > 1,
+        "--attach: verify starts jobs of its own": run_options["attach"],
+        "--nnodes: verify runs on this host alone": run_options["nnodes"][0] > 1,
         "--no-python: verify has to run the script in Python": given_options().no_python,
-        "--independent: verify compares ranks that train together": of_run["independent"],
-        "--restart-policy min-healthy: fewer ranks compute another result": of_run["policy"] == "min-healthy",
+        "--independent: verify compares ranks that train together": run_options["independent"],
+        "--restart-policy min-healthy: fewer ranks compute another result": run_options["policy"] == "min-healthy",
     }
     for why, is_given in refused.items():
         if is_given:
@@ -176,7 +176,7 @@ def _verify(runs: Runs, scratch: Scratch) -> int:
             else "The ranks themselves have to train, with a torch.optim.Optimizer. If the script has found a finished "
             "training, name its files with --output PATH."
         )
-        _say(*runs.notes, f"NOT SHOWN: the script has ended after {steps} optimizer steps.", cure)
+        _print(*runs.notes, f"NOT SHOWN: the script has ended after {steps} optimizer steps.", cure)
         return FAILED
     kills = plan_kills(steps, reference.world_size)
     killed = runs.run("killed", "run with kills", kills, "undisturbed")
@@ -187,16 +187,16 @@ def _verify(runs: Runs, scratch: Scratch) -> int:
         if runs.failure:
             return _without_result(runs, scratch)
         verdict = judge(reference, killed, kills, failure, tolerance_of(reference, second))
-    _say(*runs.notes, *kill_lines(killed, verdict), *verdict.lines)
+    _print(*runs.notes, *kill_lines(killed, verdict), *verdict.lines)
     return SUCCEEDED if verdict.is_equal else FAILED
 
 
 def _without_result(runs: Runs, scratch: Scratch) -> int:
-    _say(*runs.notes, "FAILED without any kill:", *runs.failure)
+    _print(*runs.notes, "FAILED without any kill:", *runs.failure)
     if scratch.outputs and runs.code == FAILED:
-        _say(f"If the script reads from {_names(scratch.outputs)}, name these files with --input PATH.")
+        _print(f"If the script reads from {_names(scratch.outputs)}, name these files with --input PATH.")
     if any("Permission denied" in line for line in runs.failure):
-        _say("The script can't write to your files. Name its outputs with --output PATH, or a cache with --writable.")
+        _print("The script can't write to your files. Name its outputs with --output PATH, or a cache with --writable.")
     return runs.code
 
 
@@ -208,6 +208,6 @@ def _names(paths: set[Path]) -> str:
     return listed(sorted(map(os.path.relpath, paths)), NAMES_SHOWN)
 
 
-def _say(*lines: str) -> None:
+def _print(*lines: str) -> None:
     for line in lines:
         click.echo(printable(line))

@@ -58,14 +58,20 @@ class Runs:
         home: their directory.
         options: of ``seamark run``.
         command: the script and its arguments.
-        patience: seconds that a run may take for one step.
+        step_timeout: seconds that a run may take for one step.
     """
 
     def __init__(
-        self, home: Path, scratch: Scratch, plan: Plan, options: Sequence[str], command: Sequence[str], patience: float
+        self,
+        home: Path,
+        scratch: Scratch,
+        plan: Plan,
+        options: Sequence[str],
+        command: Sequence[str],
+        step_timeout: float,
     ) -> None:
         self._home, self._scratch, self._options, self._command = home, scratch, options, command
-        self._patience = patience
+        self._step_timeout = step_timeout
         self.notes: dict[str, None] = {}
         """The notes of all jobs, in order."""
         self.failure: list[str] = []
@@ -87,7 +93,7 @@ class Runs:
         """One run. ``reference`` is the name of an earlier one.
 
         Raises:
-            FoundOutputs: see there.
+            FoundOutputs: the script writes where the user has files.
             CommandError: the script can't be kept from the user's files.
         """
         files = RunFiles(self._home / name)
@@ -123,12 +129,12 @@ class Runs:
         self.notes |= dict.fromkeys(line for line in lines if line.startswith("note: "))
         self.failure, self.code = [], FAILED
         if not in_time:
-            self.failure = [f"no optimizer has made a step for {self._patience:g} s (--step-timeout)", *_log(files)]
+            self.failure = [f"no optimizer has made a step for {self._step_timeout:g} s (--step-timeout)", *_log(files)]
         elif trace.stop and trace.stop.why == "fault":
             self.failure = ["the script has had a fault of its own, and was restarted", *_log(files)]
         elif job.returncode and (trace.stop is None or trace.stop.why == "end"):
             begin = next((at for at, line in enumerate(lines) if line.startswith(f"job {name} ")), 0)
-            # The user has not set this limit, and ``seamark why`` does not know these jobs.
+            # Two hints would mislead: the user has not set --max-restarts, and ``seamark why`` does not know this job.
             ending = (line.replace(", and --max-restarts 0 allows no restart", "") for line in lines[begin:])
             self.failure = [line for line in ending if not line.startswith("what failed")]
             self.failure = self.failure or [f"seamark run has ended with {job.returncode}"]
@@ -145,7 +151,7 @@ class Runs:
                 now = time.monotonic()
                 if (newest := files.get("progress", int) or 0) != step:
                     step, step_at = newest, now
-                if now - step_at > self._patience:
+                if now - step_at > self._step_timeout:
                     return False
                 line = f"{title}: {f'{step} steps' if step else 'starting'}, {now - began:.0f} s"
                 if line != shown and (is_terminal or now - shown_at >= PRINT_INTERVAL):

@@ -43,12 +43,13 @@ class Scratch:
             self.inside(directory).mkdir(parents=True, exist_ok=True)
         if self._script:
             shutil.copy(self._script, self.inside(self._script), follow_symlinks=False)
-        for path in (*(one for directory in self._opened() for one in _entries(directory)), *self._inputs):
+        for path in (*(entry for directory in self._opened() for entry in _entries(directory)), *self._inputs):
             is_hidden = is_within(path, self.outputs) and not is_within(path, self._inputs)
             if not is_hidden and os.path.lexists(path) and not os.path.lexists(self.inside(path)):
                 self.inside(path).symlink_to(path)
 
     def _opened(self) -> set[Path]:
+        """The directories that are real ones in the scratch directory, not links."""
         ways = {parent for path in (*self.outputs, *self._inputs) for parent in path.parents}
         return {*ways, self.cwd, *self.cwd.parents, *filter(Path.is_dir, self.outputs)}
 
@@ -62,9 +63,9 @@ class Scratch:
         if not is_within(written, [self.root, self.cwd]):
             return set()
         path = Path(written.removeprefix(str(self.root)))
-        directory = next(one for one in (path, *path.parents) if one.is_dir())
+        directory = next(parent for parent in (path, *path.parents) if parent.is_dir())
         found = _alike(path) if directory in self._opened() else {directory}
-        return {one for one in found - self.outputs if not is_within(one, self._inputs)}
+        return {entry for entry in found - self.outputs if not is_within(entry, self._inputs)}
 
     def overlooked(self) -> set[Path]:
         """Files of the user that are named as those which the last run has written beside them."""
@@ -75,13 +76,14 @@ class Scratch:
             for path in _entries(self.inside(directory))
             if not path.is_symlink() and directory / path.name not in {*opened, self._script}
         )
-        found = {one for path in made for one in _alike(path)}
-        return {one for one in found - opened if not is_within(one, self.outputs | self._inputs)}
+        found = {entry for path in made for entry in _alike(path)}
+        return {entry for entry in found - opened if not is_within(entry, self.outputs | self._inputs)}
 
 
 def _alike(path: Path) -> set[Path]:
+    """The entries beside a path whose names differ from its name only in numbers."""
     pattern = re.sub(r"\d+", "0", path.name)
-    return {one for one in _entries(path.parent) if re.sub(r"\d+", "0", one.name) == pattern}
+    return {entry for entry in _entries(path.parent) if re.sub(r"\d+", "0", entry.name) == pattern}
 
 
 def _entries(directory: Path) -> list[Path]:

@@ -35,7 +35,7 @@ def values(text: str, key: str) -> list[str]:
 
 
 @pytest.mark.parametrize(("system", "target"), [(True, "multi-user.target"), (False, "default.target")])
-def test_it_starts_the_daemons_as_a_login_would(system: bool, target: str) -> None:
+def test_the_unit_starts_the_daemons_with_the_variables_of_a_login(system: bool, target: str) -> None:
     text = unit(system=system)
     assert "@" not in "".join(line for line in text.splitlines() if not line.startswith("#"))
     assert values(text, "ExecStart") == [f"{COMMAND} up"]
@@ -49,11 +49,11 @@ def test_it_starts_the_daemons_as_a_login_would(system: bool, target: str) -> No
     assert "/home/me/.config/seamark/hosts/%H.toml" in values(text, "ConditionPathExists")
 
 
-def test_a_run_directory_of_the_user_s_own_is_kept() -> None:
+def test_the_unit_keeps_a_run_directory_that_the_user_has_chosen() -> None:
     assert "XDG_RUNTIME_DIR=/scratch/run" in values(unit(system=True, XDG_RUNTIME_DIR="/scratch/run"), "Environment")
 
 
-def test_ranks_have_their_time_to_save() -> None:
+def test_the_stop_timeout_of_the_unit_leaves_ranks_time_to_save() -> None:
     (seconds,) = values(TEMPLATE.read_text(), "TimeoutStopSec")
     assert int(seconds) > DOWN_TIMEOUT > PREEMPTION_GRACE
 
@@ -62,13 +62,13 @@ def test_ranks_have_their_time_to_save() -> None:
     ("text", "word"),
     [("/a/b-1.2", "/a/b-1.2"), ("a b", '"a b"'), ("100%", "100%%"), ('a"b\\c', '"a\\"b\\\\c"')],
 )
-def test_words_as_systemd_reads_them(text: str, word: str) -> None:
+def test_values_are_quoted_in_the_syntax_of_systemd(text: str, word: str) -> None:
     assert quoted(text) == word
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
 @pytest.mark.parametrize("system", [True, False], ids=["system", "user"])
-def test_systemd_accepts_it(tmp_path: Path, system: bool) -> None:
+def test_systemd_accepts_the_unit(tmp_path: Path, system: bool) -> None:
     path = tmp_path / "seamark.service"
     path.write_text(unit(system=system))
     command = ["systemd-analyze", *([] if system else ["--user"]), "verify", "--man=no", str(path)]

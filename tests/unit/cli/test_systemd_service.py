@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from seamarkd.cli.suite import systemd as boot_service
+from seamarkd.cli.suite import systemd
 from seamarkd.cli.suite.systemd import BootService
 from seamarkd.cli.suite.written_files import FOREIGN
 from seamarkd.remote.errors import CommandError
@@ -27,9 +27,9 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("PATH", f"{tmp_path}/bin:/usr/bin:/bin")
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
-    monkeypatch.setattr(boot_service, "_user_name", lambda: "me")
-    monkeypatch.setattr(boot_service, "RUNS", tmp_path)
-    monkeypatch.setattr(boot_service, "LINGER", tmp_path / "linger")
+    monkeypatch.setattr(systemd, "_user_name", lambda: "me")
+    monkeypatch.setattr(systemd, "RUNS", tmp_path)
+    monkeypatch.setattr(systemd, "LINGER", tmp_path / "linger")
     return tmp_path
 
 
@@ -63,13 +63,13 @@ def test_a_user_s_service_starts_at_boot_if_it_may_run_without_a_login(home: Pat
 
 
 def test_a_host_without_systemd_is_told_once(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(boot_service, "RUNS", home / "absent")
+    monkeypatch.setattr(systemd, "RUNS", home / "absent")
     assert install(home) == ["this host has no systemd, so it will not rejoin the suite after a reboot"]
     assert not BootService(home).start()
     assert calls(home) == []
 
 
-def test_the_unit_of_somebody_else_stays(home: Path) -> None:
+def test_a_unit_that_seamark_did_not_write_is_left_alone(home: Path) -> None:
     unit = BootService(home).unit
     unit.parent.mkdir(parents=True)
     unit.write_text("[Service]\nExecStart=/opt/seamark up\n")
@@ -82,7 +82,7 @@ def test_the_unit_of_somebody_else_stays(home: Path) -> None:
     assert calls(home)
 
 
-def test_a_systemd_that_refuses(home: Path) -> None:
+def test_a_refusal_of_systemd_is_reported(home: Path) -> None:
     (home / "linger").mkdir()
     (home / "linger/me").touch()
     install(home)
