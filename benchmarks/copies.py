@@ -1,7 +1,7 @@
-"""What a copy of a job's books costs (``seamark run --books``): how much is done since the last one goes with its host.
+"""What a copy of a job's records costs (``seamark run --books``). Work since the last copy is lost with its host.
 
-The coordinator's database, with so many shards DONE, gives a copy, which is then written to the storage: here a
-directory of the same disk.
+A job with so many finished shards is extracted from the coordinator's database, and written to the storage, which here
+is a directory on the same disk.
 
 \b
 Examples:
@@ -53,17 +53,17 @@ def measured(shards: int, copies: int) -> dict[str, Any]:
     """The seconds that each copy took, on the database's thread and in all."""
     spec = JobSpec("job", ["t.py"], False, "python", "/", {}, 1, 1, 1, "replace", 2, "", "/tmp")
     record = JobRecord(spec, "RUNNING", 0, 0, 0, 0, "", [], StoreAddress(), "", 0, [], "submission")
-    with work_directory() as home, Database(home / "coordinator.db") as manifest:
+    with work_directory() as home, Database(home / "coordinator.db") as database:
         record = replace(record, books=str(home))
         rows = {
             (7, shard): ShardRow(shard, ShardState.DONE, shard + 1, "", "job/0", "n0", "", b"")
             for shard in range(shards)
         }
-        manifest.commit([Persist(record, ())], [ShardChanges("job", {7: Dataset("d", shards, 1)}, rows, {}, {})])
+        database.commit([Persist(record, ())], [ShardChanges("job", {7: Dataset("d", shards, 1)}, rows, {}, {})])
         extracted, whole, size = [], [], 0
         for _ in range(copies):
             began = time.perf_counter()
-            made = manifest.extract("job")
+            made = database.extract("job")
             assert made is not None
             extracted.append(time.perf_counter() - began)
             store(made[0], str(home), record)
@@ -77,13 +77,13 @@ def table_of(found: list[dict[str, Any]]) -> Table:
     table = Table(box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0))
     for heading in ("shards", "n", "MiB", "database busy", "whole copy", "max", "a copy every"):
         table.add_column(heading, justify="right", no_wrap=True)
-    for one in found:
-        whole = Summary.of(one["whole"])
+    for result in found:
+        whole = Summary.of(result["whole"])
         table.add_row(
-            f"{one['shards']:,}",
+            f"{result['shards']:,}",
             str(whole.n),
-            f"{one['bytes'] / (1 << 20):.1f}",
-            duration(Summary.of(one["extracted"]).p50),
+            f"{result['bytes'] / (1 << 20):.1f}",
+            duration(Summary.of(result["extracted"]).p50),
             duration(whole.p50),
             duration(whole.maximum),
             duration(max(MIN_PAUSE, PAUSE_FACTOR * whole.p50) + whole.p50),

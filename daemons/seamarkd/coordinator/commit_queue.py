@@ -39,7 +39,7 @@ REPEATED_REQUESTS = (Acknowledged, JobStatus, ShardAnswer)
 """Answers to requests that the peer repeats."""
 
 Change: TypeAlias = Persist | DeleteJob | ShardChanges
-Kept: TypeAlias = Send | ToLighthouse | NotifyFollowers | LoadPreviousRun
+Outgoing: TypeAlias = Send | ToLighthouse | NotifyFollowers | LoadPreviousRun
 
 
 def merge_changes(changes: Iterable[Change]) -> tuple[list[Persist | DeleteJob], list[ShardChanges]]:
@@ -57,7 +57,7 @@ def merge_changes(changes: Iterable[Change]) -> tuple[list[Persist | DeleteJob],
             # Drops the changes of the previous job of this name.
             records.pop(name, None)
         elif isinstance(earlier, Persist):
-            incidents = {one.number: one for one in (*earlier.incidents, *change.incidents)}
+            incidents = {incident.number: incident for incident in (*earlier.incidents, *change.incidents)}
             change = Persist(change.record, tuple(incidents.values()), earlier.fresh, earlier.kept)
         jobs[name] = change
     return list(jobs.values()), list(records.values())
@@ -66,7 +66,7 @@ def merge_changes(changes: Iterable[Change]) -> tuple[list[Persist | DeleteJob],
 def shorten(effects: Iterable[Effect]) -> list[Effect]:
     """Returns the merged changes, followed by the messages that are still needed."""
     changes: list[Change] = []
-    kept: dict[object, Kept] = {}
+    kept: dict[object, Outgoing] = {}
     for effect in effects:
         if isinstance(effect, Change):
             changes.append(effect)
@@ -75,10 +75,11 @@ def shorten(effects: Iterable[Effect]) -> list[Effect]:
         kept.pop(key, None)
         kept[key] = effect
     batch, records = merge_changes(changes)
-    return [*batch, *records, *_bounded(list(kept.values()))]
+    return [*batch, *records, *_without_oldest_answers(list(kept.values()))]
 
 
-def _key(effect: Kept) -> object:
+def _key(effect: Outgoing) -> object:
+    """Of two effects with the same key, only the later one is needed."""
     if isinstance(effect, NotifyFollowers):
         return effect.job
     message = effect.message
@@ -87,7 +88,7 @@ def _key(effect: Kept) -> object:
     return (effect.to if isinstance(effect, Send | LoadPreviousRun) else None, type(message), *about, request)
 
 
-def _bounded(kept: list[Kept]) -> list[Kept]:
-    answers = [one for one in kept if isinstance(one, Send) and isinstance(one.message, REPEATED_REQUESTS)]
-    given_up = {id(one) for one in answers[:-MAX_ANSWERS]}
-    return [one for one in kept if id(one) not in given_up]
+def _without_oldest_answers(kept: list[Outgoing]) -> list[Outgoing]:
+    answers = [effect for effect in kept if isinstance(effect, Send) and isinstance(effect.message, REPEATED_REQUESTS)]
+    dropped = {id(answer) for answer in answers[:-MAX_ANSWERS]}
+    return [effect for effect in kept if id(effect) not in dropped]

@@ -26,22 +26,21 @@ async def load_previous_run(database: Store, disk: ThreadPoolExecutor, request: 
             requested directory.
     """
     run, job = asyncio.get_running_loop().run_in_executor, request.spec.name
-    own, there = await run(disk, database.job, job), None
+    own, copied = await run(disk, database.job, job), None
     if request.books:
         await asyncio.to_thread(check, request.books, job)
-        there = await asyncio.to_thread(record_in, copy_path(request.books, job), job)
-    runs = previous_runs(own, there)
+        copied = await asyncio.to_thread(record_in, copy_path(request.books, job), job)
+    runs = previous_runs(own, copied)
     if request.resume == "never":
-        latest = own or there
+        latest = own or copied
         return None if latest is None else PreviousRun(latest.state, [], {}, [], runs)
-    if there is not None and is_newer(there, own):
+    if copied is not None and is_newer(copied, own):
         local = database.temporary(f"{job}.adopted")
         try:
             found = await asyncio.to_thread(_fetch, copy_path(request.books, job), local, job)
             now = time.monotonic()
-            await run(
-                disk, database.adopt, local, over(on_clock(found, this_clock()), now), now - clock_of(local, found)
-            )
+            ended = over(on_clock(found, this_clock()), now)
+            await run(disk, database.adopt, local, ended, now - clock_of(local, found))
         finally:
             local.unlink(missing_ok=True)
     earlier = await run(disk, database.previous_run, job)

@@ -1,6 +1,6 @@
-"""What waits for a disk that takes nothing stays bounded, however often clients ask, and none of it is lost.
+"""While the database takes no commit, the queue of effects stays bounded, and no change is lost.
 
-Nor is what people ask about jobs that had ended before a coordinator was started anew.
+Also what a restarted coordinator reads from its database.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ def wait(consumer: str, request: int) -> ShardAnswer:
     return ShardAnswer(request, "job", consumer, "wait")
 
 
-def test_of_what_is_asked_or_ordered_again_the_last_is_kept() -> None:
+def test_only_the_last_of_repeated_answers_and_orders_is_kept() -> None:
     effects = [
         Send(b"n", wait("a", 1)),
         Send(b"n", wait("b", 1)),
@@ -93,7 +93,7 @@ def test_of_what_is_asked_or_ordered_again_the_last_is_kept() -> None:
     assert shorten(effects) == [effects[1], *effects[4:]]
 
 
-def test_what_says_something_of_its_own_is_kept_in_order() -> None:
+def test_distinct_messages_are_all_kept_in_their_order() -> None:
     effects = [
         Send(b"n", Acknowledged(1)),
         Send(b"m", Acknowledged(1)),
@@ -106,13 +106,13 @@ def test_what_says_something_of_its_own_is_kept_in_order() -> None:
     assert shorten([*effects, effects[0]]) == [*effects[1:], effects[0]]
 
 
-def test_changes_stand_before_what_waits_for_them() -> None:
+def test_merged_changes_come_before_the_messages_that_wait_for_them() -> None:
     first, second = (ShardChanges("job", {}, {}, {}, {number: None}) for number in (1, 2))  # type: ignore[dict-item]
     answer = Send(b"n", wait("a", 1))
     assert shorten([first, answer, second]) == [first.followed_by(second), answer]
 
 
-def test_of_too_many_askers_the_latest_are_answered() -> None:
+def test_the_oldest_answers_are_dropped_when_there_are_too_many() -> None:
     answers = [Send(b"%d" % number, Acknowledged(1)) for number in range(MAX_ANSWERS + 5)]
     order = Send(b"n", StopWorkers(3, "job", 1, 10.0, final=False))
     assert shorten([order, *answers]) == [order, *answers[5:]]
@@ -122,15 +122,15 @@ def test_of_too_many_askers_the_latest_are_answered() -> None:
 
 
 class Bench:
-    """A coordinator that serves one node, and the sockets of the node and of a person."""
+    """A coordinator that serves one node, and the sockets of the node and of a user."""
 
-    def __init__(self, home: Path, manifest: Callable[[Path], Store] = Database) -> None:
+    def __init__(self, home: Path, open_database: Callable[[Path], Store] = Database) -> None:
         self.path = home / "m.db"
-        self.manifest = manifest(self.path)
+        self.database = open_database(self.path)
         self._context: zmq.Context[Any] = zmq.Context()
         address = f"ipc://{home}/c"
-        self.shell = CoordinatorShell(self._context, address, f"ipc://{home}/l", f"ipc://{home}/e", self.manifest)
-        self.node, self.person = self._peer(address), self._peer(address)
+        self.shell = CoordinatorShell(self._context, address, f"ipc://{home}/l", f"ipc://{home}/e", self.database)
+        self.node, self.user = self._peer(address), self._peer(address)
 
     def _peer(self, address: str) -> zmq.Socket[Any]:
         socket = self._context.socket(zmq.DEALER)
@@ -156,7 +156,7 @@ class Bench:
     async def begin(self) -> None:
         """A job runs with one worker, who has a lease."""
         await self.ask(self.node, NodeHello("n", "i", "ipc:///a", 1), Message)
-        await self.ask(self.person, SubmitJob(1, job_spec(), "once"), JobStatus)
+        await self.ask(self.user, SubmitJob(1, job_spec(), "once"), JobStatus)
         job = self.shell.core.jobs["job"]
         store = StoreAddress("127.0.0.1", 20002, "s0")
         self.node.send_multipart(encode(StoreReady(job.request, "job", "127.0.0.1", 20000, store)))
@@ -171,21 +171,21 @@ class Bench:
 
 
 @asynccontextmanager
-async def begun(home: Path, manifest: Callable[[Path], Store] = Database) -> AsyncIterator[Bench]:
-    async with served(home, manifest) as bench:
+async def begun(home: Path, open_database: Callable[[Path], Store] = Database) -> AsyncIterator[Bench]:
+    async with served(home, open_database) as bench:
         await bench.begin()
         yield bench
 
 
 @asynccontextmanager
-async def served(home: Path, manifest: Callable[[Path], Store] = Database) -> AsyncIterator[Bench]:
-    bench = Bench(home, manifest)
+async def served(home: Path, open_database: Callable[[Path], Store] = Database) -> AsyncIterator[Bench]:
+    bench = Bench(home, open_database)
     try:
         yield bench
     finally:
         await bench.shell.close()
         bench.node.close(0)
-        bench.person.close(0)
+        bench.user.close(0)
         bench._context.term()
 
 
@@ -194,7 +194,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("b")
 
 
-def test_a_disk_that_refuses_costs_no_memory_and_no_answer(home: Path) -> None:
+def test_the_queue_stays_bounded_while_commits_fail_and_is_answered_afterwards(home: Path) -> None:
     asyncio.run(_refusing(home))
 
 
@@ -203,7 +203,7 @@ async def _refusing(home: Path) -> None:
         lease = bench.shell.core.jobs["job"].shards._ledgers["d"]._leases.get(0)  # type: ignore[union-attr]
         assert lease is not None
         # SQLite's own refusal, at every write from here on.
-        bench.manifest._connection.execute("PRAGMA query_only = ON")
+        bench.database._connection.execute("PRAGMA query_only = ON")
         complete = CompleteShard(3, "job", "job/0", "w#d/0", "d", 0, lease.lease_id, "digest")
         bench.node.send_multipart(encode(complete))
         await until(lambda: bool(bench.shell._refused), "a refusal")
@@ -212,7 +212,7 @@ async def _refusing(home: Path) -> None:
         for number in range(REPEATS):
             for message in (Beat("n", "i", number), complete, SharedState("job", "job/0", "w", number + 1, "{}")):
                 bench.node.send_multipart(encode(message))
-            bench.person.send_multipart(encode(FollowJob(number + 2, "job")))
+            bench.user.send_multipart(encode(FollowJob(number + 2, "job")))
             if number % 50 == 49:
                 await bench.hear(bench.node, BeatAnswer, sequence=number)
                 answers += 1
@@ -220,24 +220,24 @@ async def _refusing(home: Path) -> None:
         assert answers == REPEATS // 50
         held = await bench.ask(bench.node, complete, ShardAnswer, request=3)
         assert (held.kind, held.reason) == ("wait", bench.shell.core.cluster.trouble)
-        found = await bench.ask(bench.person, DatasetsRequest(REPEATS + 5, "job"), Datasets)
-        assert [one.name for one in found.datasets] == ["d"]
-        refused = await bench.ask(bench.person, SubmitJob(REPEATS + 6, job_spec("other"), "other"), Refused)
+        found = await bench.ask(bench.user, DatasetsRequest(REPEATS + 5, "job"), Datasets)
+        assert [dataset.name for dataset in found.datasets] == ["d"]
+        refused = await bench.ask(bench.user, SubmitJob(REPEATS + 6, job_spec("other"), "other"), Refused)
         assert "no new jobs now" in refused.reason
-        assert [one.state for one in bench.manifest.page(_number(bench), 0, 10)] == ["LEASED"]
-        bench.manifest._connection.execute("PRAGMA query_only = OFF")
+        assert [entry.state for entry in bench.database.page(_number(bench), 0, 10)] == ["LEASED"]
+        bench.database._connection.execute("PRAGMA query_only = OFF")
         assert (await bench.hear(bench.node, ShardAnswer, kind="recorded")).request == 3
-        assert [one.state for one in bench.manifest.page(_number(bench), 0, 10)] == ["DONE"]
+        assert [entry.state for entry in bench.database.page(_number(bench), 0, 10)] == ["DONE"]
         bench.node.send_multipart(encode(LeaseShard(4, "job", "job/0", "w#d/0", "d")))
         assert (await bench.hear(bench.node, ShardAnswer, kind="leased")).request == 4
 
 
 def _number(bench: Bench) -> int:
-    ((number, _),) = bench.manifest.datasets("job")
+    ((number, _),) = bench.database.datasets("job")
     return number
 
 
-def test_questions_about_the_books_that_wait_are_bounded_and_asked_again(
+def test_waiting_queries_are_bounded_and_a_dropped_one_can_be_repeated(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(database_queries, "MAX_WAITING", 3)
@@ -247,18 +247,18 @@ def test_questions_about_the_books_that_wait_are_bounded_and_asked_again(
 async def _asking(home: Path) -> None:
     async with begun(home) as bench:
         busy = threading.Event()
-        # A commit that takes its time: the database has one thread.
+        # This blocks the database's only thread, as a slow commit does.
         bench.shell._disk.submit(busy.wait, 30.0)
         try:
             for number in range(20):
-                bench.person.send_multipart(encode(_page(number)))
-            # Answered on the loop, after those.
-            await bench.ask(bench.person, FollowJob(100, "job"), JobStatus, request=100)
+                bench.user.send_multipart(encode(_page(number)))
+            # This request needs no database, so its answer shows that all queries have arrived.
+            await bench.ask(bench.user, FollowJob(100, "job"), JobStatus, request=100)
             assert len(bench.shell._queries.waiting) <= 3
         finally:
             busy.set()
         await until(lambda: not bench.shell._queries.waiting, "the queries to end")
-        await bench.ask(bench.person, _page(19), ShardsPage, consumer="c19")
+        await bench.ask(bench.user, _page(19), ShardsPage, consumer="c19")
 
 
 def _page(number: int) -> ShardsRequest:
@@ -285,9 +285,9 @@ async def _reporting(home: Path, trouble: str) -> None:
         before = len(saves)
         bench.shell.core.cluster.trouble = trouble
         for number in range(5):
-            report = await bench.ask(bench.person, ReportRequest(number), Report, request=number)
+            report = await bench.ask(bench.user, ReportRequest(number), Report, request=number)
         assert len(saves) - before == (0 if trouble else 1)
-        assert trouble or [one.job for one in report.times] == ["job"]
+        assert trouble or [account.job for account in report.times] == ["job"]
     assert saves.count(True) == 1
 
 
@@ -321,14 +321,14 @@ async def _overtaken(home: Path) -> None:
         go_on.set()
         await asyncio.gather(first, second)
         await shell._save_accounts(all_jobs=True)
-        assert bench.manifest.accounts(OPEN, "~", 10) == [], "the job has ended"
-        assert bench.manifest.accounts("", OPEN, 10)
+        assert bench.database.accounts(OPEN, "~", 10) == [], "the job has ended"
+        assert bench.database.accounts("", OPEN, 10)
 
 
-# --- started anew ------------------------------------------------------------------------------------------
+# --- after a restart ---------------------------------------------------------------------------------------
 
 
-def test_of_a_job_that_had_ended_before_the_start_its_data_sets_and_decisions_are_still_known(home: Path) -> None:
+def test_data_sets_and_decisions_of_an_ended_job_are_known_after_a_restart(home: Path) -> None:
     asyncio.run(_ended(home))
 
 
@@ -338,23 +338,23 @@ async def _ended(home: Path) -> None:
         assert lease is not None
         fail = {"shard": 0, "lease_id": lease.lease_id, "batch": 0, "kind": "transient", "text": "why"}
         assert (await bench.shards(FailShard, 4, **fail)).kind == "recorded"
-        await bench.ask(bench.person, StopJob(5, "job", "enough"), JobStatus, request=5)
+        await bench.ask(bench.user, StopJob(5, "job", "enough"), JobStatus, request=5)
         job = bench.shell.core.jobs["job"]
         bench.node.send_multipart(encode(WorkersStopped(job.request, "job", 0)))
-        await bench.hear(bench.person, JobStatus, state="CANCELLED")
+        await bench.hear(bench.user, JobStatus, state="CANCELLED")
         before = [await _known(bench), *(await _decided(bench))]
     async with served(home) as bench:
         assert [await _known(bench), *(await _decided(bench))] == before
-    assert [(one.name, one.total, one.leased) for one in before[0]] == [("d", 8, 0)]
-    assert [(one.kind, one.batch) for one in before[1:]] == [("transient", 0)]
+    assert [(dataset.name, dataset.total, dataset.leased) for dataset in before[0]] == [("d", 8, 0)]
+    assert [(decision.kind, decision.batch) for decision in before[1:]] == [("transient", 0)]
 
 
 async def _known(bench: Bench) -> list[Any]:
-    return (await bench.ask(bench.person, FollowJob(50, "job"), JobStatus, request=50)).datasets
+    return (await bench.ask(bench.user, FollowJob(50, "job"), JobStatus, request=50)).datasets
 
 
 async def _decided(bench: Bench) -> list[Any]:
-    return (await bench.ask(bench.person, DecisionsRequest(51, "job"), Decisions, request=51)).decisions
+    return (await bench.ask(bench.user, DecisionsRequest(51, "job"), Decisions, request=51)).decisions
 
 
 def test_a_node_that_leaves_just_before_the_coordinator_ends_is_not_lost(home: Path) -> None:
@@ -388,27 +388,27 @@ async def _away(home: Path, server: PostgresServer) -> None:
         server.kill()
         # With copies, the coordinator asks the database for a previous run.
         submit = SubmitJob(20, job_spec("other"), "other", books=str(bench.path.parent))
-        bench.person.send_multipart(encode(submit))
+        bench.user.send_multipart(encode(submit))
         await until(lambda: bench.shell._lost_at < math.inf, "a question without an answer")
         complete = CompleteShard(3, "job", "job/0", "w#d/0", "d", 0, lease.lease_id, "digest")
         bench.node.send_multipart(encode(complete))
         await until(lambda: bool(bench.shell._refused), "a refusal")
         assert f"PostgreSQL at 127.0.0.1:{server.port}: " in bench.shell.core.cluster.trouble
         assert (await bench.shards(LeaseShard, 4)).kind == "wait"
-        bench.person.send_multipart(encode(submit))
-        bench.person.send_multipart(encode(StatusRequest(21)))
-        while not isinstance(answer := await bench.hear(bench.person, Message), CoordinatorStatus):
+        bench.user.send_multipart(encode(submit))
+        bench.user.send_multipart(encode(StatusRequest(21)))
+        while not isinstance(answer := await bench.hear(bench.user, Message), CoordinatorStatus):
             assert not isinstance(answer, Refused), "the command would not ask again"
         server.start()
         await bench.hear(bench.node, ShardAnswer, request=3, kind="recorded")
-        assert (await bench.ask(bench.person, submit, JobStatus, request=20)).job == "other"
+        assert (await bench.ask(bench.user, submit, JobStatus, request=20)).job == "other"
         assert not bench.shell.core.cluster.trouble
-        page = await bench.ask(bench.person, ShardsRequest(9, "job", "d", 0, 10), ShardsPage)
-        assert [one.state for one in page.entries] == ["DONE"]
+        page = await bench.ask(bench.user, ShardsRequest(9, "job", "d", 0, 10), ShardsPage)
+        assert [entry.state for entry in page.entries] == ["DONE"]
 
 
 class SlowDatabase(Database):
-    """It says when the last of what is taken up was read."""
+    """Records when the shards were read, which takes longest at a start."""
 
     read_at = 0.0
 
@@ -418,8 +418,8 @@ class SlowDatabase(Database):
         return found
 
 
-def test_nodes_have_their_time_from_when_everything_was_taken_up(home: Path) -> None:
-    """Millions of shards take seconds to read: who could not be heard meanwhile must not lose its leases for it."""
+def test_the_timeout_of_nodes_begins_when_the_database_has_been_read(home: Path) -> None:
+    """Millions of shards take seconds to read. A node can't be heard meanwhile, and must not lose its leases."""
     asyncio.run(_settling(home))
 
 
@@ -428,7 +428,7 @@ async def _settling(home: Path) -> None:
         pass
     async with served(home, SlowDatabase) as bench:
         assert SlowDatabase.read_at > 0.0
-        # As late as that nobody is taken for lost.
+        # If the timeout had begun before the reading, the node would count as lost now.
         bench.shell.core.tick(SlowDatabase.read_at + NODE_SILENT)
         shards = bench.shell.core.jobs["job"].shards
         assert shards is not None

@@ -1,4 +1,4 @@
-"""What becomes of a job whose books are copied: its end waits for the last copy, and it ends where another goes on."""
+"""A job with ``--books`` ends only after its last copy, and fails when a later run has taken over the copy."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ class Bench:
         return self.core.copied(1.0, CopyResult("job", trouble, ended=ended, superseded=superseded))
 
 
-def test_a_guest_of_a_shared_suite_has_no_files_written_by_its_user() -> None:
+def test_a_shared_suite_refuses_to_write_copies_for_a_guest() -> None:
     (answer,) = Coordinator(1).handle(0.0, b"o", SubmitJob(1, SPEC, "a", books="/books"), "user-7")
     assert isinstance(answer, Send)
     assert isinstance(answer.message, Refused)
     assert answer.message.reason.startswith("--books: a shared suite writes no copies")
 
 
-def test_an_end_is_told_once_its_last_copy_is_made() -> None:
+def test_a_job_is_shown_as_ended_only_after_its_last_copy() -> None:
     bench = Bench()
     bench.send(StopJob(3, "job", "enough"))
     bench.tried()
@@ -51,7 +51,7 @@ def test_an_end_is_told_once_its_last_copy_is_made() -> None:
     assert (bench.status().state, bench.status().result) == ("CANCELLED", "stopped: enough")
 
 
-def test_nobody_waits_for_a_last_copy_for_ever() -> None:
+def test_a_job_ends_after_a_timeout_if_its_last_copy_fails() -> None:
     bench = Bench()
     bench.send(StopJob(3, "job", "enough"))
     bench.tried("No space left on device")
@@ -63,7 +63,7 @@ def test_nobody_waits_for_a_last_copy_for_ever() -> None:
     assert bench.status().result == why
 
 
-def test_people_are_told_once_that_copies_fail_and_once_that_they_do_not() -> None:
+def test_the_user_is_told_once_that_copies_fail_and_once_that_they_work_again() -> None:
     bench = Bench()
     assert bench.tried("No space left on device")
     assert not bench.tried("No space left on device")
@@ -73,7 +73,7 @@ def test_people_are_told_once_that_copies_fail_and_once_that_they_do_not() -> No
     assert bench.status().notice == "its records are copied to /books again"
 
 
-def test_a_run_that_another_one_follows_ends() -> None:
+def test_a_run_fails_when_a_later_run_has_replaced_its_copy() -> None:
     bench = Bench()
     bench.tried(superseded=True)
     bench.tried(superseded=True)

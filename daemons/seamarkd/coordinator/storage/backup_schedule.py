@@ -33,6 +33,7 @@ SLOW = 30.0
 CLOSE_TIMEOUT = 3.0
 """Seconds that the end of the coordinator waits for the last copy."""
 KILL_TIMEOUT = 0.5
+"""Seconds to wait for the end of a killed process."""
 
 
 class HeadCopier:
@@ -86,11 +87,11 @@ class HeadCopier:
     async def _copy(self, backup: Path) -> None:
         try:
             name = own_name(self._name_file)
-            os.utime(self._name_file)  # a sign of life (former_head.py)
+            os.utime(self._name_file)  # ``former_head.py`` reads from its time when this head was last alive
             found = backup.stat()
             if self._copied == (found.st_ino, found.st_mtime_ns):
                 return
-            command = (sys.executable, "-P", "-m", "seamarkd.coordinator.storage.head_copies")
+            command = (sys.executable, "-P", "-m", "seamarkd.coordinator.head_copies")
             arguments = (str(backup), self._directory, name)
             self.process = await asyncio.create_subprocess_exec(
                 *command, *arguments, stdin=DEVNULL, stdout=DEVNULL, stderr=PIPE
@@ -99,14 +100,14 @@ class HeadCopier:
             try:
                 if not (await asyncio.wait([writing], timeout=SLOW))[0]:
                     self._failed(f"the storage has not answered for {SLOW:g} s")
-                _, said = await writing
+                _, errors = await writing
             finally:
                 writing.cancel()
         except OSError as error:
             self._failed(str(error))
             return
         if self.process.returncode:
-            lines = said.decode(errors="replace").strip().splitlines()
+            lines = errors.decode(errors="replace").strip().splitlines()
             self._failed(lines[-1] if lines else f"exit code {self.process.returncode}")
             return
         self._copied, self._last = (found.st_ino, found.st_mtime_ns), time.time()
@@ -127,7 +128,7 @@ class BackedUp(Protocol):
     path: Path
 
     @property
-    def outdated(self) -> bool: ...
+    def backups_have_old_environment(self) -> bool: ...
     @property
     def newest_backup(self) -> Path: ...
     def back_up(self) -> None: ...
@@ -163,7 +164,7 @@ class BackupSchedule(Backups):
         self._disk = disk
         self._copier = HeadCopier(database.path, copies) if copies else None
         self._due = time.monotonic() + FIRST_BACKUP
-        self._was_outdated = database.outdated
+        self._had_old_environment = database.backups_have_old_environment
         self._task: asyncio.Task[None] | None = None
 
     @property
@@ -174,10 +175,10 @@ class BackupSchedule(Backups):
     def start_if_due(self) -> None:
         """Starts a backup if it is due."""
         now = time.monotonic()
-        outdated = self._database.outdated
-        if outdated and not self._was_outdated:
+        has_old_environment = self._database.backups_have_old_environment
+        if has_old_environment and not self._had_old_environment:
             self._due = min(self._due, now + BACKUP_AFTER_END)
-        self._was_outdated = outdated
+        self._had_old_environment = has_old_environment
         if now >= self._due and (self._task is None or self._task.done()):
             self._due = now + BACKUP_INTERVAL
             self._task = asyncio.get_running_loop().create_task(self._back_up(self._database.back_up))

@@ -18,17 +18,19 @@ from seamark._base.files import fsync, write
 from seamarkd.coordinator.storage.database_file import HEAD_SIZE, connect_immutable, is_seamarks
 
 KEPT = 2
+"""The number of backups."""
 COMPANIONS = ("", "-wal", "-shm")
+"""The suffixes of the files that belong to one database."""
 
 
 def backup_paths(path: Path) -> list[Path]:
     """The paths of a database's backups, the newest first, whether they exist or not."""
-    return list(islice((one for one in _names(path) if is_seamarks(one) or not os.path.lexists(one)), KEPT))
+    return list(islice((file for file in _names(path) if is_seamarks(file) or not os.path.lexists(file)), KEPT))
 
 
 def foreign_files(path: Path) -> list[Path]:
     """Files that have the name of a backup but are none."""
-    return [one for one in islice(_names(path), KEPT) if os.path.lexists(one) and not is_seamarks(one)]
+    return [file for file in islice(_names(path), KEPT) if os.path.lexists(file) and not is_seamarks(file)]
 
 
 def _names(path: Path) -> Iterator[Path]:
@@ -85,8 +87,8 @@ def restore(path: Path, why: str) -> str:
     Raises:
         OSError: a file can't be moved or written.
     """
-    whole = newest_intact(path)
-    if whole is None:
+    intact = newest_intact(path)
+    if intact is None:
         return ""
     fresh = path.with_name(f"{path.name}.restored")
     remove_unfinished(fresh)
@@ -95,9 +97,9 @@ def restore(path: Path, why: str) -> str:
         part = path.with_name(path.name + companion)
         if part.exists():
             part.rename(damaged.with_name(damaged.name + companion))
-    write(path, whole, unfinished=fresh)
+    write(path, intact, unfinished=fresh)
     kept = f", and was moved to {damaged.name}" if damaged.exists() else ""
-    return f"{path} {why}{kept}; the copy {whole.name} takes its place: later changes are lost"
+    return f"{path} {why}{kept}; the copy {intact.name} takes its place: later changes are lost"
 
 
 def newest_intact(path: Path) -> Path | None:
@@ -107,7 +109,7 @@ def newest_intact(path: Path) -> Path | None:
 
 def _path_for_damaged(path: Path) -> Path:
     names = (path.with_name(f"{path.name}.damaged-{number}") for number in count(1))
-    return next(one for one in names if not any(os.path.lexists(one.with_name(one.name + part)) for part in COMPANIONS))
+    return next(name for name in names if not any(os.path.lexists(f"{name}{suffix}") for suffix in COMPANIONS))
 
 
 def _is_intact(copy: Path) -> bool:

@@ -57,9 +57,9 @@ def clean(connection: sqlite3.Connection, path: Path) -> bool:
     if cleaned == last:
         return last == 0 or _truncate_log(connection)
     try:
-        records = [from_json(one, JobRecord) for (one,) in connection.execute("SELECT record FROM jobs").fetchall()]
-        ended = [one for one in records if one.state in ENDED and one.spec.env]
-        shorter = [(to_json(without_old_environment(one)), one.spec.name) for one in ended]
+        records = [from_json(data, JobRecord) for (data,) in connection.execute("SELECT record FROM jobs").fetchall()]
+        ended = [job for job in records if job.state in ENDED and job.spec.env]
+        shorter = [(to_json(without_old_environment(job)), job.spec.name) for job in ended]
         connection.executemany("UPDATE jobs SET record = ? WHERE name = ?", shorter)
         connection.execute("VACUUM")
     except sqlite3.Error as error:
@@ -81,16 +81,17 @@ class Environments:
 
     def __init__(self, connection: sqlite3.Connection, records: Iterable[JobRecord], copies: Iterable[Path]) -> None:
         self._connection = connection
-        self._held = {one.spec.name: one.submission for one in records if one.spec.env}
+        self._submissions = {job.spec.name: job.submission for job in records if job.spec.env}
+        """By job, the submission ids of the environments in the database."""
         self._in_log = False
-        self.in_copies = any(has_old_environment(copy, self._held) for copy in copies)
+        self.in_copies = any(has_old_environment(copy, self._submissions) for copy in copies)
         """A backup has the environment of an ended job."""
 
     def written(self, name: str, record: JobRecord | None) -> None:
         """The database has this record of a job now; None if the job was deleted."""
         if record is not None and record.spec.env:
-            self._held[name] = record.submission
-        elif self._held.pop(name, None) is not None:
+            self._submissions[name] = record.submission
+        elif self._submissions.pop(name, None) is not None:
             self._in_log = self.in_copies = True
 
     def truncate_log(self) -> None:
@@ -98,12 +99,12 @@ class Environments:
         self._in_log = self._in_log and not _truncate_log(self._connection)
 
 
-def has_old_environment(copy: Path, held: dict[str, str]) -> bool:
+def has_old_environment(copy: Path, submissions: dict[str, str]) -> bool:
     """Whether a backup has an environment that the database does not have any more.
 
     Args:
         copy: the path of the backup, which may not exist.
-        held: by job, the submission ids of the environments in the database.
+        submissions: by job, the submission ids of the environments in the database.
     """
     if not copy.exists():
         return False
@@ -112,7 +113,7 @@ def has_old_environment(copy: Path, held: dict[str, str]) -> bool:
     except (sqlite3.Error, DecodeError):
         # A damaged file may have any text.
         return True
-    return any(held.get(name) != submission for name, submission in found.items())
+    return any(submissions.get(name) != submission for name, submission in found.items())
 
 
 def environments_in(copy: Path) -> dict[str, str]:
@@ -122,5 +123,5 @@ def environments_in(copy: Path) -> dict[str, str]:
         sqlite3.Error, msgspec.DecodeError: the backup is damaged.
     """
     with closing(connect_immutable(copy)) as connection:
-        records = [from_json(one, JobRecord) for (one,) in connection.execute("SELECT record FROM jobs")]
-    return {one.spec.name: one.submission for one in records if one.spec.env}
+        records = [from_json(data, JobRecord) for (data,) in connection.execute("SELECT record FROM jobs")]
+    return {job.spec.name: job.submission for job in records if job.spec.env}

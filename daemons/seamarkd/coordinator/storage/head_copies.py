@@ -1,9 +1,7 @@
 """Copies of the coordinator's database in another directory, for ``seamark restore`` on another host.
 
 The directory may be a network share that hangs, and a process that waits for it can't always be killed. So each copy is
-written by a process of its own (``head_copier.py``), which runs this module:
-
-    python -m seamarkd.coordinator.storage.head_copies BACKUP DIRECTORY NAME
+written by a process of its own: ``HeadCopier`` in ``backup_schedule.py`` starts ``../head_copies.py``.
 """
 
 from __future__ import annotations
@@ -12,7 +10,6 @@ import os
 import re
 import secrets
 import socket
-import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -117,17 +114,3 @@ def _create(copy: Path, backup: Path) -> None:
     remove_unfinished(copy)
     # Only the owner may read a copy, because the environments of jobs may have secrets.
     files.create(copy, backup, mode=files.PRIVATE)
-
-
-def main(backup: str, directory: str, name: str) -> int:
-    """Writes a copy. If that fails, the last line of stderr says why."""
-    try:
-        write(Path(backup), Path(directory), name)
-    except OSError as error:
-        print(f"{error.filename or directory}: {error.strerror}" if error.strerror else error, file=sys.stderr)
-        return 1
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main(*sys.argv[1:]))

@@ -1,8 +1,8 @@
 """Makes this host the head from a copy of another coordinator's database (``head_copies.py``).
 
 The copy may be older than the last start or end of a job. So each job that had not ended is marked, and the coordinator
-asks the nodes about it before it does anything (``inventory.py``). The lighthouse and the coordinator get epochs above
-those of the old head, because agents ignore a daemon with a lower epoch than they know.
+asks the nodes about it before it does anything (``handlers/inventory.py``). The lighthouse and the coordinator get
+epochs above those of the old head, because agents ignore a daemon with a lower epoch than they know.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def restore(copy: Path, state: Path) -> Restored:
         fsync(fresh)
         # The old head may still have its copies under the same name.
         forget_name(path.with_suffix(NAME_FILE))
-        # If this is interrupted, no database is in place with epochs that are too low.
+        # The epochs rise first, so that an interruption never leaves a database with epochs that are too low.
         for daemon in ("lighthouse.epoch", "coordinator.epoch"):
             epoch = next_epoch(state / daemon, above=epoch_of_new_head(max(epoch, last_epoch(state / daemon))))
         path.with_suffix(RESTORED).write_text(f"{epoch}\n")
@@ -85,7 +85,7 @@ def restore(copy: Path, state: Path) -> Restored:
 
 
 def prepare_copy(copy: Path, fresh: Path) -> tuple[Restored, int]:
-    """Copies a copy to a new file, in which the jobs that had not ended are marked.
+    """Writes the copy into a new file, in which the jobs are marked that the nodes have to confirm.
 
     Returns:
         What it has, and the epoch of its coordinator.
@@ -142,7 +142,7 @@ def _refuse_other_jobs(path: Path) -> None:
                 raise DatabaseFileError(f"a coordinator uses {here}: this host is the head already") from error
             raise DatabaseFileError(f"{here} is in the way, and can't be read ({error}): {where}") from error
         if jobs:
-            names = ", ".join(one.spec.name for one in jobs[:3])
+            names = ", ".join(job.spec.name for job in jobs[:3])
             raise DatabaseFileError(
                 f"{here} has jobs already ({names}{', ...' * (len(jobs) > 3)}). To go on with them, run "
                 f"seamark up. To use the copy instead, {where}"
@@ -163,23 +163,23 @@ def _prepare(fresh: Path, copy: Path) -> tuple[Restored, int]:
                     "install that release here, and repeat this command"
                 )
             jobs = DatabaseReader(connection).jobs()
-            if any(one.copied_at >= 0 for one in jobs):
+            if any(job.copied_at >= 0 for job in jobs):
                 raise DatabaseFileError(
                     f"{copy} has the records of one job (--books), not of a coordinator: seamark run --books uses it"
                 )
             epochs = [int(epoch) for (epoch,) in run("SELECT epoch FROM starts")]
-            living = [one for one in jobs if one.state not in ENDED]
-            # After the previous copy, the coordinator has started again.
+            living = [job for job in jobs if job.state not in ENDED]
+            # The older copy may show a clean end too, but the newer one proves that the coordinator ran again.
             ended = CLEAN_END in epochs and not copy.name.endswith(PREVIOUS)
             unconfirmed = list(_unconfirmed(jobs, ended=ended))
             run("BEGIN")
             connection.executemany("UPDATE jobs SET record = ? WHERE name = ?", unconfirmed)
             run("COMMIT")
-            old_shards = [why for one in living if (why := _take_newer_shards(connection, one, fresh))]
+            old_shards = [why for job in living if (why := _adopt_newer_shards(connection, job, fresh))]
             run("PRAGMA journal_mode = DELETE")
     except sqlite3.Error as error:
         raise DatabaseFileError(f"{damaged} ({error})") from error
-    return Restored(len(jobs), [one.spec.name for one in living], old_shards), max(epochs, default=0)
+    return Restored(len(jobs), [job.spec.name for job in living], old_shards), max(epochs, default=0)
 
 
 def _unconfirmed(jobs: Iterable[JobRecord], *, ended: bool) -> Iterable[tuple[bytes, str]]:
@@ -187,12 +187,12 @@ def _unconfirmed(jobs: Iterable[JobRecord], *, ended: bool) -> Iterable[tuple[by
 
     ``ended``: the coordinator had ended when the copy was made, so a job that was waiting still is.
     """
-    for one in jobs:
-        if not (ended and one.state == "PENDING"):
-            yield to_json(replace(one, unconfirmed=True)), one.spec.name
+    for job in jobs:
+        if not (ended and job.state == "PENDING"):
+            yield to_json(replace(job, unconfirmed=True)), job.spec.name
 
 
-def _take_newer_shards(connection: sqlite3.Connection, record: JobRecord, database: Path) -> str:
+def _adopt_newer_shards(connection: sqlite3.Connection, record: JobRecord, database: Path) -> str:
     """Takes the records of a job's shards from the directory of ``--books``, where they are newer than in the copy.
 
     Returns:
@@ -203,14 +203,14 @@ def _take_newer_shards(connection: sqlite3.Connection, record: JobRecord, databa
         return ""
     local = database.with_name(f"{database.name}.books")
     try:
-        books = copy_path(record.books, name)
-        there = record_in(books, name)
+        job_copy = copy_path(record.books, name)
+        there = record_in(job_copy, name)
         if there is None or there.submission != record.submission:
             return ""
         remove_unfinished(local)
-        shutil.copyfile(books, local)
+        shutil.copyfile(job_copy, local)
         row = connection.execute("SELECT record FROM jobs WHERE name = ?", (name,)).fetchone()
-        ahead = time.monotonic() - clock_of(books, there)
+        ahead = time.monotonic() - clock_of(job_copy, there)
         adopt(connection, local, from_json(row[0], JobRecord), ahead)
     except (DatabaseFileError, OSError, sqlite3.Error) as error:
         return f"{name}: the newer records of its shards can't be used: {error}"

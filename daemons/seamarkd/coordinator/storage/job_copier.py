@@ -1,7 +1,8 @@
 """Copies the data of jobs to the directories of ``--books``, soon after they have changed.
 
 The copy is made on the thread that uses the database, and written to the storage on another thread. So a file system
-that hangs only delays the copies of its own job.
+that hangs does not delay commits. A process for each copy, as in ``backup_schedule.py``, would need over 0.1 s to
+start, and the pause after a copy would be seconds instead of ``MIN_PAUSE``.
 """
 
 from __future__ import annotations
@@ -43,7 +44,9 @@ class JobCopier:
         self._changed: set[str] = set()
         """Jobs whose data have changed since their last copy."""
         self._wake: dict[str, asyncio.Event] = {}
+        """By job: is set when there is something to copy."""
         self._at_once: dict[str, asyncio.Event] = {}
+        """By job: is set to end the pause after a copy."""
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._closing = False
 
@@ -52,7 +55,7 @@ class JobCopier:
         self._changed.add(job)
         if job not in self._tasks:
             self._wake[job], self._at_once[job] = asyncio.Event(), asyncio.Event()
-            self._tasks[job] = asyncio.get_running_loop().create_task(self._keep(job))
+            self._tasks[job] = asyncio.get_running_loop().create_task(self._copy_after_changes(job))
         self._wake[job].set()
         if ended:
             self._at_once[job].set()
@@ -83,7 +86,7 @@ class JobCopier:
             for task in late:
                 task.cancel()
 
-    async def _keep(self, job: str) -> None:
+    async def _copy_after_changes(self, job: str) -> None:
         wake, at_once = self._wake[job], self._at_once[job]
         while not self._closing or job in self._changed:
             if job not in self._changed:
@@ -100,7 +103,7 @@ class JobCopier:
             if result.trouble:
                 self._changed.add(job)
             pause = max(RETRY if result.trouble else MIN_PAUSE, PAUSE_FACTOR * (time.monotonic() - began))
-            await _first(at_once.wait(), asyncio.sleep(pause))
+            await _wait_for_first(at_once.wait(), asyncio.sleep(pause))
 
     async def _copy(self, job: str) -> CopyResult:
         run = asyncio.get_running_loop().run_in_executor
@@ -125,9 +128,9 @@ class JobCopier:
             return CopyResult(job, str(error))
 
 
-async def _first(*waits: Coroutine[Any, Any, Any]) -> None:
+async def _wait_for_first(*waits: Coroutine[Any, Any, Any]) -> None:
     """Waits until one of these has finished, and cancels the others."""
-    tasks = [asyncio.ensure_future(one) for one in waits]
+    tasks = [asyncio.ensure_future(wait) for wait in waits]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:

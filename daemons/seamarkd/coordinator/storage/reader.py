@@ -60,7 +60,7 @@ class DatabaseReader:
     def job(self, name: str) -> JobRecord | None:
         """The record of a job."""
         row = self._connection.execute("SELECT record FROM jobs WHERE name = ?", (name,)).fetchone()
-        return _needed(f"the record of job {name}", row[0], JobRecord) if row else None
+        return _decode_or_fail(f"the record of job {name}", row[0], JobRecord) if row else None
 
     def jobs(self) -> list[JobRecord]:
         """All job records.
@@ -73,21 +73,23 @@ class DatabaseReader:
     def each_job(self) -> Iterator[JobRecord]:
         """All job records, one at a time. A thousand of them with their environments need much memory."""
         for name, record in self._connection.execute("SELECT name, record FROM jobs ORDER BY name"):
-            yield _needed(f"the record of job {name}", record, JobRecord)
+            yield _decode_or_fail(f"the record of job {name}", record, JobRecord)
 
     def incidents(self, job: str) -> list[Incident]:
         """The latest incidents of a job, as many as a coordinator keeps in memory, oldest first."""
         rows = self._connection.execute(
             "SELECT record FROM incidents WHERE job = ? ORDER BY number DESC LIMIT ?", (job, KEPT)
         ).fetchall()
-        return _readable(f"incidents of job {job}", rows[::-1], Incident)
+        return _decode_readable(f"incidents of job {job}", rows[::-1], Incident)
 
     def datasets(self, job: str) -> list[tuple[int, Dataset]]:
         """The data sets of a job, by number."""
         if self.version() < 2:
             return []  # the file of an old release, which a read-only connection does not migrate
         rows = self._connection.execute("SELECT number, spec FROM datasets WHERE job = ? ORDER BY number", (job,))
-        return [(number, _needed(f"a data set of job {job}", spec, Dataset)) for number, spec in rows.fetchall()]
+        return [
+            (number, _decode_or_fail(f"a data set of job {job}", spec, Dataset)) for number, spec in rows.fetchall()
+        ]
 
     def shards(self, job: str) -> SavedShards:
         """All data about a job's shards."""
@@ -137,7 +139,7 @@ class DatabaseReader:
         entries = [_entry(*values) for values in found.fetchall()]
         if living:
             return entries
-        return [replace(one, state="PENDING") if one.state == "LEASED" else one for one in entries]
+        return [replace(entry, state="PENDING") if entry.state == "LEASED" else entry for entry in entries]
 
     def accounts(self, after: str, before: str, limit: int) -> list[tuple[str, bytes]]:
         """The accounts between these two names, in their order; see ``account_table.py``."""
@@ -175,7 +177,7 @@ class DatabaseReader:
         rows = self._connection.execute(
             "SELECT record FROM decisions WHERE job = ? ORDER BY number DESC LIMIT ?", (job, DECISION_HISTORY)
         ).fetchall()
-        return _readable(f"decisions about job {job}", rows[::-1], ShardDecision)
+        return _decode_readable(f"decisions about job {job}", rows[::-1], ShardDecision)
 
 
 @contextmanager
@@ -203,7 +205,7 @@ def open_read_only(path: Path, *, copy: bool = False) -> Iterator[DatabaseReader
 _unpack = msgspec.msgpack.Decoder(ShardAnswer).decode
 
 
-def _needed(what: str, record: bytes, kind: type[T]) -> T:
+def _decode_or_fail(what: str, record: bytes, kind: type[T]) -> T:
     """Decodes a record without which the coordinator can't handle a job."""
     try:
         return from_json(record, kind)
@@ -211,7 +213,7 @@ def _needed(what: str, record: bytes, kind: type[T]) -> T:
         raise DatabaseFileError(f"{what} can't be read ({error}): start the Seamark that wrote it") from None
 
 
-def _readable(what: str, rows: Iterable[tuple[bytes]], kind: type[T]) -> list[T]:
+def _decode_readable(what: str, rows: Iterable[tuple[bytes]], kind: type[T]) -> list[T]:
     """Decodes the records that this release can read. They are history, so the others can be left out."""
     found, unreadable = [], ""
     for (record,) in rows:

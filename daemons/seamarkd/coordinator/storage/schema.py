@@ -1,4 +1,4 @@
-"""The tables of the coordinator's database, by version.
+"""The tables of the coordinator's SQLite database, by version.
 
 When a file of an older version is opened, it is migrated in one transaction. A file of a newer version is not changed.
 """
@@ -39,7 +39,7 @@ CLEAN_END = 0
 """In the table ``starts``: the coordinator ended after its last change, so that no job has started since."""
 _STEPS = (_VERSION_1, _VERSION_2)
 SCHEMA_VERSION = len(_STEPS)
-TABLES = [one.strip().encode() for one in "".join(_STEPS).split(";") if one.strip().startswith("CREATE TABLE")]
+TABLES = [text.strip().encode() for text in "".join(_STEPS).split(";") if text.strip().startswith("CREATE TABLE")]
 """The statements that create the tables. SQLite keeps them in the file as they are."""
 
 

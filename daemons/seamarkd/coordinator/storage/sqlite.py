@@ -65,10 +65,11 @@ class Database(Store):
         self.path = path
         self._ballast = path.with_suffix(".ballast")
         self._backed_up = 0
+        """The connection's count of changed rows at the last backup."""
         self._keeps_nodes = not standalone
         self._refuse_networked()
         if trouble(path.parent):
-            # The start also has to write.
+            # Opening the database writes to it, so it needs the space of the ballast.
             self._delete_ballast()
         try:
             self._check_file(standalone)
@@ -110,7 +111,7 @@ class Database(Store):
     def _no_backup(self, why: str) -> str:
         cure = ELSEWHERE
         if self._epoch_file.exists():
-            # The file was Seamark's.
+            # A coordinator has run here, so the file was Seamark's.
             place = shlex.quote(str(self.path))
             first = "move it away and " if self.path.exists() else ""
             cure = f"put an intact one there; or, to start without its jobs, {first}echo empty > {place}"
@@ -135,9 +136,9 @@ class Database(Store):
         return bool(done)
 
     def _refuse_networked(self) -> None:
-        mounts = {Path(one.mountpoint): one.fstype for one in psutil.disk_partitions(all=True)}
+        mounts = {Path(mount.mountpoint): mount.fstype for mount in psutil.disk_partitions(all=True)}
         place = self.path.parent.resolve()
-        kind = next((mounts[one] for one in (place, *place.parents) if one in mounts), "")
+        kind = next((mounts[folder] for folder in (place, *place.parents) if folder in mounts), "")
         if kind in NETWORKED:
             raise DatabaseFileError(
                 f"{self.path} is on {kind}, where a database can be damaged: put the state directory on a local disk"
@@ -273,7 +274,7 @@ class Database(Store):
                 f"no copy of {self.path} was made: the disk has no room for another {size >> 20} MiB"
             )
         try:
-            backups.make_backup(self._connection, self.path, replace_older=self.outdated)
+            backups.make_backup(self._connection, self.path, replace_older=self.backups_have_old_environment)
         except (sqlite3.Error, OSError) as error:
             raise DatabaseFileError(f"no copy of {self.path} could be made: {error}") from error
         self._backed_up = changes
@@ -315,13 +316,13 @@ class Database(Store):
         return backups.backup_paths(self.path)[0]
 
     @property
-    def outdated(self) -> bool:
+    def backups_have_old_environment(self) -> bool:
         """Whether a backup has the environment of an ended job."""
         return self._environments.in_copies
 
     def close(self) -> None:
         """Closes the database and unlocks it."""
-        if self.outdated:
+        if self.backups_have_old_environment:
             try:
                 self.back_up()
             except DatabaseFileError as error:

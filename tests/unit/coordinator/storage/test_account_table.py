@@ -30,7 +30,7 @@ def key(at: float, kind: str = "t") -> str:
     return f"{int(at):012d}/{kind}/run/0"
 
 
-def test_records_come_back_until_they_are_replaced_or_deleted(open_store: OpenStore) -> None:
+def test_accounts_survive_a_restart_until_they_are_replaced_or_deleted(open_store: OpenStore) -> None:
     with open_store() as store:
         assert store.accounts(*ALL) == []
         store.save_accounts({key(NOW): b"1", key(NOW + 1): b"2", OPEN + "a\0b": b"3"}, NOW)
@@ -40,7 +40,9 @@ def test_records_come_back_until_they_are_replaced_or_deleted(open_store: OpenSt
         assert store.accounts(key(NOW), "~", 100) == [(OPEN + "a\0b", b"3")]
 
 
-def test_old_records_make_room(open_store: OpenStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_accounts_are_deleted_after_a_year_or_when_there_are_too_many(
+    open_store: OpenStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(account_table, "MOST_RECORDS", 3)
     with open_store() as store:
         store.save_accounts({OPEN + "job": b"", key(NOW - YEAR - 1): b"", key(NOW - YEAR + 1): b""}, NOW)

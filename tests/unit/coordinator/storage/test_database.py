@@ -1,4 +1,4 @@
-"""The coordinator's database: what was committed is there, and what can't be used is named."""
+"""The coordinator's SQLite file: commits survive, damage is repaired, and errors say what to do."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ from seamarkd.coordinator.commit_queue import merge_changes
 from seamarkd.coordinator.model.effects import DeleteJob, Persist
 from seamarkd.coordinator.shards.ledger import ShardState
 from seamarkd.coordinator.shards.resume import count_done, resumed_datasets
-from seamarkd.coordinator.storage import backups
-from seamarkd.coordinator.storage import sqlite as databases
+from seamarkd.coordinator.storage import backups, sqlite
 from seamarkd.coordinator.storage.reader import open_read_only
 from seamarkd.coordinator.storage.schema import SCHEMA_VERSION
 from seamarkd.coordinator.storage.sqlite import Database
@@ -29,15 +28,15 @@ from support.stored_records import DATASET, incident, record, row, rows
 RELEASED = ROOT / "tests" / "released" / "0.1.0"
 
 
-def test_the_latest_record_and_all_incidents_come_back(tmp_path: Path) -> None:
-    with Database(tmp_path / "m.db") as manifest:
-        manifest.commit([Persist(record(), (incident(1),)), Persist(record(), (incident(2),))])
-        manifest.commit([Persist(record("SUCCEEDED"), (incident(2),))])
-    with Database(tmp_path / "m.db") as manifest:
-        assert manifest.jobs() == [record("SUCCEEDED")]
-        assert [one.number for one in manifest.incidents("job")] == [1, 2]
-    with open_read_only(tmp_path / "m.db") as books:
-        assert books.job("job") == record("SUCCEEDED")
+def test_the_latest_record_and_all_incidents_survive_a_restart(tmp_path: Path) -> None:
+    with Database(tmp_path / "m.db") as database:
+        database.commit([Persist(record(), (incident(1),)), Persist(record(), (incident(2),))])
+        database.commit([Persist(record("SUCCEEDED"), (incident(2),))])
+    with Database(tmp_path / "m.db") as database:
+        assert database.jobs() == [record("SUCCEEDED")]
+        assert [incident.number for incident in database.incidents("job")] == [1, 2]
+    with open_read_only(tmp_path / "m.db") as reader:
+        assert reader.job("job") == record("SUCCEEDED")
 
 
 def test_a_file_that_is_no_database_is_named_and_left_alone(tmp_path: Path) -> None:
@@ -49,8 +48,8 @@ def test_a_file_that_is_no_database_is_named_and_left_alone(tmp_path: Path) -> N
 
 
 def test_a_second_daemon_on_the_same_database_is_refused(tmp_path: Path) -> None:
-    with Database(tmp_path / "m.db") as manifest:
-        manifest.commit([Persist(record(), ())])
+    with Database(tmp_path / "m.db") as database:
+        database.commit([Persist(record(), ())])
         with pytest.raises(DatabaseFileError, match="another coordinator"):
             Database(tmp_path / "m.db")
 
@@ -63,9 +62,9 @@ def test_a_database_of_another_version_is_refused(tmp_path: Path) -> None:
         Database(tmp_path / "m.db")
 
 
-def test_of_what_a_newer_release_wrote_an_unreadable_job_is_named_and_its_history_left_out(tmp_path: Path) -> None:
-    with Database(tmp_path / "m.db") as manifest:
-        manifest.commit([Persist(record(), (incident(1), incident(2)))])
+def test_an_unreadable_job_of_a_newer_release_is_an_error_but_an_unreadable_incident_is_skipped(tmp_path: Path) -> None:
+    with Database(tmp_path / "m.db") as database:
+        database.commit([Persist(record(), (incident(1), incident(2)))])
 
     def rewrite(statement: str) -> None:
         with closing(sqlite3.connect(tmp_path / "m.db")) as connection, connection:
@@ -74,30 +73,30 @@ def test_of_what_a_newer_release_wrote_an_unreadable_job_is_named_and_its_histor
     changed = "UPDATE jobs SET record = CAST(replace(CAST(record AS TEXT), '{}', '{}') AS BLOB)"
     rewrite(changed.format('{"spec":{', '{"later":[1],"spec":{"later":{},'))
     rewrite("UPDATE incidents SET record = x'7b7d' WHERE number = 1")
-    with Database(tmp_path / "m.db") as manifest:
-        assert manifest.jobs() == [record()], "what is new in it is passed over"
-        assert [one.number for one in manifest.incidents("job")] == [2]
+    with Database(tmp_path / "m.db") as database:
+        assert database.jobs() == [record()], "unknown fields are ignored"
+        assert [incident.number for incident in database.incidents("job")] == [2]
     rewrite(changed.format('"RUNNING"', '"PAUSED"'))
     with pytest.raises(DatabaseFileError, match=r"job job .*'PAUSED'.* start the"):
         Database(tmp_path / "m.db")
 
 
 def test_a_disk_that_fills_up_is_named_with_what_to_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with Database(tmp_path / "m.db") as manifest:
-        assert manifest.trouble() == ""
-        monkeypatch.setattr(databases, "FREE_BYTES", 1 << 60)
-        assert f"the disk of {tmp_path}" in manifest.trouble()
-        assert "free some space" in manifest.trouble()
+    with Database(tmp_path / "m.db") as database:
+        assert database.trouble() == ""
+        monkeypatch.setattr(sqlite, "FREE_BYTES", 1 << 60)
+        assert f"the disk of {tmp_path}" in database.trouble()
+        assert "free some space" in database.trouble()
 
 
-def test_what_waits_for_a_full_disk_is_one_record_per_job(tmp_path: Path) -> None:
+def test_merged_changes_of_a_job_store_the_same_as_the_single_ones(tmp_path: Path) -> None:
     changes = [
         Persist(record("PENDING"), (), fresh=True),
         Persist(record("STARTING"), (incident(1),)),
         Persist(record("RUNNING"), (incident(1), incident(2))),
     ]
-    (one,), _ = merge_changes(changes)
-    assert one == Persist(record("RUNNING"), (incident(1), incident(2)), fresh=True)
+    (merged,), _ = merge_changes(changes)
+    assert merged == Persist(record("RUNNING"), (incident(1), incident(2)), fresh=True)
     assert merge_changes([*changes, DeleteJob("job")]) == ([DeleteJob("job")], [])
     assert merge_changes([DeleteJob("job"), changes[0]]) == ([changes[0]], [])
     with Database(tmp_path / "together.db") as together, Database(tmp_path / "apart.db") as apart:
@@ -119,12 +118,12 @@ def test_a_file_of_version_1_is_brought_up_to_date(tmp_path: Path) -> None:
         " PRIMARY KEY (job, number)) STRICT, WITHOUT ROWID; PRAGMA user_version = 1;"
     )
     connection.close()
-    with open_read_only(tmp_path / "m.db") as books:
-        assert books.datasets("job") == []
-    with Database(tmp_path / "m.db") as manifest:
-        assert manifest.epoch == 42
-        manifest.commit([], [DATASET])
-        assert manifest.datasets("job") == [(7, Dataset("d", 100, 10))]
+    with open_read_only(tmp_path / "m.db") as reader:
+        assert reader.datasets("job") == []
+    with Database(tmp_path / "m.db") as database:
+        assert database.epoch == 42
+        database.commit([], [DATASET])
+        assert database.datasets("job") == [(7, Dataset("d", 100, 10))]
     with sqlite3.connect(tmp_path / "m.db") as connection:
         assert connection.execute("PRAGMA user_version").fetchone() == (SCHEMA_VERSION,)
 
@@ -133,16 +132,16 @@ def test_a_file_of_version_1_is_brought_up_to_date(tmp_path: Path) -> None:
 
 
 def written(path: Path) -> int:
-    """A manifest with a copy, and something after it; its epoch."""
-    with Database(path) as manifest:
-        manifest.commit([Persist(record(), ())], [DATASET, *(rows(row(n, ShardState.DONE, n + 1)) for n in range(10))])
-        manifest.back_up()
-        manifest.commit([Persist(record("RESTARTING"), ())])
-        return manifest.epoch
+    """Writes a database with a backup and a later commit. Returns its epoch."""
+    with Database(path) as database:
+        database.commit([Persist(record(), ())], [DATASET, *(rows(row(n, ShardState.DONE, n + 1)) for n in range(10))])
+        database.back_up()
+        database.commit([Persist(record("RESTARTING"), ())])
+        return database.epoch
 
 
 @pytest.mark.parametrize("damage", ["truncated", "torn", "gone", "overwritten"])
-def test_a_damaged_database_is_moved_aside_and_its_copy_takes_its_place(
+def test_a_damaged_database_is_moved_aside_and_replaced_by_its_backup(
     tmp_path: Path, damage: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     path = tmp_path / "m.db"
@@ -158,27 +157,27 @@ def test_a_damaged_database_is_moved_aside_and_its_copy_takes_its_place(
         case "overwritten":
             path.write_bytes(b"a log that was sent to the wrong place\n" * 1000)
     damaged = path.read_bytes() if path.exists() else None
-    with Database(path) as manifest:
-        assert manifest.jobs() == [record()]
-        assert len(manifest.page(7, 0, 100)) == 10
-        # Ids are made of it: the copy knows only older ones.
-        assert manifest.epoch == epoch + 1
+    with Database(path) as database:
+        assert database.jobs() == [record()]
+        assert len(database.page(7, 0, 100)) == 10
+        # Ids contain the epoch, so it has to rise although the backup has an older one.
+        assert database.epoch == epoch + 1
     assert "later changes are lost" in caplog.text
     aside = tmp_path / "m.db.damaged-1"
     assert (aside.read_bytes() if aside.exists() else None) == damaged
 
 
-def test_of_damaged_copies_none_is_used(tmp_path: Path) -> None:
+def test_a_damaged_backup_is_never_restored(tmp_path: Path) -> None:
     path = tmp_path / "m.db"
     written(path)
     (newest, *_) = backups.backup_paths(path)
-    with Database(path) as manifest:
-        manifest.commit([Persist(record("STOPPING"), ())])
-        manifest.back_up()
+    with Database(path) as database:
+        database.commit([Persist(record("STOPPING"), ())])
+        database.back_up()
     newest.write_bytes(newest.read_bytes()[:5000])
     path.write_bytes(b"no database" * 100)
-    with Database(path) as manifest:
-        assert manifest.jobs() == [record()]
+    with Database(path) as database:
+        assert database.jobs() == [record()]
     for copy in backups.backup_paths(path):
         copy.write_bytes(b"none either")
     path.write_bytes(b"no database" * 100)
@@ -187,19 +186,19 @@ def test_of_damaged_copies_none_is_used(tmp_path: Path) -> None:
     assert path.read_bytes() == b"no database" * 100
 
 
-def test_no_copy_takes_the_room_that_running_jobs_need(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_backup_uses_the_disk_space_that_running_jobs_need(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "m.db"
     written(path)
     before = {copy: copy.read_bytes() for copy in backups.backup_paths(path) if copy.exists()}
-    with Database(path) as manifest:
-        manifest.commit([Persist(record("STOPPING"), ())])
-        monkeypatch.setattr(databases, "FREE_BYTES", 1 << 60)
+    with Database(path) as database:
+        database.commit([Persist(record("STOPPING"), ())])
+        monkeypatch.setattr(sqlite, "FREE_BYTES", 1 << 60)
         with pytest.raises(DatabaseFileError, match="no copy of .* was made: the disk has no room for another"):
-            manifest.back_up()
+            database.back_up()
     assert {copy: copy.read_bytes() for copy in backups.backup_paths(path) if copy.exists()} == before
 
 
-def test_a_copy_that_can_t_take_the_place_of_a_damaged_database_is_named_and_does_so_later(tmp_path: Path) -> None:
+def test_a_backup_that_cannot_be_restored_is_an_error_and_is_restored_at_a_later_start(tmp_path: Path) -> None:
     path = tmp_path / "m.db"
     written(path)
     path.write_bytes(b"no database" * 100)
@@ -208,22 +207,22 @@ def test_a_copy_that_can_t_take_the_place_of_a_damaged_database_is_named_and_doe
         with pytest.raises(DatabaseFileError, match="m.db is .*, and no copy could replace it: .*Is a directory"):
             Database(path)
     (tmp_path / "m.db.restored").rmdir()
-    with Database(path) as manifest:
-        assert manifest.jobs() == [record()]
+    with Database(path) as database:
+        assert database.jobs() == [record()]
 
 
-def test_a_torn_end_of_the_log_costs_what_was_not_acknowledged_alone(tmp_path: Path) -> None:
+def test_a_torn_end_of_the_log_loses_only_the_last_commit(tmp_path: Path) -> None:
     path, image = tmp_path / "m.db", tmp_path / "image.db"
-    with Database(path) as manifest:
-        manifest.commit([Persist(record(), ())])
+    with Database(path) as database:
+        database.commit([Persist(record(), ())])
         whole = path.with_name("m.db-wal").read_bytes()
-        manifest.commit([Persist(record("RESTARTING"), ())])
+        database.commit([Persist(record("RESTARTING"), ())])
         log = path.with_name("m.db-wal").read_bytes()
         assert len(log) > len(whole)
         image.write_bytes(path.read_bytes())
         image.with_name("image.db-wal").write_bytes(log[:-10])
-    with Database(image) as manifest:
-        assert manifest.jobs() == [record()]
+    with Database(image) as database:
+        assert database.jobs() == [record()]
 
 
 @pytest.mark.parametrize(
@@ -233,22 +232,22 @@ def test_a_torn_end_of_the_log_costs_what_was_not_acknowledged_alone(tmp_path: P
         ("max_page_count = 1", "disk is full: the disk is full, free some space"),
     ],
 )
-def test_a_commit_that_sqlite_refuses_says_what_to_do_and_is_taken_later(
+def test_a_commit_that_sqlite_refuses_says_what_to_do_and_can_be_repeated(
     tmp_path: Path, pragma: str, says: str
 ) -> None:
     """Refused by SQLite itself, in the middle of the transaction and of one that it has rolled back already."""
     many = [incident(number) for number in range(200)]
-    with Database(tmp_path / "m.db") as manifest:
-        manifest.commit([Persist(record(), ())])
-        manifest._connection.execute(f"PRAGMA {pragma}")
+    with Database(tmp_path / "m.db") as database:
+        database.commit([Persist(record(), ())])
+        database._connection.execute(f"PRAGMA {pragma}")
         for _ in range(2):
             with pytest.raises(DatabaseFileError, match=says):
-                manifest.commit([Persist(record("SUCCEEDED"), tuple(many))])
-            assert manifest.jobs() == [record()]
-        manifest._connection.execute("PRAGMA query_only = OFF")
-        manifest._connection.execute("PRAGMA max_page_count = 1000000")
-        manifest.commit([Persist(record("SUCCEEDED"), tuple(many))])
-        assert (manifest.jobs(), manifest.incidents("job")) == ([record("SUCCEEDED")], many)
+                database.commit([Persist(record("SUCCEEDED"), tuple(many))])
+            assert database.jobs() == [record()]
+        database._connection.execute("PRAGMA query_only = OFF")
+        database._connection.execute("PRAGMA max_page_count = 1000000")
+        database.commit([Persist(record("SUCCEEDED"), tuple(many))])
+        assert (database.jobs(), database.incidents("job")) == ([record("SUCCEEDED")], many)
 
 
 def test_a_path_that_can_t_be_opened_is_named_with_what_to_do(tmp_path: Path) -> None:
@@ -265,15 +264,15 @@ from seamarkd.coordinator.storage.sqlite import Database
 from seamarkd.errors import StateError
 
 path = Path(sys.argv[1])
-manifest = Database(path)
-manifest.trouble()
+database = Database(path)
+database.trouble()
 place = str(path.parent)
 for how in (["--bind", place, place], ["-o", "remount,bind,ro", place]):
     if subprocess.run(["mount", *how]).returncode:
         sys.exit({NO_NAMESPACE})
 _, most = resource.getrlimit(resource.RLIMIT_FSIZE)
 resource.setrlimit(resource.RLIMIT_FSIZE, (0, most))
-for action in (lambda: manifest.commit([DeleteJob("job")]), manifest.close, lambda: Database(path)):
+for action in (lambda: database.commit([DeleteJob("job")]), database.close, lambda: Database(path)):
     try:
         action()
     except StateError as error:
@@ -295,22 +294,22 @@ def test_a_read_only_file_system_is_named_with_what_to_do(tmp_path: Path) -> Non
         pytest.skip(f"this host allows no mount namespace: {done.stderr}")
     assert done.returncode == 0, done.stderr
     assert done.stdout.count(f"the file system of {tmp_path} is read-only: look at the kernel's log") == 2
-    with Database(tmp_path / "m.db") as manifest:
-        assert manifest.jobs() == [record("RESTARTING")]
+    with Database(tmp_path / "m.db") as database:
+        assert database.jobs() == [record("RESTARTING")]
 
 
 def test_networked_file_systems_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        databases, "NETWORKED", frozenset(one.fstype for one in databases.psutil.disk_partitions(all=True))
+        sqlite, "NETWORKED", frozenset(mount.fstype for mount in sqlite.psutil.disk_partitions(all=True))
     )
     with pytest.raises(DatabaseFileError, match="put the state directory on a local disk"):
         Database(tmp_path / "m.db")
 
 
-def test_the_next_run_goes_on_with_shards_that_the_first_release_has_counted(tmp_path: Path) -> None:
+def test_a_run_resumes_the_shards_that_release_0_1_0_has_stored(tmp_path: Path) -> None:
     shutil.copy(RELEASED / "coordinator.db", tmp_path)
-    with Database(tmp_path / "coordinator.db") as manifest:
-        half, done = manifest.previous_run("half"), manifest.previous_run("done")
+    with Database(tmp_path / "coordinator.db") as database:
+        half, done = database.previous_run("half"), database.previous_run("done")
     assert half is not None
     assert done is not None
     (kept,) = resumed_datasets(half, "", independent=True)

@@ -1,4 +1,4 @@
-"""Files that have the names of the coordinator's and are not Seamark's, and those of its own that are missing."""
+"""The coordinator changes no foreign file that has the name of one of its own, and notices a lost database."""
 
 from __future__ import annotations
 
@@ -37,9 +37,9 @@ def theirs(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
 @pytest.mark.parametrize("copies", [False, True])
 def test_another_programs_database_is_named_and_stays_as_it_is(theirs: Path, tmp_path: Path, copies: bool) -> None:
     if copies:
-        with Database(tmp_path / "other.db") as manifest:
-            manifest.commit([DeleteJob("job")])
-            manifest.back_up()
+        with Database(tmp_path / "other.db") as database:
+            database.commit([DeleteJob("job")])
+            database.back_up()
         (tmp_path / "other.db.backup-1").rename(tmp_path / "m.db.backup-1")
     before = sums(tmp_path)
     with pytest.raises(DatabaseFileError, match=r"m\.db is another program's database: move it away, or give Seamark"):
@@ -60,7 +60,7 @@ def test_another_programs_file_is_named_and_stays_as_it_is(tmp_path: Path, name:
     assert sums(tmp_path).items() >= before.items()
 
 
-def test_files_that_come_later_under_the_names_of_copies_stay_as_they_are(
+def test_foreign_files_that_appear_later_under_the_names_of_backups_are_not_changed(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with Database(tmp_path / "m.db"):
@@ -69,12 +69,12 @@ def test_files_that_come_later_under_the_names_of_copies_stay_as_they_are(
     for name in names:
         (tmp_path / name).write_text("mine")
     before = {name: sums(tmp_path)[name] for name in names}
-    with Database(tmp_path / "m.db") as manifest:
+    with Database(tmp_path / "m.db") as database:
         for _ in range(3):
-            manifest.commit([DeleteJob("job")])
-            manifest.back_up()
-        manifest.trouble()
-        manifest._delete_ballast()
+            database.commit([DeleteJob("job")])
+            database.back_up()
+        database.trouble()
+        database._delete_ballast()
     assert "m.db.backup-1 is no copy of the database" in caplog.text
     assert [path.name for path in backups.backup_paths(tmp_path / "m.db")] == ["m.db.backup-2", "m.db.backup-3"]
     (tmp_path / "m.db").write_text("damaged")
@@ -84,44 +84,44 @@ def test_files_that_come_later_under_the_names_of_copies_stay_as_they_are(
 
 
 @pytest.mark.parametrize("name", ["m.db.backup-new", "m.db.restored"])
-def test_a_file_in_the_way_of_a_copy_is_named_and_stays_as_it_is(tmp_path: Path, name: str) -> None:
+def test_a_foreign_file_in_the_way_of_a_backup_is_named_and_not_changed(tmp_path: Path, name: str) -> None:
     path = tmp_path / "m.db"
-    with Database(path) as manifest:
-        manifest.commit([DeleteJob("job")])
-        manifest.back_up()
+    with Database(path) as database:
+        database.commit([DeleteJob("job")])
+        database.back_up()
     (tmp_path / name).write_text("mine")
     with pytest.raises(DatabaseFileError, match=f"{name} is not Seamark's: move it away"):
         if name == "m.db.restored":
             path.unlink()
-        with Database(path) as manifest:
-            manifest.commit([DeleteJob("job")])
-            manifest.back_up()
+        with Database(path) as database:
+            database.commit([DeleteJob("job")])
+            database.back_up()
     assert (tmp_path / name).read_text() == "mine"
 
 
 @pytest.mark.parametrize("left", [b"", bytes(100_000), b"SQLite format 3\0" + TABLES[0]])
-def test_a_copy_that_was_cut_short_is_made_again(tmp_path: Path, left: bytes) -> None:
-    with Database(tmp_path / "m.db") as manifest:
+def test_an_interrupted_backup_is_replaced_by_the_next_one(tmp_path: Path, left: bytes) -> None:
+    with Database(tmp_path / "m.db") as database:
         (tmp_path / "m.db.backup-new").write_bytes(left)
-        manifest.commit([DeleteJob("job")])
-        manifest.back_up()
+        database.commit([DeleteJob("job")])
+        database.back_up()
     assert not (tmp_path / "m.db.backup-new").exists()
     assert backups.newest_intact(tmp_path / "m.db") == tmp_path / "m.db.backup-1"
 
 
-def test_the_ballast_is_given_up(tmp_path: Path) -> None:
-    with Database(tmp_path / "m.db") as manifest:
-        manifest.trouble()
+def test_the_file_that_reserves_disk_space_is_created_and_can_be_deleted(tmp_path: Path) -> None:
+    with Database(tmp_path / "m.db") as database:
+        database.trouble()
         assert (tmp_path / "m.ballast").stat().st_size == BALLAST_BYTES
-        manifest._delete_ballast()
+        database._delete_ballast()
         assert not (tmp_path / "m.ballast").exists()
 
 
 @pytest.mark.parametrize("empty", [False, True], ids=["missing", "empty"])
-def test_a_database_that_is_gone_is_not_begun_anew_in_silence(tmp_path: Path, empty: bool) -> None:
+def test_a_lost_database_is_replaced_by_an_empty_one_only_if_the_user_asks(tmp_path: Path, empty: bool) -> None:
     path = tmp_path / "m.db"
-    with Database(path) as manifest:
-        epoch = manifest.epoch
+    with Database(path) as database:
+        epoch = database.epoch
     path.unlink()
     if empty:
         path.touch()
@@ -129,11 +129,11 @@ def test_a_database_that_is_gone_is_not_begun_anew_in_silence(tmp_path: Path, em
         with pytest.raises(DatabaseFileError, match=f"to start without its jobs, .*echo empty > {path}"):
             Database(path)
     path.write_text("empty\n")
-    with Database(path) as manifest:
-        assert (manifest.jobs(), manifest.epoch) == ([], epoch + 1)
+    with Database(path) as database:
+        assert (database.jobs(), database.epoch) == ([], epoch + 1)
 
 
-def test_a_database_is_known_before_its_log_is_in_it(tmp_path: Path) -> None:
+def test_a_database_is_recognised_while_its_tables_are_only_in_its_log(tmp_path: Path) -> None:
     path = tmp_path / "m.db"
     assert file_kind(path) is FileKind.MISSING
     with Database(path):
@@ -146,6 +146,6 @@ def test_a_database_is_known_before_its_log_is_in_it(tmp_path: Path) -> None:
 
 def test_a_standalone_job_needs_no_database_of_an_earlier_one(tmp_path: Path) -> None:
     for epoch in (1, 2):
-        with Database(tmp_path / "m.db", standalone=True) as manifest:
-            assert manifest.epoch == epoch
+        with Database(tmp_path / "m.db", standalone=True) as database:
+            assert database.epoch == epoch
         (tmp_path / "m.db").unlink()

@@ -12,8 +12,7 @@ from msgspec.structs import replace
 from seamarkd.common.json_records import to_json
 from seamarkd.coordinator.model.effects import DeleteJob, Persist
 from seamarkd.coordinator.model.job import JobRecord
-from seamarkd.coordinator.storage import environment_cleanup
-from seamarkd.coordinator.storage import sqlite as databases
+from seamarkd.coordinator.storage import environment_cleanup, sqlite
 from seamarkd.coordinator.storage.schema import SCHEMA_VERSION, migrate
 from seamarkd.coordinator.storage.sqlite import Database
 from seamarkd.errors import DatabaseFileError
@@ -34,53 +33,53 @@ def files_with(directory: Path, text: str) -> set[str]:
 
 @pytest.mark.parametrize("end", [Persist(job("SUCCEEDED"), ()), DeleteJob("job")], ids=["ended", "forgotten"])
 def test_the_end_of_a_job_removes_its_environment_from_every_file(tmp_path: Path, end: Persist | DeleteJob) -> None:
-    with Database(tmp_path / "m.db") as manifest:
+    with Database(tmp_path / "m.db") as database:
         for number in range(3):
-            manifest.commit([Persist(job("RUNNING"), (incident(number),)), Persist(job("RUNNING", "another"), ())])
-            manifest.back_up()
+            database.commit([Persist(job("RUNNING"), (incident(number),)), Persist(job("RUNNING", "another"), ())])
+            database.back_up()
         assert files_with(tmp_path, "job:hunter2") >= {"m.db.backup-1", "m.db.backup-2"}
-        manifest.commit([end])
+        database.commit([end])
         assert files_with(tmp_path, "job:hunter2") == {"m.db.backup-1", "m.db.backup-2"}
-        assert manifest.outdated
-        manifest.back_up()
+        assert database.backups_have_old_environment
+        database.back_up()
         assert files_with(tmp_path, "job:hunter2") == set()
-        assert not manifest.outdated
+        assert not database.backups_have_old_environment
         assert {"m.db.backup-1", "m.db.backup-2"} <= files_with(tmp_path, "another:hunter2"), "it runs, and may restart"
-        assert manifest.job("another") == job("RUNNING", "another")
+        assert database.job("another") == job("RUNNING", "another")
 
 
-def test_what_is_told_of_an_ended_job_stays(tmp_path: Path) -> None:
-    with Database(tmp_path / "m.db") as manifest:
-        manifest.commit([Persist(job("RUNNING"), (incident(1),))])
-        manifest.commit([Persist(job("FAILED"), (incident(2),))])
+def test_an_ended_job_keeps_all_but_its_environment(tmp_path: Path) -> None:
+    with Database(tmp_path / "m.db") as database:
+        database.commit([Persist(job("RUNNING"), (incident(1),))])
+        database.commit([Persist(job("FAILED"), (incident(2),))])
         ended = job("FAILED")
-        assert manifest.jobs() == [replace(ended, spec=replace(ended.spec, env={}))]
-        assert [one.number for one in manifest.incidents("job")] == [1, 2]
+        assert database.jobs() == [replace(ended, spec=replace(ended.spec, env={}))]
+        assert [incident.number for incident in database.incidents("job")] == [1, 2]
 
 
-def test_copies_are_cleaned_when_the_daemon_ends_or_starts_again(
+def test_backups_are_cleaned_when_the_coordinator_ends_or_starts_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "m.db"
-    with Database(path) as manifest:
-        manifest.commit([Persist(job("RUNNING"), ())])
-        manifest.back_up()
-        manifest.commit([Persist(job("ABORTED"), ())])
+    with Database(path) as database:
+        database.commit([Persist(job("RUNNING"), ())])
+        database.back_up()
+        database.commit([Persist(job("ABORTED"), ())])
     assert files_with(tmp_path, "job:hunter2") == set()
 
-    with Database(path) as manifest:
-        manifest.commit([Persist(job("RUNNING"), (), fresh=True)])
-        manifest.back_up()
-        manifest.commit([Persist(job("FAILED"), ())])
+    with Database(path) as database:
+        database.commit([Persist(job("RUNNING"), (), fresh=True)])
+        database.back_up()
+        database.commit([Persist(job("FAILED"), ())])
         with monkeypatch.context() as full:
-            full.setattr(databases, "FREE_BYTES", 1 << 60)
+            full.setattr(sqlite, "FREE_BYTES", 1 << 60)
             with pytest.raises(DatabaseFileError):
-                manifest.back_up()
-            manifest.close()
+                database.back_up()
+            database.close()
     assert files_with(tmp_path, "job:hunter2") == {"m.db.backup-1"}
-    with Database(path) as manifest:
-        assert manifest.outdated
-        manifest.back_up()
+    with Database(path) as database:
+        assert database.backups_have_old_environment
+        database.back_up()
         assert files_with(tmp_path, "job:hunter2") == set()
 
 
@@ -92,9 +91,9 @@ def of_an_older_release(path: Path, *records: JobRecord) -> None:
         run("PRAGMA journal_mode = WAL")
         migrate(connection)
         run("INSERT OR REPLACE INTO starts SELECT coalesce(max(epoch), 0) + 1 FROM starts")
-        for one in records:
+        for job_record in records:
             for _ in range(3):
-                run("INSERT OR REPLACE INTO jobs VALUES (?, ?)", (one.spec.name, to_json(one)))
+                run("INSERT OR REPLACE INTO jobs VALUES (?, ?)", (job_record.spec.name, to_json(job_record)))
         run("INSERT INTO jobs VALUES ('gone', ?)", (to_json(job("FAILED", "gone")),))
         run("DELETE FROM jobs WHERE name = 'gone'")
 
@@ -104,13 +103,13 @@ def test_a_database_of_an_older_release_is_cleaned_at_its_opening(tmp_path: Path
     of_an_older_release(path, job("SUCCEEDED"), job("RUNNING", "living"))
     path.with_name("m.db.backup-1").write_bytes(path.read_bytes())
     assert files_with(tmp_path, "gone:hunter2") == {"m.db", "m.db.backup-1"}
-    with Database(path) as manifest:
+    with Database(path) as database:
         assert files_with(tmp_path, "job:hunter2") == {"m.db.backup-1"}
-        manifest.back_up()
+        database.back_up()
         for name in ("job", "gone"):
             assert files_with(tmp_path, f"{name}:hunter2") == set()
-        assert manifest.job("living") == job("RUNNING", "living")
-        manifest.commit([Persist(job("SUCCEEDED", "living"), ())])
+        assert database.job("living") == job("RUNNING", "living")
+        database.commit([Persist(job("SUCCEEDED", "living"), ())])
     assert files_with(tmp_path, "hunter2") == set()
 
     # The older release again: it can read the file, and leaves such text in it as before.

@@ -37,8 +37,13 @@ def old(tmp_path: Path) -> tuple[Path, HeadCopies]:
         return database.path, copies_in(tmp_path / "share", name)
 
 
-def look(database: Path, share: Path | str) -> None:
-    asyncio.run(refuse_if_restored(database, str(share)))
+def refusal(database: Path, share: Path | str) -> str:
+    """Why the coordinator of this database does not start; empty if it does."""
+    try:
+        asyncio.run(refuse_if_restored(database, str(share)))
+    except SettingsError as error:
+        return str(error)
+    return ""
 
 
 def lose(database: Path) -> None:
@@ -50,19 +55,19 @@ def test_a_former_head_says_who_leads_and_what_to_do(old: tuple[Path, HeadCopies
     database, copies = old
     share = copies.newest.parent
     lose(database)
-    look(database, share)
+    assert refusal(database, share) == ""
     assert leave_note(copies.newest) == ""
-    with pytest.raises(SettingsError, match=f"but {socket.gethostname()} has restored its database at 20") as refused:
-        look(database, share)
-    assert f"remove {copies.note} and run seamark up" in str(refused.value)
+    assert f"but {socket.gethostname()} has restored its database at 20" in refusal(database, share)
+    assert f"remove {copies.note} and run seamark up" in refusal(database, share)
     copies.note.unlink()
-    look(database, share)
+    assert refusal(database, share) == ""
 
 
 def test_a_copy_may_be_tried_out_while_the_head_lives(old: tuple[Path, HeadCopies]) -> None:
     database, copies = old
     lose(database)
     leave_note(copies.newest)
+    assert refusal(database, copies.newest.parent), "the note is newer than the head's last sign of life"
 
     async def live() -> None:
         copier = HeadCopier(database, str(copies.newest.parent))
@@ -71,21 +76,21 @@ def test_a_copy_may_be_tried_out_while_the_head_lives(old: tuple[Path, HeadCopie
 
     time.sleep(1.0)  # the note has whole seconds
     asyncio.run(live())
-    look(database, copies.newest.parent)
+    assert refusal(database, copies.newest.parent) == ""
 
 
-def test_other_heads_and_files_are_not_concerned(old: tuple[Path, HeadCopies], tmp_path: Path) -> None:
+def test_only_a_valid_note_about_its_own_copies_stops_a_head(old: tuple[Path, HeadCopies], tmp_path: Path) -> None:
     database, copies = old
     lose(database)
     renamed = Path(shutil.copy(copies.newest, tmp_path / "copy.db"))
     assert leave_note(renamed) == ""
     assert not list(tmp_path.glob("*restored*"))
     leave_note(copies.newest)
-    look(database, "")
-    look(database, tmp_path / "missing")
-    look(tmp_path / "new/coordinator.db", copies.newest.parent)
+    assert refusal(database, "") == ""
+    assert refusal(database, tmp_path / "missing") == ""
+    assert refusal(tmp_path / "new/coordinator.db", copies.newest.parent) == ""
     copies.note.write_text("a user's text")
-    look(database, copies.newest.parent)
+    assert refusal(database, copies.newest.parent) == ""
 
 
 def test_a_note_that_can_not_be_written_is_reported(old: tuple[Path, HeadCopies]) -> None:
@@ -100,7 +105,7 @@ def test_storage_that_hangs_does_not_stop_the_head(
     database, copies = old
     os.mkfifo(copies.note)
     monkeypatch.setattr(former_head, "STORAGE_TIMEOUT", 0.1)
-    look(database, copies.note.parent)
+    assert refusal(database, copies.note.parent) == ""
     assert "has not answered for 0.1 s" in caplog.text
 
 

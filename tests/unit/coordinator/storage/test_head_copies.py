@@ -6,6 +6,8 @@ import asyncio
 import os
 import signal
 import sqlite3
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -30,7 +32,7 @@ def database(tmp_path: Path) -> Iterator[Database]:
 
 def backed_up(database: Database, *records: JobRecord) -> Path:
     """The newest backup, after these changes."""
-    database.commit([Persist(replace(one, unconfirmed=False), ()) for one in records])
+    database.commit([Persist(replace(job, unconfirmed=False), ()) for job in records])
     database.back_up()
     return database.newest_backup
 
@@ -45,7 +47,7 @@ def named(name: str, **changes: object) -> JobRecord:
     return replace(plain, spec=replace(plain.spec, name=name), **changes)
 
 
-def test_the_two_newest_copies_are_kept_for_their_owner_alone(database: Database, tmp_path: Path) -> None:
+def test_the_two_newest_copies_are_kept_and_only_their_owner_can_read_them(database: Database, tmp_path: Path) -> None:
     share = tmp_path / "share"
     (share / "mine.txt").write_text("a user's")
     for number in range(3):
@@ -81,13 +83,26 @@ def test_the_name_is_chosen_once_and_differs_between_coordinators(tmp_path: Path
         own_name(tmp_path / "a")
 
 
+def test_the_command_that_a_running_coordinator_of_0_2_0_starts_still_writes_a_copy(
+    database: Database, tmp_path: Path
+) -> None:
+    """An upgrade replaces the files under a running coordinator, which knows this command, and reads its errors."""
+    backup, share = backed_up(database, named("job")), tmp_path / "later"
+    command = [sys.executable, "-P", "-m", "seamarkd.coordinator.head_copies", str(backup), str(share), "head-1"]
+    failed = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert (failed.returncode, failed.stderr) == (1, f"there is no directory {share}: make it, or mount its storage\n")
+    share.mkdir()
+    subprocess.run(command, timeout=60, check=True)
+    assert (share / "seamark-head-1.newest.db").read_bytes() == backup.read_bytes()
+
+
 async def updated(copier: HeadCopier, backup: Path) -> None:
     copier.update(backup)
     assert copier._task is not None
     await copier._task
 
 
-def test_a_directory_that_can_not_be_used_is_named_once_until_it_works(
+def test_an_unusable_directory_is_logged_once_and_so_is_its_return(
     database: Database, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     backup, share = backed_up(database, named("job")), tmp_path / "later"
@@ -105,7 +120,7 @@ def test_a_directory_that_can_not_be_used_is_named_once_until_it_works(
 
     caplog.set_level("INFO")
     asyncio.run(scenario())
-    assert [one.levelname for one in caplog.records if "cop" in one.getMessage()] == ["ERROR", "INFO"]
+    assert [line.levelname for line in caplog.records if "cop" in line.getMessage()] == ["ERROR", "INFO"]
 
 
 def test_a_share_that_hangs_delays_neither_the_coordinator_nor_its_end(

@@ -24,11 +24,11 @@ from seamarkd.runtime.daemon_epoch import last_epoch, next_epoch
 from support.copied_jobs import record
 
 
-def made(directory: Path, *records: JobRecord, ended: bool = False) -> Path:
+def head_copy(directory: Path, *records: JobRecord, ended: bool = False) -> Path:
     """A copy of the database of a coordinator with these jobs."""
     directory.mkdir()
     with Database(directory / "coordinator.db") as database:
-        database.commit([Persist(replace(one, unconfirmed=False), ()) for one in records])
+        database.commit([Persist(replace(job, unconfirmed=False), ()) for job in records])
         if ended:
             database.back_up_at_end()
         else:
@@ -42,9 +42,9 @@ def state(tmp_path: Path) -> Path:
     return tmp_path / "state"
 
 
-def test_the_copy_takes_its_place_with_jobs_that_the_nodes_have_to_confirm(tmp_path: Path, state: Path) -> None:
+def test_a_restored_database_has_jobs_that_the_nodes_have_to_confirm(tmp_path: Path, state: Path) -> None:
     done = replace(record("SUCCEEDED"), spec=replace(record().spec, name="done"))
-    copy = made(tmp_path / "old", record(), done)
+    copy = head_copy(tmp_path / "old", record(), done)
     before = copy.read_bytes()
     restored = restore(copy, state)
     assert (restored.jobs, restored.living) == (2, ["job"])
@@ -52,12 +52,12 @@ def test_the_copy_takes_its_place_with_jobs_that_the_nodes_have_to_confirm(tmp_p
     assert (state / "coordinator.db").stat().st_mode & 0o777 == 0o600
     with Database(state / "coordinator.db") as database:
         assert epoch_of_restore(database.path) == database.epoch - 1
-        assert {one.spec.name: one.unconfirmed for one in database.jobs()} == {"done": True, "job": True}
+        assert {job.spec.name: job.unconfirmed for job in database.jobs()} == {"done": True, "job": True}
         assert database.epoch > 300_000
 
 
 def test_the_epochs_are_above_those_of_a_head_that_was_restored_before(tmp_path: Path) -> None:
-    copy, epochs = made(tmp_path / "old", record()), [0]
+    copy, epochs = head_copy(tmp_path / "old", record()), [0]
     for number in range(3):
         state = tmp_path / f"head-{number}"
         state.mkdir()
@@ -72,38 +72,38 @@ def test_the_epochs_are_above_those_of_a_head_that_was_restored_before(tmp_path:
 
 @pytest.mark.parametrize("ended", [True, False])
 def test_a_job_that_waited_when_the_coordinator_ended_still_waits(tmp_path: Path, state: Path, ended: bool) -> None:
-    restore(made(tmp_path / "old", record("PENDING"), ended=ended), state)
+    restore(head_copy(tmp_path / "old", record("PENDING"), ended=ended), state)
     with Database(state / "coordinator.db") as database:
-        assert [one.unconfirmed for one in database.jobs()] == [not ended]
+        assert [job.unconfirmed for job in database.jobs()] == [not ended]
 
 
 def test_a_job_that_waited_at_the_previous_copy_may_have_started_since(tmp_path: Path, state: Path) -> None:
-    copy = made(tmp_path / "old", record("PENDING"), ended=True)
+    copy = head_copy(tmp_path / "old", record("PENDING"), ended=True)
     restore(copy.rename(copy.with_name("seamark-head-1.previous.db")), state)
     with Database(state / "coordinator.db") as database:
-        assert [one.unconfirmed for one in database.jobs()] == [True]
+        assert [job.unconfirmed for job in database.jobs()] == [True]
 
 
-def test_newer_records_of_shards_are_taken_from_the_books(tmp_path: Path, state: Path) -> None:
-    books = tmp_path / "books"
-    books.mkdir()
-    job = replace(record(), books=str(books))
-    copy = made(tmp_path / "old", job)
+def test_newer_records_of_shards_are_adopted_from_the_copy_of_the_job(tmp_path: Path, state: Path) -> None:
+    share = tmp_path / "share"
+    share.mkdir()
+    job = replace(record(), books=str(share))
+    copy = head_copy(tmp_path / "old", job)
     dataset = Dataset(name="inputs", size=4, shard_size=1)
     with Database(tmp_path / "old/coordinator.db") as database:
         database.commit([], [ShardChanges("job", datasets={7: dataset})])
         extracted = database.extract("job")
         assert extracted is not None
-        assert store(extracted[0], str(books), extracted[1])
+        assert store(extracted[0], str(share), extracted[1])
     restored = restore(copy, state)
     assert restored.old_shards == []
     with Database(state / "coordinator.db") as database:
         assert database.datasets("job") == [(7, dataset)]
-        assert [one.unconfirmed for one in database.jobs()] == [True]
+        assert [job.unconfirmed for job in database.jobs()] == [True]
         assert database.jobs()[0].spec.env, "the copy for --books has no environment"
 
 
-def test_a_database_with_its_log_is_taken_too(tmp_path: Path, state: Path) -> None:
+def test_a_database_is_restored_with_the_commits_in_its_log(tmp_path: Path, state: Path) -> None:
     """For instance from the disk of a head that has lost its power."""
     (tmp_path / "old").mkdir()
     with Database(tmp_path / "old/coordinator.db") as database:
@@ -115,15 +115,15 @@ def test_a_database_with_its_log_is_taken_too(tmp_path: Path, state: Path) -> No
 
 
 def test_a_file_that_can_not_be_used_is_refused(tmp_path: Path, state: Path) -> None:
-    copy = made(tmp_path / "old", record())
-    text, half, newer, books, whole = (tmp_path / name for name in ("text", "half", "newer", "books", "whole"))
+    copy = head_copy(tmp_path / "old", record())
+    text, half, newer, one_job, whole = (tmp_path / name for name in ("text", "half", "newer", "job", "whole"))
     text.write_text("not a database")
     half.write_bytes(copy.read_bytes()[:-8192])
-    for file in (newer, books, whole):
+    for file in (newer, one_job, whole):
         file.write_bytes(copy.read_bytes())
     with sqlite3.connect(newer) as connection:
         connection.execute("PRAGMA user_version = 3")
-    with sqlite3.connect(books) as connection:
+    with sqlite3.connect(one_job) as connection:
         connection.execute("UPDATE jobs SET record = ?", (to_json(replace(record(), copied_at=5.0)),))
     for file, words in {
         tmp_path / "missing": "there is no such file",
@@ -131,7 +131,7 @@ def test_a_file_that_can_not_be_used_is_refused(tmp_path: Path, state: Path) -> 
         text: "is no copy of a coordinator's database",
         half: "is damaged: use the other copy beside it",
         newer: "was written by a newer release",
-        books: "has the records of one job",
+        one_job: "has the records of one job",
     }.items():
         with pytest.raises(DatabaseFileError, match=words):
             restore(file, state)
@@ -139,8 +139,8 @@ def test_a_file_that_can_not_be_used_is_refused(tmp_path: Path, state: Path) -> 
     assert restore(whole, state).jobs == 1
 
 
-def test_a_host_with_jobs_keeps_them(tmp_path: Path, state: Path) -> None:
-    copy = made(tmp_path / "old", record())
+def test_a_restore_is_refused_on_a_host_that_has_jobs(tmp_path: Path, state: Path) -> None:
+    copy = head_copy(tmp_path / "old", record())
     with Database(state / "coordinator.db") as database:
         with pytest.raises(DatabaseFileError, match="a coordinator uses"):
             restore(copy, state)
@@ -157,7 +157,7 @@ def test_a_host_with_jobs_keeps_them(tmp_path: Path, state: Path) -> None:
 
 
 def test_a_host_whose_coordinator_never_had_a_job_can_be_the_new_head(tmp_path: Path, state: Path) -> None:
-    copy = made(tmp_path / "old", record())
+    copy = head_copy(tmp_path / "old", record())
     with Database(state / "coordinator.db") as database:
         database.back_up()
     next_epoch(state / "lighthouse.epoch")
@@ -169,7 +169,7 @@ def test_a_host_whose_coordinator_never_had_a_job_can_be_the_new_head(tmp_path: 
 def test_another_programs_file_is_left_alone(tmp_path: Path, state: Path, name: str) -> None:
     (state / name).write_text("a user's text")
     with pytest.raises((StateError, FileExistsError), match="Seamark"):
-        restore(made(tmp_path / "old", record()), state)
+        restore(head_copy(tmp_path / "old", record()), state)
     assert [(path.name, path.read_text()) for path in state.iterdir()] == [(name, "a user's text")]
 
 
@@ -178,7 +178,7 @@ def test_another_programs_file_is_left_alone(tmp_path: Path, state: Path, name: 
     [("", "seamark up"), ("agent", "seamark up --roles lighthouse,coordinator,agent --save")],
 )
 def test_the_command_says_how_this_host_becomes_the_head(tmp_path: Path, roles: str, next_step: str) -> None:
-    copy = made(tmp_path / "old", record())
+    copy = head_copy(tmp_path / "old", record())
     env = {name: value for name, value in os.environ.items() if not name.startswith("SEAMARK_")}
     env |= {
         "XDG_RUNTIME_DIR": str(tmp_path / "run"),

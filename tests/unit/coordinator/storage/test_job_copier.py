@@ -1,4 +1,4 @@
-"""When copies of a job's books are made."""
+"""When the coordinator makes the copies of a job (``--books``)."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ RUNNING = JobRecord(SPEC, "RUNNING", 0, 0, 0, 0, "", [], StoreAddress(), "", 0, 
 
 
 async def copied(open_store: OpenStore, *records: JobRecord) -> list[CopyResult]:
-    """How the copies went that a daemon has made: of each record in turn, and at its end."""
+    """The results of a coordinator that commits and copies these records in turn, and then ends."""
     tried: list[CopyResult] = []
-    with open_store() as manifest, ThreadPoolExecutor(1) as disk:
-        copier = JobCopier(manifest, disk, tried.append)
+    with open_store() as database, ThreadPoolExecutor(1) as disk:
+        copier = JobCopier(database, disk, tried.append)
         for record in records:
-            manifest.commit([Persist(record, ())])
+            database.commit([Persist(record, ())])
             await copier.resume(record)
         await copier.close()
     return tried
@@ -36,7 +36,7 @@ async def copied(open_store: OpenStore, *records: JobRecord) -> list[CopyResult]
 @pytest.mark.parametrize(
     ("there", "made"), [("RUNNING", True), ("SUCCEEDED", False), ("", False)], ids=["behind", "whole", "removed"]
 )
-def test_a_start_makes_up_for_the_last_copy_of_a_job_that_has_ended(
+def test_a_restarted_coordinator_copies_an_ended_job_only_if_its_copy_lacks_the_end(
     open_store: OpenStore, tmp_path: Path, there: str, made: bool
 ) -> None:
     running = replace(RUNNING, books=str(tmp_path))
@@ -51,7 +51,7 @@ def test_a_start_makes_up_for_the_last_copy_of_a_job_that_has_ended(
     assert (found.state if found else "") == ("SUCCEEDED" if there else "")
 
 
-def test_the_end_of_the_daemon_makes_the_last_copy(open_store: OpenStore, tmp_path: Path) -> None:
+def test_the_coordinator_makes_a_last_copy_when_it_ends(open_store: OpenStore, tmp_path: Path) -> None:
     running = replace(RUNNING, books=str(tmp_path))
     asyncio.run(copied(open_store, running, replace(running, iteration=7)))
     found = record_in(copy_path(tmp_path, "job"), "job")

@@ -1,4 +1,4 @@
-"""Copies of a job's books: whole, the latest run's, and of no other job."""
+"""The copy of a job (``--books``) is complete, belongs to the latest run, and has no other job."""
 
 from __future__ import annotations
 
@@ -52,8 +52,9 @@ def shards(job: str, dataset: int, lease_id: int) -> ShardChanges:
         (record("j", "x"), record("j", "b", "a"), True),
     ],
 )
-def test_who_knows_more(copy: JobRecord, own: JobRecord | None, newer: bool) -> None:
-    """The same run's own database does, and that of a run that went on from the copy."""
+def test_a_copy_is_newer_unless_this_coordinator_has_its_run_or_a_later_one(
+    copy: JobRecord, own: JobRecord | None, newer: bool
+) -> None:
     assert is_newer(copy, own) == newer
 
 
@@ -67,27 +68,27 @@ def test_who_knows_more(copy: JobRecord, own: JobRecord | None, newer: bool) -> 
         (record("j", "c", "a"), record("j", "b", "a"), False),
     ],
 )
-def test_of_two_runs_with_one_place_the_one_that_is_not_followed_has_it(
+def test_a_run_replaces_only_its_own_copy_or_that_of_a_run_that_it_continues(
     own: JobRecord, there: JobRecord | None, may: bool
 ) -> None:
     assert may_replace(own, there) == may
 
 
-def test_each_run_names_those_before_it_once() -> None:
+def test_the_list_of_previous_runs_has_no_duplicates_and_a_limit() -> None:
     assert previous_runs(record("j", "c", "a", "b"), record("j", "d", "a"), None) == ["a", "b", "c", "d"]
     assert len(previous_runs(record("j", "x", *map(str, range(2_000))))) == 1_000
 
 
-def test_a_copy_has_one_job_alone_without_its_environment_and_another_coordinator_goes_on_with_it(
+def test_a_copy_has_one_job_without_its_environment_and_another_coordinator_adopts_it(
     open_store: OpenStore, tmp_path: Path
 ) -> None:
     storage = tmp_path / "storage"
     storage.mkdir()
     wanted = record("job", "a", books=str(storage))
-    with open_store() as manifest:
-        manifest.commit([Persist(wanted, ()), Persist(record("other", "o"), ())], [shards("job", 7, 5)])
-        manifest.commit([], [shards("other", 8, 6)])
-        made = manifest.extract("job")
+    with open_store() as database:
+        database.commit([Persist(wanted, ()), Persist(record("other", "o"), ())], [shards("job", 7, 5)])
+        database.commit([], [shards("other", 8, 6)])
+        made = database.extract("job")
         assert made is not None
         local, found = made
         assert store(local, str(storage), found)
@@ -97,24 +98,24 @@ def test_a_copy_has_one_job_alone_without_its_environment_and_another_coordinato
     there = record_in(copy, "job")
     assert there is not None
     assert (there.submission, there.copied_at > 0) == ("a", True)
-    with open_read_only(copy, copy=True) as books:
-        assert [one.spec.name for one in books.jobs()] == ["job"]
-    with open_store() as manifest:
-        manifest.commit([DeleteJob("job"), DeleteJob("other")])
-        manifest.commit([Persist(record("third", "t"), ())], [shards("third", 7, 9)])
-        manifest.adopt(copy, there, 20.0)
-        (dataset,) = manifest.shards("job").datasets
+    with open_read_only(copy, copy=True) as reader:
+        assert [job.spec.name for job in reader.jobs()] == ["job"]
+    with open_store() as database:
+        database.commit([DeleteJob("job"), DeleteJob("other")])
+        database.commit([Persist(record("third", "t"), ())], [shards("third", 7, 9)])
+        database.adopt(copy, there, 20.0)
+        (dataset,) = database.shards("job").datasets
         assert dataset.done == [(0, 5)]
-        assert dataset.number != 7, "which is another job's"
-        assert [one.at for one in manifest.decisions("job")] == [120.0], "by the clock of this host"
-        assert manifest.shards("third").datasets[0].done == [(0, 9)]
+        assert dataset.number != 7, "another job has this number"
+        assert [decision.at for decision in database.decisions("job")] == [120.0], "by the clock of this host"
+        assert database.shards("third").datasets[0].done == [(0, 9)]
 
 
-def test_a_copy_takes_no_strangers_place_and_leaves_nothing_unfinished(tmp_path: Path) -> None:
+def test_a_copy_replaces_no_foreign_file_or_later_run_and_unfinished_files_are_removed(tmp_path: Path) -> None:
     mine, later = record("job", "b", "a", books=str(tmp_path)), record("job", "c", "b", books=str(tmp_path))
-    with Database(tmp_path / "m.db") as manifest:
-        manifest.commit([Persist(mine, ())])
-        made = manifest.extract("job")
+    with Database(tmp_path / "m.db") as database:
+        database.commit([Persist(mine, ())])
+        made = database.extract("job")
         assert made is not None
         local = made[0]
         copy_path(tmp_path, "job").write_text("notes")
@@ -126,8 +127,8 @@ def test_a_copy_takes_no_strangers_place_and_leaves_nothing_unfinished(tmp_path:
         left.write_text("half")
         remove_incomplete(str(tmp_path), mine)
         assert not left.exists()
-        manifest.commit([Persist(later, ())])
-        made = manifest.extract("job")
+        database.commit([Persist(later, ())])
+        made = database.extract("job")
         assert made is not None
         assert store(made[0], str(tmp_path), later)
         assert not store(made[0], str(tmp_path), mine), "another run has gone on"

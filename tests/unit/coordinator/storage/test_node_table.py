@@ -21,7 +21,7 @@ LOST = NodeRecord("lost", "sends no heartbeat", 1_000.0, 8, {20_000: 2})
 UP = NodeRecord("up", "", 2_000.0, 4)
 
 
-def test_records_come_back_until_they_are_deleted(tmp_path: Path) -> None:
+def test_records_of_nodes_survive_a_restart_until_they_are_deleted(tmp_path: Path) -> None:
     path = tmp_path / "m.db"
     with Database(path) as database:
         assert database.nodes() == {}

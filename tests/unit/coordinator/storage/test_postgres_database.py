@@ -33,14 +33,14 @@ def password_of(server: PostgresServer) -> str:
         "host=127.0.0.1 password=hid den",
     ],
 )
-def test_a_wrong_address_is_not_quoted(url: str) -> None:
+def test_the_error_about_a_malformed_url_shows_no_part_of_the_password(url: str) -> None:
     with pytest.raises(DatabaseFileError, match="write postgresql://USER:PASSWORD@HOST.*%XX") as refused:
         PostgresDatabase(url, 1)
     assert "hid" not in str(refused.value)
     assert "den" not in str(refused.value)
 
 
-def test_a_refused_user_is_told_without_the_password(postgres: PostgresServer) -> None:
+def test_the_error_about_a_failed_login_does_not_show_the_password(postgres: PostgresServer) -> None:
     with pytest.raises(DatabaseFileError, match="password authentication failed") as refused:
         PostgresDatabase(postgres.url.replace(password_of(postgres), "hidden"), 1)
     assert "hidden" not in str(refused.value)
@@ -80,7 +80,7 @@ def test_a_suite_does_not_use_the_tables_of_a_later_schema(postgres: PostgresSer
             connection.execute(f"DROP SCHEMA {schema}_other CASCADE")
 
 
-def test_a_full_disk_keeps_no_head_from_opening_the_store(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_head_with_a_full_disk_can_open_the_database(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", None)  # it is looked for again
     lead(postgres_url, 1)
     with file_size_limit(0), closing(PostgresDatabase(postgres_url, 1)) as store:

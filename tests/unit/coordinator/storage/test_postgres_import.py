@@ -55,11 +55,11 @@ def lead_next(url: str, role: str = "coordinator") -> int:
 
 
 def content(store: Store) -> object:
-    jobs = [replace(one, unconfirmed=False) for one in store.jobs()]
+    jobs = [replace(job, unconfirmed=False) for job in store.jobs()]
     return jobs, store.incidents("job"), store.shards("job"), store.nodes()
 
 
-def test_everything_moves_and_the_nodes_are_asked_for_their_jobs(file: Path, postgres_url: str) -> None:
+def test_all_tables_are_imported_and_the_jobs_are_marked_as_unconfirmed(file: Path, postgres_url: str) -> None:
     before = file.read_bytes()
     next_epoch(file.with_name("lighthouse.epoch"), above=500_000)
     moved = import_database(file, postgres_url)
@@ -72,7 +72,7 @@ def test_everything_moves_and_the_nodes_are_asked_for_their_jobs(file: Path, pos
         with closing(PostgresDatabase(postgres_url, epoch)) as store, Database(file) as original:
             assert content(store) == content(original)
             assert (store.was_restored, store.first_since_restore) == (True, is_first)
-            assert [one.unconfirmed for one in store.jobs()] == [True]
+            assert [job.unconfirmed for job in store.jobs()] == [True]
 
 
 def test_a_database_with_jobs_or_a_head_is_refused(file: Path, postgres_url: str) -> None:
@@ -100,10 +100,10 @@ def test_the_command_restores_into_the_configured_database(file: Path, postgres_
     assert not list((tmp_path / "state").rglob("*.db"))
 
 
-def test_the_database_of_the_first_release_moves(postgres_url: str) -> None:
+def test_a_database_of_release_0_1_0_is_imported(postgres_url: str) -> None:
     import_database(RELEASED, postgres_url)
     with closing(PostgresDatabase(postgres_url, lead_next(postgres_url))) as store:
-        assert {"half", "done"} <= {one.spec.name for one in store.jobs()}
+        assert {"half", "done"} <= {job.spec.name for job in store.jobs()}
         half = store.previous_run("half")
         assert half is not None
         (kept,) = resumed_datasets(half, "", independent=True)

@@ -12,16 +12,17 @@ from support.coordinator_stores import lead
 from support.stored_records import incident, record
 
 
-def test_records_are_read_beside_the_coordinator(postgres_url: str) -> None:
+def test_a_command_reads_the_database_while_a_coordinator_uses_it(postgres_url: str) -> None:
     from seamarkd.coordinator.storage.postgres.database import PostgresDatabase
     from seamarkd.coordinator.storage.postgres.reader import open_postgres
 
-    with pytest.raises(DatabaseFileError, match="no coordinator has used it"), open_postgres(postgres_url) as books:
-        books.job("job")
+    with pytest.raises(DatabaseFileError, match="no coordinator has used it"), open_postgres(postgres_url) as reader:
+        reader.job("job")
     lead(postgres_url, 1)
     with closing(PostgresDatabase(postgres_url, 1)) as store:
         store.commit([Persist(record(), (incident(1),))])
-        with open_postgres(postgres_url) as books:
-            assert books.job("job") == store.job("job") == record()
-            assert books.incidents("job") == [incident(1)]
-            assert books.job("other") is None
+        with open_postgres(postgres_url) as reader:
+            assert reader.job("job") == store.job("job") == record()
+            assert reader.incidents("job") == [incident(1)]
+            assert reader.job("other") is None
+            assert (reader.datasets("job"), reader.nodes(), reader.accounts("", "~", 1)) == ([], {}, [])

@@ -1,4 +1,4 @@
-"""What was committed is there, in both stores of the coordinator."""
+"""SQLite and PostgreSQL store the same, and return it after a restart."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from support.coordinator_stores import OpenStore
 from support.stored_records import DATASET, decision, incident, record, row, rows
 
 
-def test_a_job_comes_back_whose_variables_and_files_are_no_utf8(open_store: OpenStore) -> None:
+def test_a_job_is_stored_whose_environment_and_paths_are_not_utf8(open_store: OpenStore) -> None:
     text = os.fsdecode(b"Orl\xe9ans")
     wanted = record()
     wanted = replace(wanted, spec=replace(wanted.spec, env={"CITY": text}, cwd=f"/{text}"))
@@ -30,10 +30,10 @@ def test_a_job_comes_back_whose_variables_and_files_are_no_utf8(open_store: Open
         assert store.jobs() == [wanted]
 
 
-def test_of_many_incidents_the_latest_come_back(open_store: OpenStore) -> None:
+def test_only_the_latest_incidents_are_read(open_store: OpenStore) -> None:
     with open_store() as store:
         store.commit([Persist(record(), tuple(incident(number) for number in range(1, KEPT + 4)))])
-        assert [one.number for one in store.incidents("job")] == list(range(4, KEPT + 4))
+        assert [incident.number for incident in store.incidents("job")] == list(range(4, KEPT + 4))
 
 
 def test_a_new_job_of_a_name_does_not_inherit_incidents(open_store: OpenStore) -> None:
@@ -51,13 +51,13 @@ def test_every_start_is_a_new_epoch(open_store: OpenStore) -> None:
     assert epochs == [1, 2, 3]
 
 
-def test_a_forgotten_job_is_gone(open_store: OpenStore) -> None:
+def test_a_deleted_job_leaves_no_record_and_no_incidents(open_store: OpenStore) -> None:
     with open_store() as store:
         store.commit([Persist(record(), (incident(1),)), DeleteJob("job")])
         assert (store.jobs(), store.incidents("job")) == ([], [])
 
 
-def test_shards_come_back_as_they_were_written(open_store: OpenStore) -> None:
+def test_shards_and_answers_survive_a_restart(open_store: OpenStore) -> None:
     answer = ShardAnswer(3, "job", "i5#d/0", "recorded")
     replies = ShardChanges("job", {}, {}, {"i5#d/0": SavedAnswer("i5#d/0", 3, answer)}, {})
     leased, done = row(1, ShardState.LEASED, 5), row(0, ShardState.DONE, 4)
@@ -68,12 +68,15 @@ def test_shards_come_back_as_they_were_written(open_store: OpenStore) -> None:
         saved = store.shards("job")
         (dataset,) = saved.datasets
         assert (dataset.number, dataset.spec, dataset.done) == (7, Dataset("d", 100, 10), [(0, 4)])
-        assert [(one.shard, one.state, one.consumer) for one in dataset.rows] == [(1, 1, "i5#d/0"), (2, 4, "")]
+        assert [(saved_row.shard, saved_row.state, saved_row.consumer) for saved_row in dataset.rows] == [
+            (1, 1, "i5#d/0"),
+            (2, 4, ""),
+        ]
         assert saved.answers == [SavedAnswer("i5#d/0", 3, answer)]
         entries = store.page(7, 1, 1)
-        assert [(one.shard, one.state, one.lease_id) for one in entries] == [(1, "LEASED", 5)]
-        (over,) = store.page(7, 1, 1, living=False)
-        assert (over.state, over.lease_id) == ("PENDING", 5), "of a job that has ended nobody has a lease"
+        assert [(entry.shard, entry.state, entry.lease_id) for entry in entries] == [(1, "LEASED", 5)]
+        (ended,) = store.page(7, 1, 1, living=False)
+        assert (ended.state, ended.lease_id) == ("PENDING", 5), "a job that has ended has no leases"
 
 
 @pytest.mark.parametrize(
@@ -84,14 +87,16 @@ def test_shards_come_back_as_they_were_written(open_store: OpenStore) -> None:
         (row(0, ShardState.LEASED, 9), row(0, ShardState.DONE, 8)),
     ],
 )
-def test_the_fence_is_in_the_row(open_store: OpenStore, first: ShardRow, second: ShardRow) -> None:
+def test_a_commit_that_would_replace_a_final_state_or_a_newer_lease_writes_nothing(
+    open_store: OpenStore, first: ShardRow, second: ShardRow
+) -> None:
     with open_store() as store:
         store.commit([Persist(record(), ())], [DATASET, rows(first)])
         with pytest.raises(DatabaseFileError, match="newer state of a shard"):
             store.commit([Persist(record("FAILED"), ())], [rows(second, row(1, ShardState.LEASED, 10))])
         # Nothing of that batch was written.
         assert store.jobs() == [record()]
-        assert [one.shard for one in store.page(7, 0, 10)] == [0]
+        assert [entry.shard for entry in store.page(7, 0, 10)] == [0]
 
 
 def test_a_commit_whose_answer_was_lost_can_be_repeated_with_later_changes(open_store: OpenStore) -> None:
@@ -108,7 +113,7 @@ def test_a_commit_whose_answer_was_lost_can_be_repeated_with_later_changes(open_
         store.commit(*merge_changes(changes))
         assert (store.jobs(), store.incidents("job"), store.shards("job")) == before
         store.commit(*merge_changes([*changes, rows(row(1, ShardState.DONE, 5))]))
-        assert [one.state for one in store.page(7, 0, 10)] == ["DONE", "DONE", "FAILED"]
+        assert [entry.state for entry in store.page(7, 0, 10)] == ["DONE", "DONE", "FAILED"]
 
 
 def test_names_may_have_any_character(open_store: OpenStore) -> None:
@@ -123,7 +128,15 @@ def test_names_may_have_any_character(open_store: OpenStore) -> None:
         assert store.shards("job").answers == []
 
 
-def test_the_states_of_nodes_come_back(open_store: OpenStore) -> None:
+def test_deleting_the_answer_to_a_consumer_leaves_that_of_another_job(open_store: OpenStore) -> None:
+    reply = SavedAnswer("i5#d/0", 3, ShardAnswer(3, "job", "i5#d/0", "recorded"))
+    with open_store() as store:
+        store.commit([], [ShardChanges(job, answers={reply.consumer: reply}) for job in ("job", "other")])
+        store.commit([], [ShardChanges("job", answers={reply.consumer: None})])
+        assert (store.shards("job").answers, store.shards("other").answers) == ([], [reply])
+
+
+def test_the_states_of_nodes_survive_a_restart(open_store: OpenStore) -> None:
     lost = NodeRecord("lost", "sends no heartbeat", 1_000.0, 8, {20_000: 2})
     with open_store() as store:
         assert store.nodes() == {}
@@ -141,13 +154,13 @@ def test_a_new_job_of_a_name_inherits_no_shards(open_store: OpenStore) -> None:
         assert store.page(7, 0, 10) == []
 
 
-def test_the_next_job_of_a_name_goes_on_with_the_data_sets_that_it_keeps(open_store: OpenStore) -> None:
+def test_a_resumed_run_keeps_only_the_data_sets_that_it_resumes_and_their_decisions(open_store: OpenStore) -> None:
     found = [row(0, ShardState.DONE, 5), row(1, ShardState.FAILED, 6), row(2, ShardState.LEASED, 7)]
     decisions = {number: decision(number, f"set{number}") for number in (1, 2)}
     first = ShardChanges(
         "job",
         {7: Dataset("set1", 4, 1), 8: Dataset("set2", 1, 1)},
-        {(7, one.shard): one for one in found} | {(8, 0): row(0, ShardState.DONE, 5)},
+        {(7, saved_row.shard): saved_row for saved_row in found} | {(8, 0): row(0, ShardState.DONE, 5)},
         {},
         decisions,
     )
@@ -163,9 +176,9 @@ def test_the_next_job_of_a_name_goes_on_with_the_data_sets_that_it_keeps(open_st
         assert store.incidents("job") == []
         saved = store.shards("job")
         assert saved.decisions == [decisions[1]]
-        assert [one.number for one in saved.datasets] == [7]
+        assert [dataset.number for dataset in saved.datasets] == [7]
         assert saved.datasets[0].done == [(0, 5)]
-        assert [one.state for one in saved.datasets[0].rows] == [ShardState.PENDING] * 2
+        assert [saved_row.state for saved_row in saved.datasets[0].rows] == [ShardState.PENDING] * 2
         again = ShardChanges("job", {}, {(7, 1): row(1, ShardState.LEASED, 9)}, {}, {})
         store.commit([], [again])
         store.commit([], [ShardChanges("job", {}, {}, {}, {}, dropped=[7])])

@@ -26,7 +26,7 @@ from seamarkd.runtime.postgres import ENCODING, WRITABLE, why_not
 SILENCE = 3_000
 """Milliseconds after which a connection whose other end does not answer has ended."""
 CONNECT_TIMEOUT = 2
-"""Seconds."""
+"""Seconds until the server has to accept a new connection."""
 TIME_LIMITS = (1_000, 600_000)
 """Milliseconds that the server gives each statement of a commit. Another head that wants to lead has to wait for them,
 so only a commit that can't be done in the first limit gets the second one."""
@@ -132,7 +132,7 @@ class PostgresConnection:
         run_all(connection, [first, Statement(LEADS, (self._epoch,)), Statement(NEWEST, (self._number,)), *statements])
 
     def _attempt(self, work: Callable[[Connection], T]) -> T:
-        """Does this with the connection. If that broke while it was not used, with a new one."""
+        """Calls ``work`` with the connection. If an old connection turns out to be broken, tries a new one."""
         while True:
             is_new = self._connection is None
             try:
@@ -217,8 +217,8 @@ def query(connection: Connection, statement: str, parameters: Sequence[Any]) -> 
 
 def run_all(connection: Connection, statements: Sequence[Statement]) -> list[tuple[Any, ...]]:
     """Runs these statements as one transaction. Returns the rows of the last one."""
-    text = ";\n".join(one.text for one in statements)
-    return run(connection, text, [value for one in statements for value in one.parameters])
+    text = ";\n".join(statement.text for statement in statements)
+    return run(connection, text, [value for statement in statements for value in statement.parameters])
 
 
 def place_of(url: str) -> str:
@@ -232,7 +232,7 @@ def place_of(url: str) -> str:
     except (psycopg.Error, UnicodeDecodeError):
         known = {}
     hosts, ports = str(known.get("host") or "localhost").split(","), str(known.get("port") or "5432").split(",")
-    if not known or any("@" in one for one in hosts) or not all(one.isdecimal() for one in ports if one):
+    if not known or any("@" in host for host in hosts) or not all(port.isdecimal() for port in ports if port):
         raise DatabaseFileError(
             "coordinator.database is no address of a PostgreSQL database: write postgresql://USER:PASSWORD@HOST:PORT/"
             "DATABASE, with %XX for special characters in the password"
