@@ -81,8 +81,8 @@ class Bench:
             answers = self.do(self.group.join(self.now, f"w{rank}".encode(), join))
             for effect in answers:
                 if isinstance(effect, Send) and isinstance(effect.message, QuorumAnswer):
-                    for one in effect.message.recipients:
-                        self.last[one.member] = effect.message.iteration
+                    for recipient in effect.message.recipients:
+                        self.last[recipient.member] = effect.message.iteration
 
     def fault(self, rank: int, cause: Cause, iteration: int = 0) -> None:
         member = f"job/{rank}"

@@ -27,7 +27,7 @@ from seamarkd.errors import StateError
         ({"SEAMARK_RUN": "/elsewhere"}, 7, "/tmp/seamark-7"),
     ],
 )
-def test_sockets_are_where_no_logout_removes_them(environ: dict[str, str], uid: int, directory: str) -> None:
+def test_the_run_directory_is_one_that_no_logout_removes(environ: dict[str, str], uid: int, directory: str) -> None:
     assert chosen_run_directory(environ, uid) == Path(directory)
 
 
@@ -67,5 +67,12 @@ def test_a_directory_is_locked_for_the_life_of_the_process(tmp_path: Path) -> No
             os.close(descriptor)
 
 
-def test_a_directory_that_is_not_there_is_not_locked(tmp_path: Path) -> None:
+def test_a_missing_directory_is_neither_locked_nor_created(tmp_path: Path) -> None:
     keep_from_cleaners(tmp_path / "gone")
+    assert os.listdir(tmp_path) == []
+    # This raises if the parent was locked in its place.
+    descriptor = os.open(tmp_path, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    finally:
+        os.close(descriptor)

@@ -1,4 +1,4 @@
-"""HOSTFILE as people have it: from other programs, and as editors save it; what is wrong is named with its line."""
+"""HOSTFILE as other programs and editors write it; each mistake is reported with its line."""
 
 from __future__ import annotations
 
@@ -40,7 +40,9 @@ def problems(text: str | bytes) -> list[str]:
         ("gpu-01 address=[fd00::1]", "gpu-01", "fd00::1", ""),
     ],
 )
-def test_a_line(line: str, destination: str, address: str, slots: str) -> None:
+def test_a_line_gives_the_destination_address_and_slots_of_a_host(
+    line: str, destination: str, address: str, slots: str
+) -> None:
     (host,) = hosts(f"\n{line}\n\n")
     assert (host.line, host.destination, host.address) == (2, destination, address)
     assert host.values.get("slots", "") == slots
@@ -71,26 +73,26 @@ def test_a_line(line: str, destination: str, address: str, slots: str) -> None:
         ("\x1b[32mgpu-01", "\\x1b[32mgpu-01 is not a host name"),
     ],
 )
-def test_a_line_that_is_wrong(text: str, said: str) -> None:
+def test_an_invalid_line_is_refused_with_its_number_and_the_reason(text: str, said: str) -> None:
     (problem,) = problems(f"head\n{text}\n")
     assert problem.startswith("hosts, line 2: ")
     assert said in problem
 
 
 @pytest.mark.parametrize("again", ["GPU-01", "gpu-01.", "gpu-01 slots=4", "me@gpu-01 node=b"])
-def test_a_host_that_is_there_twice(again: str) -> None:
+def test_a_duplicate_host_is_refused(again: str) -> None:
     (problem,) = problems(f"gpu-01\ngpu-02\n{again}")
     assert problem.startswith("hosts, line 3: ")
     assert "is also in line 1: write it once, with slots=N for N workers" in problem
 
 
-def test_one_address_in_two_spellings_and_one_node_on_two_hosts() -> None:
+def test_duplicate_addresses_and_node_names_are_found_in_any_spelling() -> None:
     assert "is also in line 1" in problems("fd00::1\n[fd00:0:0::1]")[0]
     assert problems("a node=x agents=2\nb node=x-1") == ["hosts, line 2: node x-1 is also in line 1"]
     assert len(hosts("me@a node=x\nyou@a node=y")) == 2
 
 
-def test_all_mistakes_are_said_at_once() -> None:
+def test_all_mistakes_are_reported_at_once() -> None:
     assert [problem.partition(": ")[0] for problem in problems("a;b\ngpu-01\ngpu-01 x=1\n")] == [
         "hosts, line 1",
         "hosts, line 3",
@@ -98,7 +100,7 @@ def test_all_mistakes_are_said_at_once() -> None:
     assert problems("# nothing\n") == ["hosts names no host"]
 
 
-def test_a_legacy_encoding_changes_no_host() -> None:
+def test_a_legacy_encoding_is_accepted_in_comments_but_not_in_host_names() -> None:
     assert [host.name for host in hosts("# salle du café\ngpu-01\ngpu-02 # à côté\n".encode("latin-1"))] == [
         "gpu-01",
         "gpu-02",
@@ -107,7 +109,7 @@ def test_a_legacy_encoding_changes_no_host() -> None:
     assert problem.startswith("hosts, line 2: is saved in a legacy encoding")
 
 
-def test_what_becomes_of_open_mpi_s_limit_is_said_once() -> None:
+def test_the_treatment_of_max_slots_is_noted_once() -> None:
     read = parse("hosts", b"a slots=2 max_slots=4\nb slots=2 max_slots=4\nc max_slots=4\n")
     assert read.notes == [
         "hosts: max_slots is ignored on lines with slots: no host gets more workers than it has slots",
@@ -123,7 +125,7 @@ def test_ipv6_is_in_brackets_before_a_port_and_nowhere_else() -> None:
     assert (head.destination, other.destination) == ("me@fd00::1", "fd00::2")
 
 
-def test_loopback_in_all_its_names_needs_no_keys() -> None:
+def test_no_spelling_of_loopback_needs_keys_but_other_hosts_do() -> None:
     assert len(steps(parse("hosts", b"LOCALHOST\n::1\nip6-localhost\n127.0.0.2\n"))) == 4
     with pytest.raises(HostfileError, match="^hosts, line 2: gpu-01 can be reached from other machines") as raised:
         steps(parse("hosts", b"10.0.0.1 address=127.0.0.1\ngpu-01\ngpu-02\n"))

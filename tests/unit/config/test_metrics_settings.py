@@ -27,7 +27,9 @@ def _no_system_file(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.Te
         ('"[::1]:9"', ("::1", 9)),
     ],
 )
-def test_addresses(written: str, found: tuple[str, int] | None, tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_each_form_of_a_metrics_address_gives_its_host_and_port(
+    written: str, found: tuple[str, int] | None, tmp_path_factory: pytest.TempPathFactory
+) -> None:
     path = tmp_path_factory.mktemp("s") / "seamark.toml"
     path.write_text(f"[lighthouse]\nmetrics = {written}\n")
     assert metrics_endpoint_of(load(path, {}, {}), "lighthouse") == found
@@ -55,7 +57,7 @@ def test_each_agent_of_a_host_has_its_own_port() -> None:
         ("true", "the port must be a number"),
     ],
 )
-def test_mistakes(address: str, problem: str) -> None:
+def test_an_invalid_metrics_address_is_refused_with_the_reason(address: str, problem: str) -> None:
     with pytest.raises(SettingsError) as raised:
         load(None, {"SEAMARK_COORDINATOR_METRICS": address}, {})
     (said,) = raised.value.problems
@@ -63,6 +65,6 @@ def test_mistakes(address: str, problem: str) -> None:
     assert problem in said
 
 
-def test_the_port_of_a_daemon_is_not_free() -> None:
+def test_a_metrics_address_that_collides_with_a_daemon_is_refused() -> None:
     with pytest.raises(SettingsError, match="coordinator.metrics: is the same address as lighthouse.address"):
         load(None, {}, {"lighthouse.address": "tcp://127.0.0.1:5", "coordinator.metrics": "0.0.0.0:5"})

@@ -40,7 +40,7 @@ def test_the_shipped_file_holds_every_key_with_its_default() -> None:
     assert load(CONF, {}, {}) == load(None, {}, {})
 
 
-def test_a_suite_that_was_told_no_address_is_on_private_sockets(tmp_path: Path) -> None:
+def test_the_default_addresses_are_private_unix_sockets(tmp_path: Path) -> None:
     chosen = load(None, {"XDG_RUNTIME_DIR": str(tmp_path)}, {})
     sockets = f"ipc://{tmp_path}/seamark/suite"
     assert (chosen.lighthouse.address, chosen.lighthouse.events) == (f"{sockets}/lighthouse", f"{sockets}/events")
@@ -49,7 +49,7 @@ def test_a_suite_that_was_told_no_address_is_on_private_sockets(tmp_path: Path) 
     assert (partly.lighthouse.address, partly.coordinator.address) == ("ipc:///r/suite/lighthouse", "tcp://127.0.0.1:5")
 
 
-def test_a_run_directory_whose_name_is_too_long_for_a_socket(tmp_path: Path) -> None:
+def test_a_run_directory_too_long_for_a_socket_path_is_refused(tmp_path: Path) -> None:
     environ = {"XDG_RUNTIME_DIR": str(tmp_path / ("x" * 107))}
     (problem,) = problems(environ=environ)
     assert problem.endswith("choose a shorter run directory")
@@ -59,14 +59,14 @@ def test_a_run_directory_whose_name_is_too_long_for_a_socket(tmp_path: Path) -> 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to make a directory of another user's")
 @pytest.mark.parametrize("whose", ["seamark", "seamark/suite"])
-def test_the_sockets_of_another_user_are_not_spoken_to(whose: str, tmp_path: Path) -> None:
+def test_a_socket_directory_that_another_user_owns_is_refused(whose: str, tmp_path: Path) -> None:
     (tmp_path / whose).mkdir(parents=True)
     os.chown(tmp_path / whose, 61_001, 61_001)
     (problem,) = problems(environ={"XDG_RUNTIME_DIR": str(tmp_path)})
     assert f"{tmp_path / whose} belongs to user 61001" in problem
 
 
-def test_a_flag_goes_before_the_environment_before_the_file_before_the_default(tmp_path: Path) -> None:
+def test_flags_override_the_environment_which_overrides_the_file_and_the_defaults(tmp_path: Path) -> None:
     path = written(tmp_path, '[log]\nlevel = "error"\nformat = "json"\n[agent]\nslots = 3\nnode = "n"\n')
     environ = {"SEAMARK_LOG_LEVEL": "debug", "SEAMARK_AGENT_SLOTS": "4"}
     found = load(path, environ, {"agent.slots": 5, "agent.node": None})
@@ -75,7 +75,7 @@ def test_a_flag_goes_before_the_environment_before_the_file_before_the_default(t
     assert found.lighthouse.beat_interval == Settings().lighthouse.beat_interval
 
 
-def test_the_file_is_the_option_s_else_the_environment_s_else_the_system_s(
+def test_the_config_file_comes_from_the_option_then_the_environment_then_the_system(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files = {}
@@ -108,7 +108,7 @@ def test_all_problems_are_listed_at_once_with_their_place(tmp_path: Path) -> Non
     ]
 
 
-def test_only_a_group_of_this_host_shares_a_suite_and_only_over_unix_sockets() -> None:
+def test_a_shared_suite_needs_an_existing_group_and_unix_sockets() -> None:
     addresses = {"coordinator__address": "tcp://127.0.0.1:29712"}
     over_tcp, unknown = problems(None, {}, security__group="no such group", **addresses)
     assert "remove coordinator.address or security.group" in over_tcp
@@ -119,7 +119,7 @@ def test_only_a_group_of_this_host_shares_a_suite_and_only_over_unix_sockets() -
 
 
 @pytest.mark.parametrize("text", ["", "soon", "-5", "nan", "1e3", "0.5", "4000"])
-def test_seconds_that_are_none_or_too_few_are_refused(text: str) -> None:
+def test_an_invalid_or_out_of_range_duration_is_refused(text: str) -> None:
     (problem,) = problems(None, {"SEAMARK_LIGHTHOUSE_AGENT_GRACE": text})
     assert problem.startswith("SEAMARK_LIGHTHOUSE_AGENT_GRACE: lighthouse.agent_grace: must be ")
 
@@ -137,7 +137,7 @@ def test_seconds_that_are_none_or_too_few_are_refused(text: str) -> None:
         ("[1]", "must be a list of texts in quotes, not [1]"),
     ],
 )
-def test_health_checks_that_are_none_are_refused(tmp_path: Path, text: str, problem: str) -> None:
+def test_invalid_health_checks_are_refused(tmp_path: Path, text: str, problem: str) -> None:
     path = written(tmp_path, f"[agent]\nhealth_checks = {text}\n")
     (said,) = problems(path)
     assert said.startswith(f"{path}: agent.health_checks: ")
@@ -166,7 +166,7 @@ def test_a_preemption_notice_is_a_file_or_a_page(notice: str, valid: bool) -> No
         assert said.startswith("SEAMARK_AGENT_PREEMPTION_NOTICE: agent.preemption_notice: must be the absolute path")
 
 
-def test_health_checks_from_the_file_and_from_the_environment(tmp_path: Path) -> None:
+def test_health_checks_are_read_from_the_file_and_from_the_environment(tmp_path: Path) -> None:
     path = written(tmp_path, '[agent]\nhealth_checks = ["gpu", "/etc/fabric"]\n')
     assert load(path, {}, {}).agent.health_checks == ["gpu", "/etc/fabric"]
     assert load(path, {"SEAMARK_AGENT_HEALTH_CHECKS": "disk, /b,"}, {}).agent.health_checks == ["disk", "/b"]
@@ -187,7 +187,7 @@ def test_numbers_out_of_their_range_are_refused(key: str, value: str, problem: s
     assert problem in said
 
 
-def test_whole_seconds_are_seconds(tmp_path: Path) -> None:
+def test_an_int_is_accepted_as_a_duration(tmp_path: Path) -> None:
     assert load(written(tmp_path, "[lighthouse]\nagent_grace = 30\n"), {}, {}).lighthouse.agent_grace == 30.0
 
 
@@ -240,14 +240,14 @@ def test_a_bad_address_is_refused(address: str) -> None:
         ("tcp://fd00::1:29712", "write an IPv6 address in brackets, as in tcp://[::1]:29712"),
     ],
 )
-def test_the_right_form_of_an_address_is_said(address: str, said: str) -> None:
+def test_the_error_for_a_malformed_address_shows_the_right_form(address: str, said: str) -> None:
     (problem,) = problems(environ={"SEAMARK_COORDINATOR_ADDRESS": address})
     assert problem.startswith("SEAMARK_COORDINATOR_ADDRESS: coordinator.address: ")
     assert problem.endswith(said)
 
 
 @pytest.mark.parametrize("host", ["[fd00::1]", "[2001:DB8:0:0::1]", "[fe80::1%eth0]", "gpu-01", "gpu-01.example.org"])
-def test_every_name_and_address_of_a_host(host: str) -> None:
+def test_host_names_and_ipv6_addresses_are_accepted(host: str) -> None:
     address = f"tcp://{host}:5"
     environ = {
         "SEAMARK_COORDINATOR_ADDRESS": f" {address}\n",
@@ -259,7 +259,7 @@ def test_every_name_and_address_of_a_host(host: str) -> None:
     assert found.agent.host == host.strip("[]"), "as the socket module takes it"
 
 
-def test_a_host_is_no_address_with_a_port() -> None:
+def test_an_agent_host_with_a_scheme_and_port_is_refused() -> None:
     (problem,) = problems(agent__host="tcp://head:1", security__insecure=True)
     assert (
         "agent.host: tcp://head:1 is not a host name: write the name or address by which other hosts reach this one"
@@ -267,7 +267,7 @@ def test_a_host_is_no_address_with_a_port() -> None:
     )
 
 
-def test_values_and_names_in_the_spelling_of_people(tmp_path: Path) -> None:
+def test_case_spaces_and_dashes_in_keys_and_values_are_tolerated(tmp_path: Path) -> None:
     path = written(
         tmp_path,
         '[Log]\nlevel = "INFO"\nFormat = "JSON "\n[LIGHTHOUSE]\nBeat-Interval = "0.5"\n'
@@ -280,7 +280,7 @@ def test_values_and_names_in_the_spelling_of_people(tmp_path: Path) -> None:
     assert (found.log.level, found.agent.health_checks) == ("warning", ["disk", "/Checks/A"])
 
 
-def test_a_key_in_two_spellings_is_there_twice(tmp_path: Path) -> None:
+def test_a_key_given_twice_in_different_case_is_refused(tmp_path: Path) -> None:
     path = written(tmp_path, '[log]\nlevel = "info"\nLevel = "debug"\n')
     assert problems(path) == [f"{path}: log.level: is given twice, in capital and in small letters"]
 
@@ -294,7 +294,7 @@ def test_two_equal_addresses_are_refused(address: str) -> None:
 
 
 @pytest.mark.parametrize("host", ["*", "0.0.0.0", "10.0.0.1", "head", "[::]", "[2001:db8::1]", "128.0.0.1"])
-def test_off_loopback_needs_keys_or_insecure(host: str) -> None:
+def test_an_address_beyond_loopback_needs_keys_or_insecure(host: str) -> None:
     environ = {"SEAMARK_COORDINATOR_ADDRESS": f"tcp://{host}:5"}
     found = problems(environ=environ)
     assert len(found) == 1
@@ -305,15 +305,18 @@ def test_off_loopback_needs_keys_or_insecure(host: str) -> None:
     assert load(None, environ | {"SEAMARK_SECURITY_INSECURE": "true"}, {}).coordinator.address.endswith(":5")
 
 
-def test_the_agent_s_host_off_loopback_needs_insecure_too() -> None:
+def test_an_agent_host_beyond_loopback_needs_insecure_too() -> None:
     assert "agent.host" in problems(agent__host="node-a")[0]
     assert "agent.host" in problems(agent__host="")[0]
     assert load(None, {}, {"agent.host": "node-a", "security.insecure": True}).agent.host == "node-a"
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.9.9.9", "localhost", "LOCALHOST", "[::1]", "ip6-localhost"])
-def test_loopback_needs_nothing(host: str) -> None:
-    load(None, {"SEAMARK_COORDINATOR_ADDRESS": f"tcp://{host}:5"}, {})
+def test_a_loopback_address_needs_neither_keys_nor_insecure(host: str) -> None:
+    found = load(None, {"SEAMARK_COORDINATOR_ADDRESS": f"tcp://{host}:5"}, {})
+    assert found.coordinator.address == f"tcp://{host}:5"
+    assert not found.security.keys
+    assert not found.security.insecure
 
 
 def test_variables_that_name_no_setting_are_left_alone() -> None:
@@ -321,7 +324,7 @@ def test_variables_that_name_no_setting_are_left_alone() -> None:
     assert load(None, environ, {}) == load(None, {}, {})
 
 
-def test_variables_that_look_like_a_setting_s_are_named_with_the_nearest() -> None:
+def test_a_misspelt_variable_is_reported_with_the_nearest_setting() -> None:
     environ = dict.fromkeys(
         ("SEAMARK_LOG", "SEAMARK_LOG_LEVEL", "SEAMARK_LOG_LEVLE", "seamark_agent_slots", "PATH"), "x"
     )
@@ -338,7 +341,7 @@ def test_directories_are_made_private(tmp_path: Path) -> None:
     assert {path.stat().st_mode & 0o777 for path in made} == {0o700}
 
 
-def test_a_file_without_addresses_is_taken_while_a_suite_with_two_heads_runs(
+def test_a_file_without_addresses_loads_while_a_suite_with_two_heads_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     heads = {

@@ -1,4 +1,4 @@
-"""The slots of a node: its GPUs as its workers see them, on hosts that are directories."""
+"""The slots of a node: the GPUs that its workers see, read from fake /dev and /sys trees."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from support.cgroup_files import put
         ("MIG-a,MIG-b,MIG-c,MIG-d,MIG-e", 5),
     ],
 )
-def test_what_the_variable_leaves_of_four(names: str, count: int) -> None:
+def test_cuda_visible_devices_limits_the_number_of_gpus(names: str, count: int) -> None:
     assert visible_devices(4, names) == count
 
 
-def test_nvidia_s(tmp_path: Path) -> None:
+def test_nvidia_gpus_and_mig_instances_are_counted_from_their_files(tmp_path: Path) -> None:
     assert find_gpus({"CUDA_VISIBLE_DEVICES": "0"}, tmp_path) == Gpus()
     put(tmp_path, "dev/nvidia0", "dev/nvidia1", "dev/nvidia-uvm", "dev/nvidiactl", "dev/nvidia-caps/nvidia-cap1")
     assert find_gpus({}, tmp_path) == Gpus(2, 2)
@@ -38,7 +38,7 @@ def test_nvidia_s(tmp_path: Path) -> None:
     assert find_gpus({}, tmp_path) == Gpus(2, 2, "", 7)
 
 
-def test_amd_s_count_where_torch_can_use_them(tmp_path: Path) -> None:
+def test_amd_gpus_count_only_with_rocm_and_a_render_device(tmp_path: Path) -> None:
     nodes = "sys/class/kfd/kfd/topology/nodes"
     put(tmp_path, f"{nodes}/0/gpu_id", text="0\n")
     for number, minor in ((1, 128), (2, 129), (3, 130)):

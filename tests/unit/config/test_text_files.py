@@ -1,4 +1,4 @@
-"""Text files as editors and systems save them: the same text, or a sentence that says what to do."""
+"""Text files in the encodings of common editors: they decode to the same text, or the error says what to do."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ TEXT = "# café, 一号机房\ngpu-01 slots=2\n\ngpu-02\n"
         (codecs.BOM_UTF32_LE, "utf-32-le"),
     ],
 )
-def test_the_same_text_in_every_encoding_that_is_certain(mark: bytes, encoding: str, ends: str) -> None:
+def test_utf_encodings_and_line_endings_all_decode_to_the_same_text(mark: bytes, encoding: str, ends: str) -> None:
     assert decode(mark + TEXT.replace("\n", ends).encode(encoding)) == TEXT
 
 
 @pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
-def test_utf_16_without_a_mark_is_read_where_it_is_beyond_doubt(encoding: str) -> None:
+def test_utf_16_without_a_bom_is_read_only_if_it_is_unambiguous(encoding: str) -> None:
     text = "# café\ngpu-01 slots=2\n"
     assert decode(text.encode(encoding)) == text
     with pytest.raises(EncodingError, match="line 1: has zero bytes.*save the file as UTF-8"):
@@ -40,14 +40,14 @@ def test_utf_16_without_a_mark_is_read_where_it_is_beyond_doubt(encoding: str) -
     assert decode(b"") == ""
 
 
-def test_files_that_were_put_together_have_marks_within() -> None:
+def test_boms_inside_concatenated_files_are_removed() -> None:
     assert decode(codecs.BOM_UTF8 + b"gpu-01\n" + codecs.BOM_UTF8 + b"gpu-02\n") == "gpu-01\ngpu-02\n"
 
 
 @pytest.mark.parametrize(
     ("encoding", "word"), [("latin-1", "café"), ("cp1251", "зал"), ("gbk", "机房"), ("shift_jis", "表")]
 )
-def test_a_legacy_encoding_is_read_where_only_comments_have_its_letters(encoding: str, word: str) -> None:
+def test_a_legacy_encoding_is_accepted_if_only_comments_use_it(encoding: str, word: str) -> None:
     text = decode(f"# {word}\ngpu-01\ngpu-02 # {word}\n".encode(encoding), HASH_COMMENTS)
     assert [line.partition("#")[0] for line in text.splitlines()] == ["", "gpu-01", "gpu-02 "]
     with pytest.raises(EncodingError, match="^line 2: is saved in a legacy encoding .*save the file again, as UTF-8$"):
@@ -69,7 +69,7 @@ def test_a_legacy_encoding_is_read_where_only_comments_have_its_letters(encoding
         ("x = '''a'\n# é'''", False),
     ],
 )
-def test_a_text_in_quotes_is_no_comment(tmp_path: Path, line: str, fine: bool) -> None:
+def test_a_hash_sign_inside_quotes_starts_no_comment(tmp_path: Path, line: str, fine: bool) -> None:
     path = tmp_path / "x.toml"
     path.write_text(line)
     values = read_toml(path)
@@ -81,7 +81,7 @@ def test_a_text_in_quotes_is_no_comment(tmp_path: Path, line: str, fine: bool) -
             read_text(path, TOML_COMMENTS)
 
 
-def test_what_is_cut_off_or_no_text_is_refused_with_its_line() -> None:
+def test_a_truncated_or_binary_file_is_refused_with_its_line() -> None:
     with pytest.raises(EncodingError, match="line 2: is damaged UTF-16-LE"):
         decode(codecs.BOM_UTF16_LE + "a\nb".encode("utf-16-le")[:-1])
     with pytest.raises(EncodingError, match="line 2: has zero bytes"):
@@ -104,7 +104,7 @@ def test_what_is_cut_off_or_no_text_is_refused_with_its_line() -> None:
         ("level = [", "end of document"),
     ],
 )
-def test_what_is_not_toml_is_named_with_its_line_and_the_cure(tmp_path: Path, text: str, hint: str) -> None:
+def test_invalid_toml_is_refused_with_its_line_and_the_cure(tmp_path: Path, text: str, hint: str) -> None:
     path = tmp_path / "x.toml"
     path.write_text(f"[log]\n{text}\n")
     with pytest.raises(ValueError, match="^is not TOML: ") as raised:
@@ -113,9 +113,8 @@ def test_what_is_not_toml_is_named_with_its_line_and_the_cure(tmp_path: Path, te
     assert "line 2" in str(raised.value) or "end of document" in str(raised.value)
 
 
-def test_it_needs_the_standard_library_alone() -> None:
+def test_the_module_imports_only_the_standard_library() -> None:
     source = ROOT / "daemons"
-    code = "import seamarkd.config.text_files"
-    subprocess.run(
-        [sys.executable, "-I", "-S", "-c", f"import sys; sys.path.append({str(source)!r}); {code}"], check=True
-    )
+    code = f"import sys; sys.path.append({str(source)!r}); import seamarkd.config.text_files; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-I", "-S", "-c", code], text=True).split()
+    assert {name.partition(".")[0] for name in modules} - sys.stdlib_module_names == {"__main__", "seamarkd"}

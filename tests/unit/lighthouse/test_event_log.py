@@ -1,4 +1,4 @@
-"""The numbered events of a job, and the snapshot of them: one message, whatever happened."""
+"""The numbered events of a job, and their snapshot, which always fits into one message."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def answered(log: EventLog, size: int) -> None:
     )
 
 
-def test_a_snapshot_of_a_large_job_that_failed_often_is_a_message() -> None:
+def test_the_snapshot_of_a_large_job_with_many_failures_fits_into_a_message() -> None:
     log = EventLog("job", 1)
     for _ in range(RING):
         failed(log, "x" * 16_384)

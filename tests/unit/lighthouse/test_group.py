@@ -61,7 +61,7 @@ def test_the_first_quorum_waits_for_the_whole_roster(bench: Bench) -> None:
     assert (event.iteration, event.restarts, event.quorum_id) == (0, 0, (1 << 32) + 1)
 
 
-def test_ten_thousand_joins_are_decided_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ten_thousand_joins_compute_the_quorum_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """A decision looks at every member: one for each join would be a hundred million looks."""
     world = 10_000
     monkeypatch.setattr("support.lighthouse_bench.WORLD", world)
@@ -82,7 +82,7 @@ def test_ten_thousand_joins_are_decided_once(monkeypatch: pytest.MonkeyPatch) ->
         bench.fault(0, OWN, iteration)
 
 
-def test_what_ten_thousand_ranks_say_of_one_fault_fits_into_the_message_that_ends_it(
+def test_the_quorum_event_fits_into_a_message_after_ten_thousand_fault_reports(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world = 10_000
@@ -98,13 +98,13 @@ def test_what_ten_thousand_ranks_say_of_one_fault_fits_into_the_message_that_end
     assert decode(encode(event)) == event
 
 
-def test_a_member_list_travels_once_per_route(bench: Bench) -> None:
+def test_the_quorum_answer_is_sent_once_per_connection(bench: Bench) -> None:
     for rank in range(WORLD):
         member = f"job/{rank}"
         join = Join("job", RANKS, 0, member, bench.incarnations[member], rank, -1, 0, 0, [])
         bench.do(bench.group.join(bench.now, b"node-0", join))
     (answer,) = bench.sent(QuorumAnswer)
-    assert {one.member for one in answer.recipients} == set(members())
+    assert {recipient.member for recipient in answer.recipients} == set(members())
 
 
 def test_a_kill_is_one_event_one_restart_and_one_iteration(running: Bench) -> None:
@@ -117,7 +117,7 @@ def test_a_kill_is_one_event_one_restart_and_one_iteration(running: Bench) -> No
     assert (failure.failure.member, failure.failure.kind, failure.failure.iteration) == ("job/2", "lost", 0)
     (quorum,) = running.published(QuorumEvent)
     assert (quorum.iteration, quorum.restarts, quorum.ended_iteration) == (1, 1, 0)
-    assert [one.member for one in quorum.consequences] == ["job/0"]
+    assert [consequence.member for consequence in quorum.consequences] == ["job/0"]
 
 
 def test_communication_faults_that_overtake_the_death_report_are_no_event_of_their_own(running: Bench) -> None:
@@ -129,7 +129,7 @@ def test_communication_faults_that_overtake_the_death_report_are_no_event_of_the
     running.join(3, 2)
     (failure,) = running.published(FailureEvent)
     assert failure.failure.member == "job/2"
-    assert [one.member for one in running.published(QuorumEvent)[0].consequences] == ["job/0", "job/1"]
+    assert [consequence.member for consequence in running.published(QuorumEvent)[0].consequences] == ["job/0", "job/1"]
     assert running.sent(QuorumReset) == [], "those who wait already need not ask again"
 
 
@@ -142,7 +142,7 @@ def test_a_communication_fault_without_a_better_cause_is_published_after_the_win
     assert (failure.failure.member, failure.failure.kind) == ("job/1", "faulted")
 
 
-def test_held_evidence_is_published_at_the_latest_with_the_quorum_that_it_caused(running: Bench) -> None:
+def test_a_held_back_fault_is_published_before_the_quorum_that_it_caused(running: Bench) -> None:
     for rank in range(WORLD):
         running.fault(rank, COMMUNICATION)
         running.join(rank)
@@ -159,7 +159,7 @@ def test_a_fault_with_a_cause_of_its_own_is_published_at_once_and_once(running: 
     (failure,) = running.published(FailureEvent)
     assert failure.failure.member == "job/1"
     running.join(0, 1, 2, 3)
-    assert [one.member for one in running.published(QuorumEvent)[0].consequences] == ["job/3", "job/0"]
+    assert [consequence.member for consequence in running.published(QuorumEvent)[0].consequences] == ["job/3", "job/0"]
 
 
 def test_a_report_of_an_older_iteration_is_dropped(running: Bench) -> None:
@@ -182,7 +182,7 @@ def test_two_losses_are_two_events_of_one_incident(running: Bench) -> None:
     running.join(0)
     running.lose(3)
     running.join(1, 2, 3)
-    assert [one.failure.member for one in running.published(FailureEvent)] == ["job/1", "job/3"]
+    assert [event.failure.member for event in running.published(FailureEvent)] == ["job/1", "job/3"]
     (quorum,) = running.published(QuorumEvent)
     assert quorum.iteration == 1
 
@@ -191,7 +191,7 @@ def test_losing_a_member_that_waits_resets_the_others_at_once(running: Bench) ->
     running.lose(1)
     running.join(0, 2)
     running.lose(2)
-    assert {one.member for reset in running.sent(QuorumReset) for one in reset.recipients} == {"job/0"}
+    assert {recipient.member for reset in running.sent(QuorumReset) for recipient in reset.recipients} == {"job/0"}
     running.join(0, 1, 2, 3)
     assert running.group.session.iteration == 1
 
@@ -200,20 +200,20 @@ def test_a_replacement_that_dies_before_it_joins_is_waited_for_again(running: Be
     running.lose(1)
     running.join(0, 2, 3)
     running.lose(1)
-    assert {one.member for reset in running.sent(QuorumReset) for one in reset.recipients} == {
+    assert {recipient.member for reset in running.sent(QuorumReset) for recipient in reset.recipients} == {
         "job/0",
         "job/2",
         "job/3",
     }
     running.join(0, 2, 3, 1)
-    assert [one.iteration for one in running.published(QuorumEvent)] == [1]
+    assert [event.iteration for event in running.published(QuorumEvent)] == [1]
 
 
 def test_a_loss_between_answer_and_entry_belongs_to_the_new_iteration(running: Bench) -> None:
     running.fault(0, OWN)
     running.join(0, 1, 2, 3)
     running.lose(3)
-    assert [one.failure.iteration for one in running.published(FailureEvent)] == [0, 1]
+    assert [event.failure.iteration for event in running.published(FailureEvent)] == [0, 1]
 
 
 def test_survivors_do_not_go_on_below_the_minimum(running: Bench) -> None:
@@ -233,12 +233,12 @@ def test_an_old_incarnation_is_refused(running: Bench) -> None:
     assert (refused.code, refused.member) == ("STALE_GENERATION", "job/2")
 
 
-def test_a_stranger_is_refused(running: Bench) -> None:
+def test_an_unknown_member_is_refused(running: Bench) -> None:
     running.do(running.group.join(running.now, b"x", Join("job", RANKS, 0, "job/9", "x", 1, -1, 0, 0, [])))
-    assert [one.code for one in running.sent(Refused)] == ["UNKNOWN_MEMBER"]
+    assert [refusal.code for refusal in running.sent(Refused)] == ["UNKNOWN_MEMBER"]
 
 
-def test_all_new_processes_begin_the_next_hundred(running: Bench) -> None:
+def test_a_new_generation_starts_at_the_next_multiple_of_100_iterations(running: Bench) -> None:
     running.do(running.group.set_roster(running.now, roster(1, base=0)))
     for member in members():
         running.incarnations[member] = f"{member}#9"
@@ -249,18 +249,18 @@ def test_all_new_processes_begin_the_next_hundred(running: Bench) -> None:
     assert (quorum.iteration, quorum.restarts) == (100, 1)
 
 
-def test_nobody_leaves_before_all_have_completed(running: Bench) -> None:
+def test_no_member_is_released_before_all_have_completed(running: Bench) -> None:
     running.complete(0, 1, 2)
     assert running.sent(Completed) == []
     running.complete(3)
-    assert {one.member for done in running.sent(Completed) for one in done.recipients} == set(members())
+    assert {recipient.member for done in running.sent(Completed) for recipient in done.recipients} == set(members())
     assert len(running.published(CompletedEvent)) == 1
 
 
-def test_a_loss_before_the_last_completion_sends_everybody_in_again(running: Bench) -> None:
+def test_a_loss_before_the_last_completion_restarts_all_members(running: Bench) -> None:
     running.complete(0, 1, 2)
     running.lose(3)
-    assert {one.member for reset in running.sent(QuorumReset) for one in reset.recipients} == {
+    assert {recipient.member for reset in running.sent(QuorumReset) for recipient in reset.recipients} == {
         "job/0",
         "job/1",
         "job/2",
@@ -270,7 +270,7 @@ def test_a_loss_before_the_last_completion_sends_everybody_in_again(running: Ben
     assert running.group.session.done
 
 
-def test_a_late_completion_of_a_given_up_iteration_is_told_so(running: Bench) -> None:
+def test_a_late_completion_of_an_abandoned_iteration_gets_a_reset(running: Bench) -> None:
     running.lose(3)
     running.complete(0)
     (reset,) = running.sent(QuorumReset)
@@ -295,7 +295,7 @@ def test_the_loss_of_the_store_restarts_everybody_on_the_new_one(running: Bench)
     assert {answer.store for answer in running.sent(QuorumAnswer)} == {new}
 
 
-def test_a_repeated_join_keeps_its_place_in_time(running: Bench) -> None:
+def test_a_repeated_join_does_not_restart_the_join_timeout(running: Bench) -> None:
     running.lose(2, replaced=False)
     running.join(0)
     running.now += 20.0
@@ -305,7 +305,7 @@ def test_a_repeated_join_keeps_its_place_in_time(running: Bench) -> None:
     assert "0 expected" not in running.group.quorum.reason
 
 
-def test_a_survivor_that_can_not_be_freed_is_a_consequence_and_is_waited_for_anew(running: Bench) -> None:
+def test_a_stuck_survivor_counts_as_a_consequence_and_its_replacement_is_awaited(running: Bench) -> None:
     running.lose(2)
     running.join(0, 3, 2)
     stuck = Cause(kind="stuck", text="blocked")
@@ -314,9 +314,9 @@ def test_a_survivor_that_can_not_be_freed_is_a_consequence_and_is_waited_for_ane
     assert running.sent(QuorumReset) == []
     running.incarnations["job/1"], running.last["job/1"] = "job/1#1", -1
     running.join(1)
-    assert [one.failure.member for one in running.published(FailureEvent)] == ["job/2"]
+    assert [failed.failure.member for failed in running.published(FailureEvent)] == ["job/2"]
     (quorum,) = running.published(QuorumEvent)
-    assert [one.member for one in quorum.consequences] == ["job/1"]
+    assert [consequence.member for consequence in quorum.consequences] == ["job/1"]
 
 
 # --- a lighthouse that is started anew ---------------------------------------------------------------------
@@ -360,7 +360,7 @@ def test_a_join_before_the_announcement_is_not_refused(anew: Bench) -> None:
     assert event.quorum_id > 2 << 32
 
 
-def test_a_completion_of_an_iteration_it_has_not_heard_of_waits(anew: Bench) -> None:
+def test_a_completion_of_an_unknown_iteration_counts_only_after_recovery(anew: Bench) -> None:
     announce(anew, 0, 1, 2, 3)
     anew.complete(0, 1, 2, 3, iteration=6)
     assert anew.said == []
@@ -371,7 +371,7 @@ def test_a_completion_of_an_iteration_it_has_not_heard_of_waits(anew: Bench) -> 
     assert anew.group.session.done
 
 
-def test_a_completion_stays_a_completion(anew: Bench) -> None:
+def test_a_recovered_completion_is_not_undone_by_a_later_loss(anew: Bench) -> None:
     announce(anew, 0, 1, 2, 3)
     anew.do(anew.group.recover(anew.now, recall(6, completed=True)))
     anew.lose(2)
@@ -381,7 +381,9 @@ def test_a_completion_stays_a_completion(anew: Bench) -> None:
 
 
 @pytest.mark.parametrize("announced_first", [False, True])
-def test_a_loss_while_it_was_away_is_published_once_in_the_right_iteration(anew: Bench, announced_first: bool) -> None:
+def test_a_loss_during_a_lighthouse_restart_is_published_once_in_the_right_iteration(
+    anew: Bench, announced_first: bool
+) -> None:
     anew.do(anew.group.recover(anew.now, recall(6)))
     lost = MemberLost(0, "job", 0, "job/2", "job/2#0", KILLED, -1.0, anew.now, "canary", "job/2#1")
     anew.incarnations["job/2"] = "job/2#1"
@@ -393,7 +395,7 @@ def test_a_loss_while_it_was_away_is_published_once_in_the_right_iteration(anew:
     assert (event.failure.iteration, event.epoch) == (6, 2)
 
 
-def test_it_waits_a_heartbeat_s_time_for_members_of_a_running_job(anew: Bench) -> None:
+def test_a_new_lighthouse_waits_a_heartbeat_timeout_for_members_of_a_running_job(anew: Bench) -> None:
     announce(anew, 0, 1, 2)
     anew.do(anew.group.recover(anew.now, nothing_to_recall()))
     anew.join(0, 1, 2)
@@ -413,7 +415,7 @@ def of_two_nodes(anew: Bench) -> Bench:
     return bench
 
 
-def test_no_iteration_is_known_before_all_nodes_have_been_heard(of_two_nodes: Bench) -> None:
+def test_recovery_lasts_until_all_nodes_have_reported_their_last_quorum(of_two_nodes: Bench) -> None:
     """One node may have the answer that was lost on its way to the other."""
     group, now = of_two_nodes.group, of_two_nodes.now
     announce(of_two_nodes, 0, 1, 2, 3)
@@ -430,7 +432,7 @@ def test_no_iteration_is_known_before_all_nodes_have_been_heard(of_two_nodes: Be
     assert (event.failure.member, event.failure.iteration) == ("job/3", 6), "it joins, and the others are in 6"
 
 
-def test_a_node_that_is_never_heard_is_not_waited_for_for_ever(of_two_nodes: Bench) -> None:
+def test_recovery_does_not_wait_forever_for_a_silent_node(of_two_nodes: Bench) -> None:
     of_two_nodes.do(of_two_nodes.group.recover(of_two_nodes.now, recall(5, node="n1")))
     of_two_nodes.now += HEARTBEAT_TIMEOUT
     assert of_two_nodes.group.waits
@@ -444,15 +446,15 @@ def test_a_loss_that_is_heard_after_its_replacement_is_in_a_quorum_ends_no_itera
     announce(anew, 2)
     anew.do(anew.group.recover(anew.now, recall(6)))
     anew.join(0, 1, 2, 3)
-    assert [one.iteration for one in anew.published(QuorumEvent)] == [7]
+    assert [event.iteration for event in anew.published(QuorumEvent)] == [7]
     lost = MemberLost(0, "job", 0, "job/2", "job/2#0", KILLED, -1.0, anew.now, "canary", "job/2#1")
     anew.do(anew.group.failures.lost(anew.now, lost))
     anew.now += EVIDENCE_WINDOW
     anew.do(anew.group.tick(anew.now))
-    assert [one.failure.iteration for one in anew.published(FailureEvent)] == [6], "only the join was unexplained"
+    assert [event.failure.iteration for event in anew.published(FailureEvent)] == [6], "only the join was unexplained"
 
 
-def test_an_announcement_that_arrives_after_the_loss_raises_nobody(running: Bench) -> None:
+def test_a_late_start_report_of_a_lost_process_does_not_revive_it(running: Bench) -> None:
     first = running.incarnations["job/2"]
     running.lose(2)
     running.do(running.group.started(running.now, MemberStarted(0, "job", 0, "job/2", first, "n0")))
@@ -476,14 +478,14 @@ def test_a_replacement_that_joins_while_its_predecessor_s_loss_is_deferred_is_no
     announce(bench, 1)
     assert bench.sent(Refused) == []
     bench.do(bench.group.recover(bench.now, recall(5, node="n1")))
-    assert [one.failure.incarnation for one in bench.published(FailureEvent)] == ["job/1#0", "job/1#1"]
+    assert [event.failure.incarnation for event in bench.published(FailureEvent)] == ["job/1#0", "job/1#1"]
     announce(bench, 2, 3)
     bench.last = dict.fromkeys(members(), 5)
     bench.join(0, 1, 2, 3)
-    assert [one.iteration for one in bench.published(QuorumEvent)] == [6]
+    assert [event.iteration for event in bench.published(QuorumEvent)] == [6]
 
 
-def test_who_is_announced_after_a_deferred_loss_that_names_nobody_has_the_slot(
+def test_a_process_announced_after_a_deferred_loss_without_a_replacement_gets_the_slot(
     of_two_nodes: Bench,
 ) -> None:
     bench = of_two_nodes
@@ -494,10 +496,10 @@ def test_who_is_announced_after_a_deferred_loss_that_names_nobody_has_the_slot(
     announce(bench, 1)
     bench.do(bench.group.recover(bench.now, recall(5, node="n1")))
     announce(bench, 2, 3)
-    assert [one.failure.incarnation for one in bench.published(FailureEvent)] == ["job/1#0"]
+    assert [event.failure.incarnation for event in bench.published(FailureEvent)] == ["job/1#0"]
     bench.last = dict.fromkeys(members(), 5)
     bench.join(0, 1, 2, 3)
-    assert [len(one.members) for one in bench.published(QuorumEvent)] == [WORLD]
+    assert [len(event.members) for event in bench.published(QuorumEvent)] == [WORLD]
 
 
 def test_members_of_a_node_that_was_given_up_come_back_with_it(running: Bench) -> None:
@@ -505,15 +507,15 @@ def test_members_of_a_node_that_was_given_up_come_back_with_it(running: Bench) -
     assert len(running.published(FailureEvent)) == 4
     announce(running, 0, 1, 2, 3)
     running.join(0, 1, 2, 3)
-    assert [one.iteration for one in running.published(QuorumEvent)] == [1]
+    assert [event.iteration for event in running.published(QuorumEvent)] == [1]
 
 
-def test_what_the_coordinator_heard_ends_an_iteration_that_no_node_remembers(anew: Bench) -> None:
+def test_a_loss_after_recovery_uses_the_iteration_of_the_coordinator_if_that_is_newer(anew: Bench) -> None:
     """A worker leaves at a failure of its iteration or of a later one."""
     announce(anew, 0, 1, 2, 3)
     anew.do(anew.group.recover(anew.now, recall(3)))
     anew.lose(2)
-    assert [one.failure.iteration for one in anew.published(FailureEvent)] == [4]
+    assert [event.failure.iteration for event in anew.published(FailureEvent)] == [4]
 
 
 def test_an_answer_that_was_lost_is_given_again(running: Bench) -> None:
@@ -521,7 +523,10 @@ def test_an_answer_that_was_lost_is_given_again(running: Bench) -> None:
     running.request -= 1
     running.join(3)
     (answer,) = running.sent(QuorumAnswer)
-    assert (answer.iteration, [(one.member, one.request) for one in answer.recipients]) == (0, [("job/3", request)])
+    assert (answer.iteration, [(recipient.member, recipient.request) for recipient in answer.recipients]) == (
+        0,
+        [("job/3", request)],
+    )
     running.request -= 2
     running.said.clear()
     member = "job/3"
@@ -537,7 +542,7 @@ def test_a_join_whose_fault_report_was_lost_is_a_fault(running: Bench) -> None:
     (event,) = running.published(FailureEvent)
     assert (event.failure.member, event.failure.iteration) == ("job/1", 0)
     running.join(0, 2, 3)
-    assert [one.iteration for one in running.published(QuorumEvent)] == [1]
+    assert [quorum.iteration for quorum in running.published(QuorumEvent)] == [1]
 
 
 @pytest.mark.parametrize("restarted_in_process", [False, True])
@@ -570,10 +575,10 @@ def test_an_answer_lost_with_the_lighthouse_that_gave_it_starts_a_new_iteration(
     (event,) = anew.published(FailureEvent)
     assert event.failure.iteration == 5
     anew.join(0, 1, 3)
-    assert [one.iteration for one in anew.published(QuorumEvent)] == [6]
+    assert [quorum.iteration for quorum in anew.published(QuorumEvent)] == [6]
 
 
-def test_who_was_dropped_by_the_assignment_ends_without_an_incident_and_is_not_waited_for() -> None:
+def test_a_discarded_member_ends_without_an_incident_and_is_not_waited_for() -> None:
     bench = Bench()
     bench.join(0, 1, 2, 3)
     bench.complete(0, 1, 2)
@@ -581,18 +586,18 @@ def test_who_was_dropped_by_the_assignment_ends_without_an_incident_and_is_not_w
     report = MemberLost(0, "job", 0, "job/3", "job/3#0", Cause(kind="discarded", status=1), -1.0, bench.now, "exit")
     bench.do(bench.group.failures.lost(bench.now, report))
     assert bench.published(FailureEvent) == []
-    told = [one.member for message in bench.sent(Completed) for one in message.recipients]
+    told = [recipient.member for message in bench.sent(Completed) for recipient in message.recipients]
     assert sorted(told) == ["job/0", "job/1", "job/2"]
 
 
-def test_who_was_dropped_by_the_assignment_is_not_expected_in_the_next_quorum() -> None:
+def test_a_discarded_member_is_not_expected_in_the_next_quorum() -> None:
     bench = Bench(min_members=3)
     bench.join(0, 1, 2, 3)
     report = MemberLost(0, "job", 0, "job/3", "job/3#0", Cause(kind="discarded", status=1), -1.0, bench.now, "exit")
     bench.do(bench.group.failures.lost(bench.now, report))
     bench.fault(1, OWN)
     bench.join(0, 1, 2)
-    assert [one.member for one in bench.sent(QuorumAnswer)[-1].members] == ["job/0", "job/1", "job/2"]
+    assert [place.member for place in bench.sent(QuorumAnswer)[-1].members] == ["job/0", "job/1", "job/2"]
     assert bench.group.session.iteration == 1
 
 
@@ -609,11 +614,11 @@ def test_a_second_wrapped_call_is_a_new_iteration_and_no_restart() -> None:
     bench.join(0, 1, 2, 3, call=1)
     assert (bench.group.session.iteration, bench.group.session.restarts) == (2, 1)
     bench.complete(0, 1, 2, 3, iteration=2, call=1)
-    assert {one.call for one in bench.sent(Completed)} == {0, 1}
+    assert {completed.call for completed in bench.sent(Completed)} == {0, 1}
     assert bench.group.session.done
 
 
-def test_who_was_replaced_in_the_second_call_is_told_that_the_first_is_over() -> None:
+def test_a_replacement_during_the_second_call_is_told_that_the_first_call_is_complete() -> None:
     bench = Bench()
     bench.join(0, 1, 2, 3)
     bench.complete(0, 1, 2, 3)
@@ -622,21 +627,21 @@ def test_who_was_replaced_in_the_second_call_is_told_that_the_first_is_over() ->
     bench.said.clear()
     bench.join(1)
     (completed,) = bench.sent(Completed)
-    assert ([one.member for one in completed.recipients], completed.call) == (["job/1"], 0)
+    assert ([recipient.member for recipient in completed.recipients], completed.call) == (["job/1"], 0)
     bench.join(0, 2, 3, call=1)
     assert not bench.sent(QuorumAnswer), "it is on its way"
     bench.join(1, call=1)
     assert (bench.group.session.iteration, bench.group.session.restarts) == (2, 1)
 
 
-def test_who_still_waits_to_complete_when_others_are_further_is_told() -> None:
+def test_a_member_that_waits_to_complete_is_released_when_others_join_the_next_call() -> None:
     """The lighthouse that answered the others is another one, which knows nothing of the first call."""
     bench = Bench()
     bench.join(0, 1, 2, 3)
     bench.complete(3)
     bench.join(0, 1, 2, call=1)
     (completed,) = bench.sent(Completed)
-    assert ([one.member for one in completed.recipients], completed.call) == (["job/3"], 0)
+    assert ([recipient.member for recipient in completed.recipients], completed.call) == (["job/3"], 0)
 
 
 def test_a_quorum_waits_for_the_store_whose_host_was_lost() -> None:
@@ -717,7 +722,7 @@ def answered(bench: Bench) -> list[list[str]]:
     return [[member.member for member in event.members] for event in bench.published(QuorumEvent)]
 
 
-def test_survivors_of_a_lost_node_wait_to_hear_whether_its_ranks_get_other_places(spread: Bench) -> None:
+def test_survivors_of_a_lost_node_wait_for_the_new_placement_of_its_ranks(spread: Bench) -> None:
     spread.join(0, 1)
     assert answered(spread) == []
     spread.do(spread.group.set_roster(spread.now, placed(1, r2="n2", r3="n2")))
@@ -726,23 +731,23 @@ def test_survivors_of_a_lost_node_wait_to_hear_whether_its_ranks_get_other_place
     assert answered(spread) == []
     spread.join(3)
     assert answered(spread) == [members()]
-    assert [one.node for one in spread.published(QuorumEvent)[0].members] == ["n0", "n0", "n2", "n2"]
+    assert [place.node for place in spread.published(QuorumEvent)[0].members] == ["n0", "n0", "n2", "n2"]
 
 
-def test_where_there_is_no_other_place_survivors_go_on_at_once(spread: Bench) -> None:
+def test_survivors_continue_at_once_if_the_lost_ranks_get_no_new_node(spread: Bench) -> None:
     spread.join(0, 1)
     spread.do(spread.group.set_roster(spread.now, placed(1)))
     assert answered(spread) == [["job/0", "job/1"]]
 
 
-def test_survivors_wait_for_no_coordinator_that_says_nothing(spread: Bench) -> None:
+def test_survivors_stop_waiting_for_a_silent_coordinator(spread: Bench) -> None:
     spread.join(0, 1)
     spread.now += PLACEMENT_WINDOW
     spread.do(spread.group.tick(spread.now))
     assert answered(spread) == [["job/0", "job/1"]]
 
 
-def test_survivors_wait_for_who_was_to_come_no_longer_than_the_join_timeout(spread: Bench) -> None:
+def test_survivors_wait_for_moved_ranks_at_most_the_join_timeout(spread: Bench) -> None:
     spread.join(0, 1)
     spread.do(spread.group.set_roster(spread.now, placed(1, r2="n2", r3="n2")))
     spread.now += 29.0
@@ -753,7 +758,7 @@ def test_survivors_wait_for_who_was_to_come_no_longer_than_the_join_timeout(spre
     assert answered(spread) == [["job/0", "job/1"]]
 
 
-def test_who_comes_later_enters_the_running_session_and_all_begin_again(spread: Bench) -> None:
+def test_ranks_that_join_a_running_session_cause_one_restart_for_all(spread: Bench) -> None:
     spread.join(0, 1)
     spread.do(spread.group.set_roster(spread.now, placed(1)))
     spread.do(spread.group.set_roster(spread.now, placed(2, r2="n3", r3="n3")))
@@ -770,7 +775,7 @@ def test_who_comes_later_enters_the_running_session_and_all_begin_again(spread: 
     assert spread.group.session.iteration == 2
 
 
-def test_who_came_waits_for_its_neighbours_no_longer_than_they_have(spread: Bench) -> None:
+def test_a_joining_rank_waits_for_other_new_ranks_at_most_the_join_timeout(spread: Bench) -> None:
     spread.join(0, 1)
     spread.do(spread.group.set_roster(spread.now, placed(1)))
     spread.do(spread.group.set_roster(spread.now, placed(2, r2="n3", r3="n3")))
@@ -795,7 +800,7 @@ def test_a_job_may_grow_beyond_what_it_began_with(spread: Bench) -> None:
     assert answered(spread)[-1] == ["job/0", "job/1", "job/4"]
 
 
-def test_who_comes_when_some_have_completed_interrupts_nobody(spread: Bench) -> None:
+def test_ranks_that_join_after_a_member_has_completed_cause_no_restart(spread: Bench) -> None:
     spread.join(0, 1)
     spread.do(spread.group.set_roster(spread.now, placed(1)))
     spread.complete(0, iteration=1)
@@ -804,7 +809,9 @@ def test_who_comes_when_some_have_completed_interrupts_nobody(spread: Bench) -> 
     spread.join(2, 3)
     assert spread.published(FailureEvent) == []
     spread.complete(1, iteration=1)
-    assert {one.member for completed in spread.sent(Completed) for one in completed.recipients} == set(members())
+    assert {recipient.member for completed in spread.sent(Completed) for recipient in completed.recipients} == set(
+        members()
+    )
 
 
 def test_a_node_that_was_only_cut_off_gets_its_places_back_with_its_processes(spread: Bench) -> None:
@@ -820,7 +827,7 @@ def test_a_node_that_was_only_cut_off_gets_its_places_back_with_its_processes(sp
 
 
 @pytest.mark.parametrize("late", [False, True])
-def test_a_group_that_never_grows_takes_back_only_who_returns_before_its_next_quorum(late: bool) -> None:
+def test_under_min_healthy_a_lost_rank_may_return_only_before_the_next_quorum(late: bool) -> None:
     """Else who was lost last would decide whether it goes on with those who are back, or all are started anew."""
     spread = spread_out("min-healthy")
     if late:
@@ -847,7 +854,7 @@ def test_processes_of_a_node_that_lost_its_places_to_another_are_refused(spread:
     assert answered(spread) == [members()]
 
 
-def test_the_same_places_heard_again_change_nothing(spread: Bench) -> None:
+def test_a_repeated_roster_changes_nothing(spread: Bench) -> None:
     moved = placed(1, r2="n2", r3="n2")
     spread.do(spread.group.set_roster(spread.now, moved))
     newcomer(spread, 2, 3)
@@ -868,7 +875,7 @@ def test_a_node_is_lost_with_the_ranks_that_it_has_now(spread: Bench) -> None:
     assert [event.failure.member for event in spread.published(FailureEvent)] == ["job/2", "job/3"]
 
 
-def test_who_is_lost_before_it_has_entered_interrupts_nobody(spread: Bench) -> None:
+def test_the_loss_of_a_rank_that_has_not_entered_yet_interrupts_no_iteration(spread: Bench) -> None:
     spread.join(0, 1)
     spread.do(spread.group.set_roster(spread.now, placed(1)))
     spread.do(spread.group.set_roster(spread.now, placed(2, r2="n3", r3="n3")))
@@ -881,7 +888,7 @@ def test_who_is_lost_before_it_has_entered_interrupts_nobody(spread: Bench) -> N
 
 
 @pytest.mark.parametrize("last_of_all", [False, True])
-def test_who_was_away_while_the_others_went_on_is_called_back_by_a_new_lighthouse(
+def test_a_new_lighthouse_interrupts_ranks_that_missed_an_iteration_while_cut_off(
     spread: Bench, last_of_all: bool
 ) -> None:
     """It may wait for them in a collective that they have left; its own lighthouse would have told it."""
@@ -900,10 +907,10 @@ def test_who_was_away_while_the_others_went_on_is_called_back_by_a_new_lighthous
     assert (event.failure.member, event.failure.iteration) == ("job/2", 0)
     assert event.failure.cause.text == "node n1 was away when iteration 1 began"
     spread.join(2, 3)
-    assert [one.failure.cause.kind for one in spread.published(FailureEvent)] == ["stuck", "joined"]
+    assert [published.failure.cause.kind for published in spread.published(FailureEvent)] == ["stuck", "joined"]
 
 
-def test_who_is_new_on_a_node_that_was_away_was_not_away_itself(spread: Bench) -> None:
+def test_a_new_process_on_a_node_that_was_cut_off_is_not_reported_as_stuck(spread: Bench) -> None:
     spread.group = Group("job", RANKS, EventLog("job", 2), 2 << 32, lambda node: spread.now)
     again = msgspec.structs.replace(placed(0, r2="n1", r3="n1"), running=True)
     spread.do(spread.group.set_roster(spread.now, again))
@@ -931,7 +938,7 @@ def test_survivors_wait_for_the_placement_of_ranks_whose_node_drains_too(spread:
     assert answered(spread)[-1] == ["job/0", "job/1"]
 
 
-def test_who_asks_from_a_place_that_is_another_node_s_by_now_is_refused(spread: Bench) -> None:
+def test_a_join_is_refused_once_its_slot_has_moved_to_another_node(spread: Bench) -> None:
     spread.do(spread.group.set_roster(spread.now, placed(1, r2="n2", r3="n2")))
     newcomer(spread, 2, 3)
     spread.join(0, 1, 2, 3)
@@ -945,7 +952,7 @@ def test_who_asks_from_a_place_that_is_another_node_s_by_now_is_refused(spread: 
     assert answered(spread)[-1] == members()
 
 
-def test_the_loss_of_a_node_is_told_also_after_the_completion(spread: Bench) -> None:
+def test_the_loss_of_a_node_is_published_even_after_the_completion(spread: Bench) -> None:
     """Another call may follow, and somebody has to take its places for that."""
     spread.join(0, 1)
     spread.do(spread.group.set_roster(spread.now, placed(1)))
@@ -955,7 +962,7 @@ def test_the_loss_of_a_node_is_told_also_after_the_completion(spread: Bench) -> 
     assert {event.failure.iteration for event in spread.published(FailureEvent)} == {-1}
 
 
-def test_a_new_generation_waits_for_all_of_it_whoever_was_in_the_last_quorum(spread: Bench) -> None:
+def test_a_new_generation_waits_for_its_whole_roster_regardless_of_the_last_quorum(spread: Bench) -> None:
     spread.join(0, 1)
     spread.do(spread.group.set_roster(spread.now, placed(1)))
     assert answered(spread) == [["job/0", "job/1"]]

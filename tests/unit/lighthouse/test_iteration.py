@@ -25,7 +25,9 @@ from seamarkd.lighthouse.iteration import next_iteration
         pytest.param([7, 3], -1, -1, 8, id="a new lighthouse learns the iteration from the joiners"),
     ],
 )
-def test_table(joiners: list[int], last_issued: int, base: int, expected: int) -> None:
+def test_the_next_iteration_follows_from_the_joiners_and_the_last_issued_number(
+    joiners: list[int], last_issued: int, base: int, expected: int
+) -> None:
     assert next_iteration(joiners, last_issued, base) == expected
 
 

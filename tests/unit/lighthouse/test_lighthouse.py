@@ -1,4 +1,4 @@
-"""The lighthouse's door: who is known, who has to introduce itself, what is refused."""
+"""The lighthouse's handling of messages: which senders it knows, which must register, and what it refuses."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def answers(effects: list[object]) -> list[object]:
     return [effect.message for effect in effects if isinstance(effect, Send)]
 
 
-def test_a_stranger_s_beat_is_answered_register_again() -> None:
+def test_a_beat_of_an_unknown_node_is_answered_with_register_again() -> None:
     lighthouse = Lighthouse(epoch=3)
     assert answers(lighthouse.handle(0.0, b"a", Beat("n", "i", 7))) == [BeatAnswer(3, 7, known=False)]
     (welcome,) = answers(lighthouse.handle(0.0, b"a", NodeHello("n", "i", "ipc:///x", 4)))
@@ -97,7 +97,7 @@ def test_a_draining_node_whose_ranks_still_live_is_watched_as_any_other() -> Non
     assert "n0" in lighthouse.nodes.nodes
 
 
-def test_an_operator_says_of_silent_nodes_that_they_are_lost() -> None:
+def test_an_operator_can_remove_silent_nodes_but_not_a_live_one() -> None:
     lighthouse = with_nodes("a", "b", "c")
     lighthouse.handle(60.0, b"a", Beat("a", "i", 1))
     lighthouse.tick(60.0)
@@ -118,7 +118,7 @@ def test_a_report_about_an_unknown_job_is_refused_so_that_it_is_repeated() -> No
     assert (refused.code, refused.request) == ("UNKNOWN_JOB", 5)
 
 
-def test_a_report_is_acknowledged_as_often_as_it_comes() -> None:
+def test_a_repeated_report_is_acknowledged_each_time() -> None:
     lighthouse = Lighthouse(1)
     lighthouse.handle(0.0, b"c", roster(0))
     report = MemberLost(5, "job", 0, "job/1", "x", KILLED, -1.0, 0.0, "canary")
@@ -140,7 +140,7 @@ def test_a_loss_is_not_acknowledged_before_it_is_known_which_iteration_it_ends()
     assert lighthouse.handle(0.0, b"a", report) == [Send(b"a", Acknowledged(5))]
 
 
-def test_a_snapshot_says_where_the_job_stands() -> None:
+def test_a_snapshot_has_the_sequence_number_and_completion_of_the_job() -> None:
     lighthouse = Lighthouse(1)
     lighthouse.handle(0.0, b"c", roster(0))
     (snapshot,) = answers(lighthouse.handle(0.0, b"a", SnapshotRequest(9, "job")))
@@ -169,7 +169,7 @@ def one_run(lighthouse: Lighthouse, submission: str, life: str) -> tuple[list[ob
     return answers(joined), answers(completed)
 
 
-def test_a_job_of_a_name_that_was_used_is_another_job() -> None:
+def test_a_new_submission_under_a_used_name_is_a_new_job() -> None:
     lighthouse = Lighthouse(1)
     quorums = []
     for submission in ("first", "second"):
@@ -190,7 +190,7 @@ def test_without_a_coordinator_a_name_that_was_used_is_refused() -> None:
     assert isinstance(known, Acknowledged), "an agent that was there before"
 
 
-def test_the_end_of_a_job_that_no_coordinator_has_is_told_to_all_and_to_who_comes_later() -> None:
+def test_the_abort_of_a_job_without_a_coordinator_reaches_its_nodes_and_later_joiners() -> None:
     lighthouse = Lighthouse(1)
     lighthouse.handle(0.0, b"a", NodeHello("n0", "i", "ipc:///x", 4))
     lighthouse.handle(0.0, b"b", NodeHello("other", "i", "ipc:///y", 4))
@@ -223,7 +223,7 @@ STORE = StoreAddress("127.0.0.1", 20002, "s1")
     ],
     ids=lambda value: type(value).__name__ if not isinstance(value, bool) else None,
 )
-def test_what_names_no_node_is_held_against_what_is_known_of_it(
+def test_a_message_without_a_node_is_checked_against_the_owner_of_its_job_or_member(
     message: Message, from_its_node: bool, from_another: bool, from_a_client: bool
 ) -> None:
     lighthouse = Lighthouse(1)
@@ -234,7 +234,7 @@ def test_what_names_no_node_is_held_against_what_is_known_of_it(
     assert lighthouse.foreign("", message) is from_a_client
 
 
-def test_a_node_that_was_in_the_job_before_this_lighthouse_began_is_not_refused_and_changes_nothing() -> None:
+def test_the_last_quorum_of_a_former_node_is_acknowledged_and_ignored() -> None:
     lighthouse = Lighthouse(2)
     lighthouse.handle(0.0, b"c", msgspec.structs.replace(roster(1), submission="s", running=True))
     last = LastQuorum(1, "job", 1, 1 << 40, 9, 9, ["job/0"], False, "n1")
@@ -243,7 +243,7 @@ def test_a_node_that_was_in_the_job_before_this_lighthouse_began_is_not_refused_
     assert lighthouse.groups["job"].session.iteration < 9
 
 
-def test_a_submitted_job_is_no_client_s_until_its_coordinator_has_ended_it() -> None:
+def test_a_client_cannot_take_over_a_submitted_job_until_it_has_ended() -> None:
     lighthouse = Lighthouse(1)
     one_run(lighthouse, "s", "first")
     assert lighthouse.foreign("", roster(0)), "it has completed, and may be called again"
@@ -251,7 +251,7 @@ def test_a_submitted_job_is_no_client_s_until_its_coordinator_has_ended_it() -> 
     assert not lighthouse.foreign("", roster(0))
 
 
-def test_a_node_reports_the_loss_of_no_process_of_another_node() -> None:
+def test_a_node_cannot_report_the_loss_of_a_process_of_another_node() -> None:
     """Managers of replica groups are lost with their process, whatever job its loss is reported for."""
     lighthouse = Lighthouse(1)
     lighthouse.handle(0.0, b"c", msgspec.structs.replace(roster(0), submission="s"))
@@ -262,7 +262,7 @@ def test_a_node_reports_the_loss_of_no_process_of_another_node() -> None:
     assert not lighthouse.foreign("n0", lost)
 
 
-def test_a_client_has_its_own_jobs() -> None:
+def test_a_client_may_speak_for_the_jobs_that_it_registered() -> None:
     lighthouse = Lighthouse(1)
     join = Join("job", RANKS, 0, "job/1", "x1", 1, -1, 0, 0, [])
     assert not lighthouse.foreign("", roster(0)), "a new one"
@@ -287,7 +287,7 @@ def joined(lighthouse: Lighthouse, job: str, ranks: range) -> list[object]:
     return said
 
 
-def test_of_a_job_that_has_ended_nobody_waits_and_nobody_is_lost() -> None:
+def test_an_ended_job_has_no_waiting_or_lost_members() -> None:
     lighthouse = Lighthouse(1)
     lighthouse.handle(0.0, b"a", NodeHello("n0", "i", "", 4))
     lighthouse.handle(0.0, b"c", submitted("job"))
@@ -303,10 +303,10 @@ def test_of_a_job_that_has_ended_nobody_waits_and_nobody_is_lost() -> None:
     assert answers(lighthouse.handle(1.0, b"a", SnapshotRequest(2, "job")))[0].request == 2, "it is still told of"
 
 
-def test_ended_jobs_are_forgotten_and_their_numbers_never_come_back() -> None:
+def test_ended_jobs_are_forgotten_and_their_numbers_are_never_reused() -> None:
     lighthouse = Lighthouse(1)
     lighthouse.handle(0.0, b"c", submitted("job"))
-    (first,) = [one.message for one in joined(lighthouse, "job", range(4)) if isinstance(one, Publish)]
+    (first,) = [effect.message for effect in joined(lighthouse, "job", range(4)) if isinstance(effect, Publish)]
     lighthouse.handle(0.0, b"c", JobEnded("job", "once"))
     for number in range(ENDED_KEPT):
         lighthouse.handle(0.0, b"c", submitted(f"other{number}"))
@@ -314,12 +314,12 @@ def test_ended_jobs_are_forgotten_and_their_numbers_never_come_back() -> None:
     assert len(lighthouse.groups) == len(lighthouse.event_beat().latest) == ENDED_KEPT
     assert "job" not in lighthouse.groups
     lighthouse.handle(0.0, b"c", submitted("job", "again"))
-    (again,) = [one.message for one in joined(lighthouse, "job", range(4)) if isinstance(one, Publish)]
+    (again,) = [effect.message for effect in joined(lighthouse, "job", range(4)) if isinstance(effect, Publish)]
     assert again.quorum_id > first.quorum_id
     assert again.sequence > first.sequence
 
 
-def test_a_job_of_a_name_that_has_ended_is_not_forgotten_with_the_earlier_one() -> None:
+def test_a_new_job_is_not_forgotten_with_an_ended_job_of_the_same_name() -> None:
     lighthouse = Lighthouse(1)
     lighthouse.handle(0.0, b"c", submitted("job"))
     lighthouse.handle(0.0, b"c", JobEnded("job", "once"))
@@ -342,12 +342,14 @@ def test_the_events_of_replica_groups_are_forgotten_with_the_last_of_them() -> N
     assert lighthouse.event_beat().latest == {"job": 2}
 
 
-def test_a_quorum_id_of_replica_groups_that_are_forgotten_never_comes_back() -> None:
+def test_quorum_ids_of_forgotten_replica_groups_are_never_reused() -> None:
     lighthouse = Lighthouse(1)
 
     def alone(now: float, name: str) -> int:
         request = ReplicaJoin("job", 1, Replica(name, f"{name}#0", "", "", 0, 1), 0, [])
-        (quorum,) = [one for one in answers(lighthouse.handle(now, b"m", request)) if isinstance(one, ReplicaQuorum)]
+        (quorum,) = [
+            message for message in answers(lighthouse.handle(now, b"m", request)) if isinstance(message, ReplicaQuorum)
+        ]
         lighthouse.handle(now, b"m", ReplicaLeave("job", 2, name, f"{name}#0", "done"))
         return quorum.quorum_id
 

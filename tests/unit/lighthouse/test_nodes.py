@@ -1,4 +1,4 @@
-"""Silence is not absence: what a missed beat means."""
+"""What missed heartbeats mean: when a node is probed, suspected or declared lost."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_three_missed_beats_are_probed_once_and_five_are_a_lost_host() -> None:
 
 
 @pytest.mark.parametrize("interval", [0.02, 3.0])
-def test_nobody_is_lost_in_the_look_that_has_it_probed(interval: float) -> None:
+def test_a_node_is_never_declared_lost_in_the_tick_that_probes_it(interval: float) -> None:
     """Also where five beats are over between two looks."""
     watched = NodeWatch(beat_interval=interval)
     for node in FOUR:
@@ -88,7 +88,7 @@ def test_a_host_that_another_node_reaches_is_only_cut_off() -> None:
     assert watched.tick(AGENT_GRACE + 0.1)[1] == ["a"]
 
 
-def test_what_the_lighthouse_sees_itself_says_more() -> None:
+def test_the_probe_of_the_lighthouse_overrides_probes_by_other_nodes() -> None:
     watched = watch(*FOUR)
     beat_all_but(watched, "a", 0.3)
     watched.tick(0.31)
@@ -98,7 +98,7 @@ def test_what_the_lighthouse_sees_itself_says_more() -> None:
     assert watched.nodes["a"].verdict == "agent down"
 
 
-def test_neither_a_node_on_the_same_host_nor_one_of_release_0_1_0_is_asked() -> None:
+def test_probes_are_not_delegated_to_the_same_host_or_to_release_0_1_0() -> None:
     watched = NodeWatch()
     hosts = {"a": "x", "b": "x", "c": "y", "d": "z", "old": "o", "job/0": "p"}
     for node, host in hosts.items():
@@ -110,7 +110,7 @@ def test_neither_a_node_on_the_same_host_nor_one_of_release_0_1_0_is_asked() -> 
     assert asked == [b"r-c", b"r-d"]
 
 
-def test_beats_that_are_asked_for_less_often_are_waited_for_longer() -> None:
+def test_the_timeouts_scale_with_the_beat_interval() -> None:
     watched = NodeWatch(beat_interval=1.0)
     for node in FOUR:
         watched.hello(0.0, b"r-" + node.encode(), NodeHello(node, "i", f"tcp://{node}:1", 8))
@@ -131,13 +131,13 @@ def test_a_beat_clears_the_suspicion() -> None:
     assert watched.tick(0.8) == ([], [])
 
 
-def test_of_many_that_are_silent_at_once_a_few_are_probed() -> None:
+def test_only_a_few_of_many_silent_nodes_are_probed() -> None:
     watched = watch(*(f"n{number}" for number in range(1_000)))
     effects, lost = watched.tick(0.71)
     assert (len(probes(effects)), lost) == (PROBED_TOGETHER, [])
 
 
-def test_nodes_that_came_before_their_cluster_was_large_beat_less_often_later() -> None:
+def test_early_nodes_get_a_longer_beat_interval_once_the_cluster_is_large() -> None:
     watched = watch("first")
     assert not watched.lengthen_interval("first")
     for number in range(MANY):
@@ -158,7 +158,7 @@ def test_a_lighthouse_of_many_nodes_that_is_cut_off_loses_none() -> None:
     assert "silent at once" in watched.sentence
 
 
-def test_when_many_are_silent_at_once_nobody_is_lost_and_it_is_said() -> None:
+def test_when_many_nodes_are_silent_at_once_none_is_lost_and_the_status_says_so() -> None:
     watched = watch(*FOUR)
     assert len(probes(watched.tick(0.31)[0])) == len(FOUR)
     assert watched.tick(60.0)[1] == []
@@ -180,7 +180,7 @@ def test_after_they_were_all_silent_nodes_have_time_to_come_back_one_by_one() ->
     assert watched.tick(3.1 + RETURN_GRACE)[1] == ["a"]
 
 
-def test_who_came_back_is_lost_as_soon_as_anybody_the_next_time() -> None:
+def test_a_node_that_came_back_has_the_normal_timeout_again() -> None:
     watched = watch("a", "b")
     watched.tick(0.31)
     watched.tick(3.0)
@@ -193,7 +193,7 @@ def test_who_came_back_is_lost_as_soon_as_anybody_the_next_time() -> None:
     assert watched.tick(3.7)[1] == ["a"]
 
 
-def test_one_silent_host_of_two_is_lost_and_the_only_one_never() -> None:
+def test_a_silent_host_is_lost_if_there_are_two_but_not_if_it_is_the_only_one() -> None:
     watched = watch("a", "b")
     for now in (0.25, 0.5):
         beat_all_but(watched, "a", now)
@@ -204,7 +204,7 @@ def test_one_silent_host_of_two_is_lost_and_the_only_one_never() -> None:
     assert alone.tick(60.0)[1] == []
 
 
-def test_a_client_s_nodes_that_end_together_hide_no_lost_host_of_the_suite() -> None:
+def test_silent_client_nodes_do_not_hide_a_lost_host_of_the_suite() -> None:
     ranks = [f"job/{rank}" for rank in range(10)]
     watched = watch(*FOUR, *ranks)
     for now in (0.3, 0.6):
@@ -215,20 +215,20 @@ def test_a_client_s_nodes_that_end_together_hide_no_lost_host_of_the_suite() -> 
     assert watched.sentence == ""
 
 
-def test_where_there_are_a_client_s_nodes_alone_their_silence_is_the_network_s() -> None:
+def test_silence_of_all_nodes_counts_as_a_network_fault_if_all_are_client_nodes() -> None:
     watched = watch(*(f"job/{rank}" for rank in range(4)))
     for now in (0.31, 0.6):
         assert watched.tick(now)[1] == []
     assert "silent at once" in watched.sentence
 
 
-def test_the_lighthouse_s_own_pause_is_nobody_s_death() -> None:
+def test_a_pause_of_the_lighthouse_loses_no_node() -> None:
     watched = watch(*FOUR)
     watched.late(60.0)
     assert watched.tick(60.1) == ([], [])
 
 
-def test_a_stranger_and_an_old_session_are_told_to_register_again() -> None:
+def test_beats_of_an_unknown_node_or_an_old_connection_are_rejected() -> None:
     watched = watch("a")
     assert not watched.beat(0.1, "x", "i", b"r-x")
     assert not watched.beat(0.1, "a", "older", b"r-a")
@@ -239,7 +239,7 @@ def on(host: str, port: int) -> NodeHello:
     return NodeHello(f"{host}-{port}", "i", f"tcp://{host}:{port}", 1)
 
 
-def test_many_agents_of_one_host_are_one_host_s_trouble() -> None:
+def test_all_agents_of_one_silent_host_are_lost_without_suspecting_the_network() -> None:
     watched = NodeWatch()
     for host in ("10.0.0.1", "10.0.0.2"):
         for port in range(4):
@@ -254,7 +254,7 @@ def test_many_agents_of_one_host_are_one_host_s_trouble() -> None:
     assert watched.sentence == ""
 
 
-def test_some_agents_of_the_only_host_are_no_network() -> None:
+def test_silent_agents_on_the_only_host_are_lost_without_suspecting_the_network() -> None:
     watched = NodeWatch()
     for port in range(4):
         watched.hello(0.0, b"r", on("127.0.0.1", port))

@@ -1,4 +1,4 @@
-"""Replica groups as the lighthouse sees them: who is a member, who is lost and by what evidence, who is waited for."""
+"""Replica groups in the lighthouse: membership, the evidence for a loss, and when a quorum forms."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class Bench:
             number,
             Replica(name, who, f"tcp://{who}:1", "", step, 1, shrink, failures),
             last.quorum_id if last else 0,
-            [one.replica_id for one in last.participants] if last else [],
+            [participant.replica_id for participant in last.participants] if last else [],
             **fields,
         )
         self.said = self.group.join(self.now, who.encode(), request)
@@ -68,13 +68,15 @@ class Bench:
         self.said = self.group.tick(now)
 
     def sent(self, kind: type[T]) -> list[T]:
-        return [one.message for one in self.said if isinstance(one, Send) and isinstance(one.message, kind)]
+        return [effect.message for effect in self.said if isinstance(effect, Send) and isinstance(effect.message, kind)]
 
     def published(self, kind: type[T]) -> list[T]:
-        return [one.message for one in self.said if isinstance(one, Publish) and isinstance(one.message, kind)]
+        return [
+            effect.message for effect in self.said if isinstance(effect, Publish) and isinstance(effect.message, kind)
+        ]
 
     def probes(self) -> list[str]:
-        return [one.incarnation for one in self.said if isinstance(one, ProbeMember)]
+        return [effect.incarnation for effect in self.said if isinstance(effect, ProbeMember)]
 
     def quorum(self, *names: str) -> ReplicaQuorum:
         """All of these join; the answer."""
@@ -87,10 +89,10 @@ class Bench:
 
 
 def members(answer: ReplicaQuorum) -> list[str]:
-    return [one.replica_id for one in answer.participants]
+    return [participant.replica_id for participant in answer.participants]
 
 
-def test_who_beats_is_waited_for_and_who_joins_last_completes_the_quorum() -> None:
+def test_a_quorum_forms_when_the_last_replica_with_heartbeats_joins() -> None:
     bench = Bench()
     bench.beat("a", "b")
     assert len(bench.sent(BeatAnswer)) == 2
@@ -100,7 +102,7 @@ def test_who_beats_is_waited_for_and_who_joins_last_completes_the_quorum() -> No
     assert [members(answer) for answer in bench.sent(ReplicaQuorum)] == [["a", "b"]] * 2
 
 
-def test_silence_is_one_failure_and_tells_the_others() -> None:
+def test_a_heartbeat_timeout_is_published_once_and_pushed_to_the_other_replicas() -> None:
     bench = Bench()
     bench.beat("a", "b")
     bench.now = TIMEOUT
@@ -114,20 +116,20 @@ def test_silence_is_one_failure_and_tells_the_others() -> None:
     bench.tick(TIMEOUT + 2.0)
     assert bench.published(FailureEvent) == []
     bench.beat("b")
-    assert [one.member for one in bench.published(RecoveredEvent)] == ["b"]
+    assert [event.member for event in bench.published(RecoveredEvent)] == ["b"]
     assert bench.group.status(bench.now).failures == []
 
 
-def test_who_comes_back_is_told_of_what_it_missed_until_it_has_seen_it() -> None:
+def test_a_returning_replica_is_sent_the_failures_it_missed_until_it_confirms_them() -> None:
     """Cut off and declared lost, it waits in a collective with another that is lost as well."""
     bench = Bench()
     answer = bench.quorum("a", "b")
     bench.tick(10.0)
-    lost = {one.failure.member: one.sequence for one in bench.published(FailureEvent)}
+    lost = {event.failure.member: event.sequence for event in bench.published(FailureEvent)}
     assert lost.keys() == {"a", "b"}
     for seen in (0, 0, lost["a"], lost["b"]):
         bench.beat("b", seen=seen)
-        told = {one.failure.member for one in bench.sent(FailureEvent)}
+        told = {event.failure.member for event in bench.sent(FailureEvent)}
         assert {member for member, sequence in lost.items() if sequence > seen} <= told
         bench.beat("b", seen=seen)
         assert bench.sent(FailureEvent) == [], "who is slow to read is not sent the more for it"
@@ -141,7 +143,7 @@ def test_who_comes_back_is_told_of_what_it_missed_until_it_has_seen_it() -> None
     assert bench.sent(FailureEvent) == [], "what failed before a quorum is not in it"
 
 
-def test_an_answer_that_was_lost_with_its_lighthouse_is_missed_by_who_waits_for_it() -> None:
+def test_a_replica_that_missed_its_quorum_at_a_lighthouse_restart_is_reported_to_the_others() -> None:
     """The others have it, and wait in the collective for one that asks the new lighthouse."""
     before = Bench().quorum("a", "b", "c")
     bench = Bench(epoch=2, settles_at=5.0)
@@ -153,7 +155,7 @@ def test_an_answer_that_was_lost_with_its_lighthouse_is_missed_by_who_waits_for_
     assert bench.sent(FailureEvent) == [], "it waits, too"
 
 
-def test_who_is_done_with_its_step_waits_for_the_others() -> None:
+def test_a_replica_that_joins_for_the_next_step_is_not_reported_as_faulted() -> None:
     before = Bench().quorum("a", "b", "c")
     bench = Bench(epoch=2, settles_at=5.0)
     bench.join("c", last=before, step=1)
@@ -161,7 +163,7 @@ def test_who_is_done_with_its_step_waits_for_the_others() -> None:
     assert bench.sent(FailureEvent) == []
 
 
-def test_who_does_not_join_is_looked_for_and_a_refused_connection_ends_the_wait() -> None:
+def test_a_replica_that_does_not_join_is_probed_and_lost_if_the_connection_is_refused() -> None:
     bench = Bench()
     bench.quorum("a", "b")
     bench.join("a")
@@ -173,13 +175,13 @@ def test_who_does_not_join_is_looked_for_and_a_refused_connection_ends_the_wait(
         assert bench.group.probed(bench.now, "b", "b-1", result) == []
     assert bench.group.probed(bench.now, "b", "b-0", "refused") == [], "of another process"
     bench.said = bench.group.probed(bench.now, "b", "b-1", "refused")
-    assert [one.failure.cause.kind for one in bench.published(FailureEvent)] == ["gone"]
+    assert [event.failure.cause.kind for event in bench.published(FailureEvent)] == ["gone"]
     assert len(bench.sent(QuorumReset)) == 1
     bench.join("a")
     assert members(bench.sent(ReplicaQuorum)[0]) == ["a"]
 
 
-def test_a_failed_commit_is_evidence_at_once() -> None:
+def test_a_failed_commit_triggers_probes_at_once() -> None:
     bench = Bench()
     bench.quorum("a", "b", "c")
     bench.join("a", commit_failures=1)
@@ -191,7 +193,7 @@ def test_an_agent_s_report_ends_the_replica_of_that_process() -> None:
     bench.quorum("a", "b")
     assert bench.group.process_lost(bench.now, "x", Cause(kind="signal", text="killed"), "canary") == []
     bench.said = bench.group.process_lost(bench.now, "b-1", Cause(kind="signal", text="killed"), "canary")
-    assert [one.failure.detector for one in bench.published(FailureEvent)] == ["canary"]
+    assert [event.failure.detector for event in bench.published(FailureEvent)] == ["canary"]
 
 
 def test_an_agent_s_report_ends_every_manager_of_that_process() -> None:
@@ -199,12 +201,12 @@ def test_an_agent_s_report_ends_every_manager_of_that_process() -> None:
     for name, incarnation in (("a", "w#1"), ("b", "w#2"), ("c", "w2#1")):
         bench.beat(name, incarnation=incarnation)
     bench.said = bench.group.process_lost(bench.now, "w", Cause(kind="signal", text="killed"), "canary")
-    assert [one.failure.incarnation for one in bench.published(FailureEvent)] == ["w#1", "w#2"]
+    assert [event.failure.incarnation for event in bench.published(FailureEvent)] == ["w#1", "w#2"]
     bench.beat("a", incarnation="w#1")
     assert list(bench.group.members.living) == ["c"], "a late beat is no sign of life"
 
 
-def test_who_is_over_and_asks_for_a_quorum_is_told_so() -> None:
+def test_a_replica_that_has_left_is_refused_when_it_joins() -> None:
     bench = Bench()
     bench.beat("a")
     bench.group.leave(bench.now, b"a-1", ReplicaLeave("job", 7, "a", "a-1", "done"))
@@ -223,7 +225,7 @@ def test_leaving_is_acknowledged_however_often_it_is_said() -> None:
         assert len(bench.published(FailureEvent)) == published
 
 
-def test_a_second_process_under_a_living_name_is_refused_and_one_after_its_death_is_let_in() -> None:
+def test_a_second_process_with_the_same_name_is_refused_until_the_first_has_died() -> None:
     bench = Bench()
     bench.beat("a")
     bench.join("a", incarnation="a-2")
@@ -240,11 +242,11 @@ def test_a_second_process_under_a_living_name_is_refused_and_one_after_its_death
     bench.beat("a")
     bench.join("a", incarnation="a-2")
     bench.said = bench.group.probed(bench.now, "a", "a-1", "refused")
-    assert [one.failure.incarnation for one in bench.published(FailureEvent)] == ["a-1"]
+    assert [event.failure.incarnation for event in bench.published(FailureEvent)] == ["a-1"]
     assert members(bench.sent(ReplicaQuorum)[0]) == ["a"], "its request was kept meanwhile"
 
 
-def test_a_process_started_anew_makes_the_quorum_a_new_one() -> None:
+def test_a_restarted_process_gives_the_quorum_a_new_id() -> None:
     bench = Bench()
     first = bench.quorum("a", "b")
     second = bench.quorum("a", "b")
@@ -269,7 +271,7 @@ def test_the_same_request_gets_the_same_answer_and_an_older_one_none() -> None:
     assert bench.sent(ReplicaQuorum) == []
 
 
-def test_a_caller_that_gave_up_is_no_ghost() -> None:
+def test_a_withdrawn_join_no_longer_counts() -> None:
     bench = Bench()
     bench.beat("a", "b")
     bench.join("a")
@@ -280,7 +282,7 @@ def test_a_caller_that_gave_up_is_no_ghost() -> None:
     assert not bench.group.status(0.0).members[0].joined
 
 
-def test_a_target_waits_for_nobody_else() -> None:
+def test_a_quorum_forms_as_soon_as_the_target_size_is_reached() -> None:
     bench = Bench()
     bench.beat("a", "b", "c")
     bench.join("a", target_members=2)
@@ -288,7 +290,7 @@ def test_a_target_waits_for_nobody_else() -> None:
     assert members(bench.sent(ReplicaQuorum)[0]) == ["a", "b"]
 
 
-def test_a_target_is_waited_for_although_nobody_else_is_known_yet() -> None:
+def test_a_quorum_waits_for_its_target_size_until_the_join_timeout() -> None:
     bench = Bench()
     bench.beat("a")
     bench.join("a", target_members=2, join_timeout=3.0)
@@ -299,7 +301,7 @@ def test_a_target_is_waited_for_although_nobody_else_is_known_yet() -> None:
     assert members(bench.sent(ReplicaQuorum)[0]) == ["a"]
 
 
-def test_limits_have_to_agree() -> None:
+def test_replicas_with_different_minimums_are_refused() -> None:
     bench = Bench()
     bench.beat("a", "b")
     bench.join("a", min_members=2)
@@ -354,7 +356,7 @@ def test_a_lighthouse_started_anew_waits_for_the_members_of_the_last_quorum() ->
     assert answer.quorum_id > last.quorum_id
 
 
-def test_what_is_over_is_forgotten() -> None:
+def test_an_empty_group_is_forgotten_an_hour_after_its_last_failure() -> None:
     bench = Bench()
     bench.beat("a")
     assert not bench.group.empty

@@ -92,7 +92,7 @@ def test_dry_run_prints_every_step_and_runs_none(cluster: Cluster) -> None:
     assert list(cluster.hosts.iterdir()) == []
 
 
-def test_up_twice_and_down_twice(cluster: Cluster) -> None:
+def test_up_and_down_are_idempotent(cluster: Cluster) -> None:
     for _ in range(2):
         done = cluster.run("up")
         assert done.returncode == 0, done.stderr
@@ -153,7 +153,7 @@ def test_a_failed_host_takes_down_no_host_that_follows_a_new_head(cluster: Clust
     assert cluster.up() == ["127.0.0.2", "localhost"]
 
 
-def test_a_failed_host_does_not_keep_the_others_up(cluster: Cluster) -> None:
+def test_down_stops_the_other_hosts_although_one_fails(cluster: Cluster) -> None:
     assert cluster.run("up").returncode == 0
     (cluster.hosts / "127.0.0.2/broken").write_text("1")
     done = cluster.run("down")
@@ -249,7 +249,7 @@ def test_a_bad_host_file_is_refused_before_anything_runs(cluster: Cluster, text:
 
 
 @pytest.mark.parametrize("encoding", ["latin-1", "utf-8-sig", "utf-16"])
-def test_the_head_is_the_first_host_whatever_saved_the_file(cluster: Cluster, encoding: str) -> None:
+def test_the_head_is_the_first_host_in_any_encoding_of_the_file(cluster: Cluster, encoding: str) -> None:
     cluster.file.write_bytes("# salle du café\r\ngpu-01\r\ngpu-02\r\n".encode(encoding))
     lines = cluster.run("up", "--dry-run", "--insecure").stdout.splitlines()
     assert [line.split()[2] for line in lines[:2]] == ["gpu-01", "gpu-02"]
@@ -258,7 +258,7 @@ def test_the_head_is_the_first_host_whatever_saved_the_file(cluster: Cluster, en
     assert down[:2] == ["+ ssh gpu-02 seamark down --forget", "+ ssh gpu-01 seamark down --forget"]
 
 
-def test_the_scripts_alone_use_the_installed_seamark(cluster: Cluster) -> None:
+def test_copied_scripts_use_the_installed_seamark(cluster: Cluster) -> None:
     alone = cluster.file.parent / "alone"
     alone.mkdir()
     (alone / "argparse.py").write_text("raise SystemExit('imported from the directory of the caller')")
@@ -278,7 +278,7 @@ def test_the_scripts_alone_use_the_installed_seamark(cluster: Cluster) -> None:
     assert "to read ../hostfile, the script needs Python 3.8 or newer" in without.stderr
 
 
-def test_usage(cluster: Cluster) -> None:
+def test_wrong_options_and_an_unreadable_host_file_are_refused(cluster: Cluster) -> None:
     assert cluster.run("up", "--fast").returncode == 64
     assert cluster.run("up", "--insecure", "--keys", "x").returncode == 64
     assert cluster.run("down", "--insecure").returncode == 64
@@ -307,7 +307,7 @@ def test_hosts_are_started_together_after_the_head_and_counted(cluster: Cluster)
     assert cluster.up() == []
 
 
-def test_a_signal_takes_down_what_has_begun(cluster: Cluster) -> None:
+def test_sigterm_during_up_stops_the_hosts_that_were_started(cluster: Cluster) -> None:
     ssh = cluster.file.parent / "bin/ssh"
     ssh.write_text(ssh.read_text().replace('*" up "*)', '*" up "*) [[ $PWD == *localhost ]] || kill -TERM "$UP";'))
     command = f"UP=$$ exec {SCRIPTS}/cluster-up.sh {cluster.file}"

@@ -15,7 +15,7 @@ from support.pods import MANIFESTS, manifest, manifests
 
 RELEASES = ("1.31", "1.34")
 """The oldest release that knows all fields, and a newer one."""
-RESOURCES = [one for one in manifests() if one["kind"] != "Kustomization"]
+RESOURCES = [resource for resource in manifests() if resource["kind"] != "Kustomization"]
 
 
 def name_of(resource: dict[str, Any]) -> str:
@@ -26,13 +26,14 @@ def pod_of(resource: dict[str, Any]) -> dict[str, Any]:
     return dict(resource["spec"]["template"]["spec"])
 
 
-PODS = [one for one in RESOURCES if "template" in one.get("spec", {})]
+PODS = [resource for resource in RESOURCES if "template" in resource.get("spec", {})]
 
 
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("resource", RESOURCES, ids=name_of)
 def test_a_manifest_is_valid(resource: dict[str, Any], release: str) -> None:
-    kubernetes_validate.validate(resource, release, strict=True)
+    # The library falls back to an older schema if it lacks this one, and returns the release that it used.
+    assert kubernetes_validate.validate(resource, release, strict=True) == release
 
 
 def test_the_schemas_refuse_a_wrong_manifest() -> None:
@@ -42,12 +43,12 @@ def test_the_schemas_refuse_a_wrong_manifest() -> None:
 
 
 def test_the_kustomization_has_every_resource_but_the_job() -> None:
-    (kustomization,) = (one for one in manifests() if one["kind"] == "Kustomization")
+    (kustomization,) = (resource for resource in manifests() if resource["kind"] == "Kustomization")
     files = {file.name for file in MANIFESTS.glob("*.yaml")}
     assert set(kustomization["resources"]) == files - {"kustomization.yaml", "job.yaml"}
     (image,) = kustomization["images"]
-    containers = [one for pod in map(pod_of, PODS) for one in pod["initContainers"] + pod["containers"]]
-    assert {one["image"] for one in containers} == {f"{image['name']}:{image['newTag']}"}
+    containers = [container for pod in map(pod_of, PODS) for container in pod["initContainers"] + pod["containers"]]
+    assert {container["image"] for container in containers} == {f"{image['name']}:{image['newTag']}"}
 
 
 def test_the_daemons_accept_the_settings(tmp_path: Path) -> None:
@@ -64,7 +65,7 @@ def test_the_daemons_accept_the_settings(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("resource", PODS, ids=name_of)
-def test_a_pod_lets_the_ranks_save(resource: dict[str, Any]) -> None:
+def test_the_grace_period_of_a_pod_is_long_enough_for_the_ranks_to_save(resource: dict[str, Any]) -> None:
     """supervisord gives each daemon this time, and they need most of it one after the other only if one hangs."""
     programs = configparser.RawConfigParser()
     programs.read(MANIFESTS.parent / "programs/agent.conf")

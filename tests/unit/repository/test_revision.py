@@ -1,4 +1,4 @@
-"""The commit that a daemon tells is the one it was made of, as git names it."""
+"""The commit that a daemon reports is the one it was built from."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def git(place: Path, *arguments: str) -> str:
     return done.stdout.strip()
 
 
-def test_of_a_checkout_of_a_worktree_and_of_packed_references(tmp_path: Path) -> None:
+def test_the_revision_is_read_from_a_checkout_a_worktree_and_packed_references(tmp_path: Path) -> None:
     root, other = tmp_path / "root", tmp_path / "other"
     root.mkdir()
     git(root, "init", "--initial-branch", "main")
@@ -35,7 +35,7 @@ def test_of_a_checkout_of_a_worktree_and_of_packed_references(tmp_path: Path) ->
     assert found(root) == second
 
 
-def test_of_a_wheel(tmp_path: Path) -> None:
+def test_the_revision_of_a_wheel_is_read_from_its_build_file(tmp_path: Path) -> None:
     package = tmp_path / "lib" / "seamarkd"
     package.mkdir(parents=True)
     assert revision(package) == ""

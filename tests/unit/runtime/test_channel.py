@@ -1,4 +1,4 @@
-"""A socket on the loop: nothing is lost, in a trickle or in a rush, and one message is as good as many."""
+"""A ZeroMQ socket on the event loop: no message is lost, at a low rate or in a flood."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_what_has_arrived_can_be_read_during_a_pause() -> None:
 
 
 @pytest.mark.usefixtures("_every_drain_is_a_rush")
-def test_a_rush_of_single_messages_is_let_gather_and_ends() -> None:
+def test_a_high_message_rate_switches_to_batched_reading_and_back() -> None:
     async def scenario(echo: Echo) -> None:
         count = 0
         async with asyncio.timeout(20.0):
@@ -135,11 +135,15 @@ def test_a_rush_of_single_messages_is_let_gather_and_ends() -> None:
 
 
 @pytest.mark.usefixtures("_every_drain_is_a_rush")
-def test_it_can_be_closed_while_messages_gather() -> None:
+def test_closing_during_batched_reading_cancels_the_pending_read() -> None:
     async def scenario(echo: Echo) -> None:
         async with asyncio.timeout(20.0):
             while echo.channel._gathering is None:
                 await echo.ask(0)
+        pending = echo.channel._gathering
+        echo.channel.close()
+        assert pending.cancelled()
+        assert echo.channel.socket.closed
 
     run(scenario)
 
@@ -167,7 +171,7 @@ def test_an_error_of_a_handler_is_reported_for_its_job_unless_it_answers_a_quest
     run(scenario)
 
 
-def test_a_handler_that_raises_costs_its_own_message() -> None:
+def test_an_exception_in_a_handler_loses_only_that_message() -> None:
     async def scenario(echo: Echo) -> None:
         answer = echo.channel._handler
         assert answer is not None
@@ -189,7 +193,7 @@ def test_a_handler_that_raises_costs_its_own_message() -> None:
 
 
 @pytest.mark.parametrize("frames", [[b"x"], [b"SM\x01\x04", b"\xc1"]])
-def test_what_is_no_message_is_counted_and_the_next_one_is_read(frames: list[bytes]) -> None:
+def test_an_undecodable_message_is_counted_and_the_next_one_is_read(frames: list[bytes]) -> None:
     async def scenario(echo: Echo) -> None:
         echo.dealer.send_multipart(frames)
         await echo.ask(1)
@@ -200,7 +204,9 @@ def test_what_is_no_message_is_counted_and_the_next_one_is_read(frames: list[byt
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to be another user")
 @pytest.mark.parametrize(("user", "heard"), [(0, [1]), (61_001, [])])
-def test_who_takes_the_place_of_a_private_socket_is_not_heard(user: int, heard: list[int], tmp_path: Path) -> None:
+def test_messages_from_a_socket_that_another_user_has_bound_are_dropped(
+    user: int, heard: list[int], tmp_path: Path
+) -> None:
     """The directory was removed, and another user has made one of the same name."""
     address = f"ipc://{tmp_path}/suite/coordinator"
     taken: list[int] = []
@@ -241,7 +247,7 @@ def _greet_as(user: int, directory: Path) -> None:
     signal.pause()
 
 
-def test_who_asks_for_what_no_message_can_hold_is_told_why_there_is_no_answer() -> None:
+def test_an_answer_that_cannot_be_encoded_is_replaced_by_a_refusal_with_the_reason() -> None:
     async def scenario(echo: Echo) -> None:
         def answer(route: bytes, message: Message) -> None:
             assert echo.channel.send(JobSignalled(7, "job", "id", 0, 0, node="n" * 201), route)

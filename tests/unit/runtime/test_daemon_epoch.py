@@ -10,12 +10,12 @@ import pytest
 from seamarkd.runtime.daemon_epoch import HIGHEST, EpochError, next_epoch
 
 
-def test_it_rises_with_every_start(tmp_path: Path) -> None:
+def test_the_epoch_rises_with_every_start(tmp_path: Path) -> None:
     assert [next_epoch(tmp_path / "epoch") for _ in range(3)] == [1, 2, 3]
     assert os.listdir(tmp_path) == ["epoch"]
 
 
-def test_what_was_written_is_on_disk_before_it_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_epoch_file_is_synced_before_and_after_its_rename(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     calls = []
 
     def recorded(name: str) -> None:
@@ -44,7 +44,7 @@ def test_a_file_without_a_number_is_refused_and_left_alone(tmp_path: Path, conte
     assert path.read_bytes() == content
 
 
-def test_where_daemons_have_run_a_missing_file_is_no_first_start(tmp_path: Path) -> None:
+def test_a_missing_epoch_file_in_a_used_directory_gives_a_much_higher_epoch(tmp_path: Path) -> None:
     """Who knows a higher epoch would take the new daemon for an old one."""
     for _ in range(3):
         last = next_epoch(tmp_path / "epoch")
@@ -56,7 +56,7 @@ def test_where_daemons_have_run_a_missing_file_is_no_first_start(tmp_path: Path)
     assert next_epoch(tmp_path / "epoch") == after + 1
 
 
-def test_a_file_beside_it_stays_as_it_is(tmp_path: Path) -> None:
+def test_a_foreign_file_with_a_similar_name_is_not_touched(tmp_path: Path) -> None:
     (tmp_path / "m.epoch.tmp").write_text("mine")
     assert [next_epoch(tmp_path / "m.epoch") for _ in range(2)] == [1, 2]
     assert sorted(os.listdir(tmp_path)) == ["m.epoch", "m.epoch.tmp"]

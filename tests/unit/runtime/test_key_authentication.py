@@ -1,4 +1,4 @@
-"""A lighthouse with keys, on real sockets: who comes in, what each may send, and what a revocation ends."""
+"""A lighthouse with keys, on real sockets: which peers connect, what each may send, and revocation."""
 
 from __future__ import annotations
 
@@ -110,14 +110,14 @@ def drain(socket: zmq.Socket[Any]) -> None:
         socket.recv_multipart()
 
 
-def test_who_has_a_key_speaks_and_hears(peers: Peers) -> None:
+def test_a_peer_with_a_key_can_send_requests_and_receive_events(peers: Peers) -> None:
     key = own(peers.directory, "node", "a")
     assert isinstance(ask(peers.dealer(key), hello("a")), Welcome)
     assert hears_a_beat(peers.subscriber(key))
     assert peers.status().dropped == {}
 
 
-def test_a_stranger_is_refused_counted_and_logged_once(peers: Peers, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_unknown_key_is_refused_counted_and_logged_once(peers: Peers, caplog: pytest.LogCaptureFixture) -> None:
     known = own(peers.directory, "node", "a")
     public, secret = new_pair()
     stranger = Key("x", "operator", public, secret, known.daemon)
@@ -133,7 +133,7 @@ def test_a_stranger_is_refused_counted_and_logged_once(peers: Peers, caplog: pyt
     assert record.getMessage() == (f"refused a connection from 127.0.0.1: unknown key {public} (reason unknown_key)")
 
 
-def test_a_stranger_whose_key_is_added_comes_in_without_a_restart(peers: Peers) -> None:
+def test_a_key_that_is_added_is_accepted_without_a_restart(peers: Peers) -> None:
     known = own(peers.directory, "node", "a")
     public, secret = new_pair()
     late = Key("late", "node", public, secret, known.daemon)
@@ -145,7 +145,7 @@ def test_a_stranger_whose_key_is_added_comes_in_without_a_restart(peers: Peers) 
     assert isinstance(decode(socket.recv_multipart()), Welcome)
 
 
-def test_in_the_clear_nobody_is_heard(peers: Peers) -> None:
+def test_a_peer_without_encryption_gets_neither_answers_nor_events(peers: Peers) -> None:
     clear, listening = peers.dealer(None), peers.subscriber(None)
     with suppress(zmq.Again):  # ZeroMQ may have given the connection up by now
         clear.send_multipart(encode(StatusRequest(1)), zmq.NOBLOCK)
@@ -153,7 +153,7 @@ def test_in_the_clear_nobody_is_heard(peers: Peers) -> None:
     assert not listening.poll(0)
 
 
-def test_who_trusts_another_daemon_s_key_tells_this_one_nothing(peers: Peers) -> None:
+def test_a_peer_that_expects_another_server_key_does_not_connect(peers: Peers) -> None:
     own_pair, another = new_pair(), new_pair()
     socket = peers.dealer(Key("a", "node", *own_pair, another[0]))
     socket.send_multipart(encode(hello("a")))
@@ -186,7 +186,7 @@ def test_a_node_may_not_send_an_operator_s_command(peers: Peers) -> None:
     assert peers.status().dropped == {"not_allowed": 1}
 
 
-def test_nobody_speaks_for_another_node_s_worker_or_another_s_job(peers: Peers) -> None:
+def test_a_key_cannot_speak_for_the_worker_or_job_of_another(peers: Peers) -> None:
     daemon, client = (peers.dealer(own(peers.directory, role)) for role in ("daemon", "client"))
     a, b = (peers.dealer(own(peers.directory, "node", name)) for name in "ab")
     told = replace(roster(0), submission="s", slots=[Slot("job/0", 0, 0, "b", 0)], min_members=1)
@@ -209,7 +209,7 @@ def test_nobody_speaks_for_another_node_s_worker_or_another_s_job(peers: Peers) 
     assert isinstance(ask(b, Join("job", "ranks", 0, "job/0", "x", 1, -1, 0, 0, [])), QuorumAnswer)
 
 
-def test_a_revoked_key_ends_on_standing_connections_and_nobody_else_is_harmed(peers: Peers) -> None:
+def test_revoking_a_key_cuts_off_its_open_connections_and_no_others(peers: Peers) -> None:
     a, b = own(peers.directory, "node", "a"), own(peers.directory, "node", "b")
     speaking, listening, other, still = peers.dealer(a), peers.subscriber(a), peers.dealer(b), peers.subscriber(b)
     for socket, name in ((speaking, "a"), (other, "b")):
@@ -238,7 +238,7 @@ def test_a_revoked_key_ends_on_standing_connections_and_nobody_else_is_harmed(pe
     assert peers.status().dropped["revoked_key"] >= 3
 
 
-def test_a_directory_that_is_away_for_a_moment_ends_nobody(peers: Peers, caplog: pytest.LogCaptureFixture) -> None:
+def test_keys_stay_valid_while_their_directory_is_missing(peers: Peers, caplog: pytest.LogCaptureFixture) -> None:
     socket = peers.dealer(own(peers.directory, "node", "a"))
     assert isinstance(ask(socket, hello("a")), Welcome)
     with caplog.at_level(logging.WARNING, "seamark.protocol.keys"):

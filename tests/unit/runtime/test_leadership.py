@@ -109,14 +109,14 @@ def test_a_head_that_could_not_start_does_not_get_its_lease_back_at_once(postgre
     heads = {"lighthouse": [A, B]}
 
     async def lead(holder: str, *, starts: bool) -> int:
-        one = Leadership(postgres_url, "lighthouse", holder, heads, tmp_path / holder[-3])
+        leader = Leadership(postgres_url, "lighthouse", holder, heads, tmp_path / holder[-3])
         ended: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        await one.win(ended)
+        await leader.win(ended)
         if starts:
-            one.serves()
-        one._closing.set()  # as if it was killed: it gives up nothing
-        one._thread.join()
-        return one.epoch
+            leader.serves()
+        leader._closing.set()  # as if it was killed: it gives up nothing
+        leader._thread.join()
+        return leader.epoch
 
     with connect(postgres_url, "test") as database:
 
@@ -169,15 +169,17 @@ def test_neither_a_lost_leader_nor_a_standby_that_ended_counts_as_a_standby(post
 
 
 @pytest.mark.parametrize("full", [False, True], ids=["fresh host", "full disk"])
-def test_the_database_has_the_epoch_of_a_host_without_one(postgres_url: str, tmp_path: Path, full: bool) -> None:
+def test_the_epoch_continues_from_the_database_on_a_host_without_an_epoch_file(
+    postgres_url: str, tmp_path: Path, full: bool
+) -> None:
     file = tmp_path / "epoch"
 
     async def lead() -> int:
-        one = Leadership(postgres_url, "lighthouse", A, {"lighthouse": [A]}, file)
-        await one.win(asyncio.get_running_loop().create_future())
-        one.serves()
-        one.release()
-        return one.epoch
+        leader = Leadership(postgres_url, "lighthouse", A, {"lighthouse": [A]}, file)
+        await leader.win(asyncio.get_running_loop().create_future())
+        leader.serves()
+        leader.release()
+        return leader.epoch
 
     with connect(postgres_url, "test") as database:
         database.execute(leadership.TABLES)
@@ -192,11 +194,11 @@ def test_a_head_that_loses_the_database_while_it_loads_the_jobs_starts_again_and
 ) -> None:
     monkeypatch.setattr(daemon, "START_RETRY", 0.0)
     monkeypatch.setattr(channel, "_lease_check", None)  # restored after the test
-    one = Leadership(postgres_url, "coordinator", A, {"coordinator": [A, B]}, tmp_path / "epoch")
+    leader = Leadership(postgres_url, "coordinator", A, {"coordinator": [A, B]}, tmp_path / "epoch")
 
     async def start(context: zmq.Context[Any]) -> daemon.Served:
         with proxy_to((postgres.address, postgres.port)) as proxy:
-            database = PostgresDatabase(postgres_url.replace(f":{postgres.port}/", f":{proxy.port}/"), one.epoch)
+            database = PostgresDatabase(postgres_url.replace(f":{postgres.port}/", f":{proxy.port}/"), leader.epoch)
         places = [f"ipc://{tmp_path}/{name}" for name in "cle"]
         try:
             CoordinatorShell(context, *places, database)
@@ -204,7 +206,7 @@ def test_a_head_that_loses_the_database_while_it_loads_the_jobs_starts_again_and
             database.close()
         raise AssertionError("the coordinator has started without its database")
 
-    assert asyncio.run(daemon._serve("coordinator", [], start, one, None)) == FAILED
+    assert asyncio.run(daemon._serve("coordinator", [], start, leader, None)) == FAILED
     with connect(postgres_url, "test") as database:
         assert database.execute(leadership.LAST, ("coordinator",)).fetchone() == (A, 1, "-infinity", True)
 
@@ -218,12 +220,12 @@ def test_a_head_that_can_not_start_now_is_started_again(
     """For instance if the lost head was also the name server. After exit code 78, supervisord would not start it."""
     monkeypatch.setattr(daemon, "START_RETRY", 0.0)
     monkeypatch.setattr(channel, "_lease_check", None)  # restored after the test
-    one = Leadership(postgres_url, "lighthouse", A, {"lighthouse": [A, B]}, tmp_path / "epoch")
+    leader = Leadership(postgres_url, "lighthouse", A, {"lighthouse": [A, B]}, tmp_path / "epoch")
 
     async def start(context: zmq.Context[Any]) -> daemon.Served:
         raise problem
 
-    assert asyncio.run(daemon._serve("lighthouse", [], start, one, None)) == FAILED
+    assert asyncio.run(daemon._serve("lighthouse", [], start, leader, None)) == FAILED
     with connect(postgres_url, "test") as database:
         assert database.execute(leadership.LAST, ("lighthouse",)).fetchone() == (A, 1, "-infinity", True)
 
@@ -232,11 +234,11 @@ def lead_once(url: str, file: Path) -> int:
     """Leads as the only coordinator, and gives the role up; returns the epoch."""
 
     async def lead() -> int:
-        one = Leadership(url, "coordinator", A, {"coordinator": [A]}, file)
-        await one.win(asyncio.get_running_loop().create_future())
-        one.serves()
-        one.release()
-        return one.epoch
+        leader = Leadership(url, "coordinator", A, {"coordinator": [A]}, file)
+        await leader.win(asyncio.get_running_loop().create_future())
+        leader.serves()
+        leader.release()
+        return leader.epoch
 
     return asyncio.run(lead())
 
@@ -262,7 +264,7 @@ def test_a_head_that_freezes_leaves_no_transaction_open(
     assert states == {psycopg.pq.TransactionStatus.IDLE}
 
 
-def test_the_database_may_have_no_encoding(postgres: PostgresServer, tmp_path: Path) -> None:
+def test_a_database_with_sql_ascii_encoding_works(postgres: PostgresServer, tmp_path: Path) -> None:
     """Where the server's locale is C, ``createdb`` makes one with SQL_ASCII, whose texts would be bytes."""
     name = f"ascii_{secrets.token_hex(4)}"
     url = f"{postgres.url.rpartition('/')[0]}/{name}"
@@ -278,22 +280,22 @@ def test_the_database_may_have_no_encoding(postgres: PostgresServer, tmp_path: P
             server.execute(f"DROP DATABASE {name} WITH (FORCE)")
 
 
-def test_a_server_that_takes_no_changes_is_passed_over(postgres_url: str) -> None:
+def test_a_read_only_server_is_skipped(postgres_url: str) -> None:
     with pytest.raises(psycopg.OperationalError, match="read-only"):
         connect(f"{postgres_url}%20-cdefault_transaction_read_only%3Don", "test")
 
 
-def test_a_sign_from_before_the_databases_clock_was_set_back_does_not_count(postgres_url: str, tmp_path: Path) -> None:
+def test_a_standby_heartbeat_dated_in_the_future_does_not_count(postgres_url: str, tmp_path: Path) -> None:
     async def lead() -> None:
-        one = Leadership(postgres_url, "lighthouse", A, {"lighthouse": [A, B]}, tmp_path / "epoch")
-        await one.win(asyncio.get_running_loop().create_future())
-        await reach(lambda: bool(one.heads))
-        assert not one.has_standby
-        assert min(head.seen for head in one.heads) >= 0.0
+        leader = Leadership(postgres_url, "lighthouse", A, {"lighthouse": [A, B]}, tmp_path / "epoch")
+        await leader.win(asyncio.get_running_loop().create_future())
+        await reach(lambda: bool(leader.heads))
+        assert not leader.has_standby
+        assert min(head.seen for head in leader.heads) >= 0.0
         with connect(postgres_url, "test") as database:
             database.execute(leadership.SIGN, ("lighthouse", B))
-        await reach(lambda: one.has_standby)
-        await asyncio.to_thread(one.release)
+        await reach(lambda: leader.has_standby)
+        await asyncio.to_thread(leader.release)
 
     with connect(postgres_url, "test") as database:
         database.execute(leadership.TABLES)
@@ -301,20 +303,20 @@ def test_a_sign_from_before_the_databases_clock_was_set_back_does_not_count(post
     asyncio.run(lead())
 
 
-def test_a_leader_that_hears_no_node_gives_way_to_a_standby_that_has_given_a_sign_since(
+def test_a_leader_that_hears_no_node_yields_only_to_a_standby_with_a_newer_heartbeat(
     postgres_url: str, tmp_path: Path
 ) -> None:
     """An earlier sign may be of a host that was lost with all nodes. The age at the last look counts: a later one is
     not known yet."""
-    one = Leadership(postgres_url, "lighthouse", A, {"lighthouse": [A, B]}, tmp_path / "epoch")
+    leader = Leadership(postgres_url, "lighthouse", A, {"lighthouse": [A, B]}, tmp_path / "epoch")
     read_at = leadership._clock() - leadership.SIGN_INTERVAL
     sign = HeadStatus("lighthouse", B, seen=leadership.SIGN_INTERVAL, waits=True)
-    one._heads = read_at, [sign]
-    assert one.has_standby
-    assert one._has_standby(since=read_at - leadership.SIGN_INTERVAL - 0.1)
-    assert not one._has_standby(since=read_at - leadership.SIGN_INTERVAL + 0.1)
-    one._heads = read_at, [replace(sign, seen=ALIVE)]
-    assert not one._has_standby(since=read_at - 60.0)
+    leader._heads = read_at, [sign]
+    assert leader.has_standby
+    assert leader._has_standby(since=read_at - leadership.SIGN_INTERVAL - 0.1)
+    assert not leader._has_standby(since=read_at - leadership.SIGN_INTERVAL + 0.1)
+    leader._heads = read_at, [replace(sign, seen=ALIVE)]
+    assert not leader._has_standby(since=read_at - 60.0)
 
 
 LEAD = """
@@ -340,13 +342,13 @@ def test_a_frozen_database_ends_the_only_coordinator_and_not_the_lighthouse(
     commands = [[sys.executable, "-c", LEAD, postgres_url, role, str(tmp_path / role)] for role in roles]
     daemons = [subprocess.Popen(command, env=env, stdout=subprocess.PIPE) for command in commands]
     try:
-        for one in daemons:
-            assert one.stdout is not None
-            assert one.stdout.readline() == b"leads\n"
+        for process in daemons:
+            assert process.stdout is not None
+            assert process.stdout.readline() == b"leads\n"
         with postgres.frozen():
             assert daemons[1].wait(30.0) == FAILED
             assert daemons[0].poll() is None
     finally:
-        for one in daemons:
-            one.kill()
-            one.communicate()
+        for process in daemons:
+            process.kill()
+            process.communicate()

@@ -1,4 +1,4 @@
-"""Who leads: the rules as tables, and heads on a virtual clock that pause, lose answers and have clocks that drift."""
+"""Leader leases: the rules as tables, and simulated heads that pause, lose answers and have drifting clocks."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_a_daemon_takes_its_own_lease_or_one_that_has_ended(left: float, own: bo
     assert may_take(left, own=own, waited=waited) is takes
 
 
-def test_a_standby_waits_for_a_lease_after_the_last_renewal_that_it_has_seen() -> None:
+def test_a_standby_waits_one_lease_length_after_the_last_renewal_that_it_has_seen() -> None:
     renewals = Renewals()
     assert renewals.left(5.0, "a") == LENGTH
     assert renewals.left(6.0, "a") == LENGTH - 1.0
@@ -36,7 +36,7 @@ def test_a_standby_waits_for_a_lease_after_the_last_renewal_that_it_has_seen() -
     assert renewals.left(6.5 + LENGTH, "b") == 0.0
 
 
-def test_a_lease_counts_from_the_question_and_a_late_answer_does_not_shorten_it() -> None:
+def test_a_lease_counts_from_the_request_and_a_late_answer_does_not_shorten_it() -> None:
     lease = Lease()
     assert not lease.holds(0.0)
     lease.granted(10.0)

@@ -23,7 +23,7 @@ def _root_as_it_was() -> Iterator[None]:
     root.setLevel(level)
 
 
-def test_text(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_text_format_has_time_level_daemon_message_and_fields(capsys: pytest.CaptureFixture[str]) -> None:
     configure("lighthouse", "debug", "text")
     configure("lighthouse", "info", "text")
     log.debug("dropped")

@@ -17,6 +17,19 @@ UNKNOWN = "n" * 64
 """Too long for a name server, so none is asked."""
 
 
+@pytest.fixture
+def looked_up(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The names that the daemon has tried to resolve, once for each attempt."""
+    names: list[str] = []
+
+    def look_up(host: str) -> list[str]:
+        names.append(host)
+        return interfaces.look_up(host)
+
+    monkeypatch.setattr(own_names, "look_up", look_up)
+    return names
+
+
 def wait(addresses: list[str], *, told_to_end: bool = False) -> None:
     async def run() -> None:
         ended: asyncio.Future[int] = asyncio.get_running_loop().create_future()
@@ -27,12 +40,14 @@ def wait(addresses: list[str], *, told_to_end: bool = False) -> None:
     asyncio.run(run())
 
 
-def test_a_known_name_or_none_is_not_waited_for() -> None:
+def test_addresses_that_need_no_lookup_or_resolve_at_once_are_not_waited_for(looked_up: list[str]) -> None:
     wait(["ipc:///run/lighthouse", "tcp://*:1", "tcp://[::]:1", "tcp://10.77.0.11:1", "tcp://localhost:1"])
+    assert looked_up == ["localhost"]
 
 
-def test_a_signal_ends_the_wait() -> None:
+def test_a_signal_ends_the_wait_for_an_unknown_name(looked_up: list[str]) -> None:
     wait([f"tcp://{UNKNOWN}:1"], told_to_end=True)
+    assert looked_up == [UNKNOWN], "the name is not tried again"
 
 
 def test_a_name_that_stays_unknown_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""How often something was not taken, and when last."""
+"""The counts of rejected messages, and the time of the last one."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from seamarkd.runtime import rejections
 from seamarkd.runtime.rejections import Tally, ages, counts
 
 
-def test_each_count_knows_when_it_rose_last(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_count_records_when_it_last_rose(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = 10.0
     monkeypatch.setattr(rejections, "time", SimpleNamespace(monotonic=lambda: clock))
     first, second = Tally(), Tally()

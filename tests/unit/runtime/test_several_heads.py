@@ -78,7 +78,7 @@ def test_wrong_addresses_of_heads_are_refused(events: str, problem: str) -> None
         load(None, HEADS | {"SEAMARK_LIGHTHOUSE_EVENTS": events, "SEAMARK_SECURITY_INSECURE": "1"}, {})
 
 
-def test_several_heads_need_a_database_and_other_hosts_don_t_know_it() -> None:
+def test_several_heads_need_a_database() -> None:
     with pytest.raises(SettingsError, match=r"set coordinator\.database"):
         check_database(load(None, HEADS, {}))
     check_database(load(None, HEADS | {"SEAMARK_COORDINATOR_DATABASE": "postgresql://db/x"}, {}))

@@ -22,38 +22,38 @@ def context() -> Iterator[zmq.Context[Any]]:
     made.destroy(linger=0)
 
 
-def reach(context: zmq.Context[Any], door: zmq.Socket[Any], address: str) -> zmq.Socket[Any]:
+def reach(context: zmq.Context[Any], server: zmq.Socket[Any], address: str) -> zmq.Socket[Any]:
     client = context.socket(zmq.DEALER)
     client.connect(address)
     client.send(b"hello")
-    assert door.poll(5_000), "nobody listens"
-    assert door.recv_multipart()[1] == b"hello"
+    assert server.poll(5_000), "nobody listens"
+    assert server.recv_multipart()[1] == b"hello"
     return client
 
 
-def test_it_listens_again_and_keeps_its_connections(context: zmq.Context[Any], tmp_path: Path) -> None:
-    door = context.socket(zmq.ROUTER)
+def test_a_removed_socket_file_is_restored_and_connections_stay_open(context: zmq.Context[Any], tmp_path: Path) -> None:
+    server = context.socket(zmq.ROUTER)
     address = f"ipc://{tmp_path}/run/agent"
     (tmp_path / "run").mkdir()
-    listener = Listener(door, address)
-    first = reach(context, door, address)
+    listener = Listener(server, address)
+    first = reach(context, server, address)
     shutil.rmtree(tmp_path / "run")
     listener.restore()
     assert (tmp_path / "run").stat().st_mode & 0o777 == 0o700
-    reach(context, door, address)
+    reach(context, server, address)
     first.send(b"still there")
-    assert door.poll(5_000)
-    assert door.recv_multipart()[1] == b"still there"
+    assert server.poll(5_000)
+    assert server.recv_multipart()[1] == b"still there"
 
 
-def test_a_file_that_is_there_is_left_alone(context: zmq.Context[Any], tmp_path: Path) -> None:
+def test_an_existing_socket_file_is_not_replaced(context: zmq.Context[Any], tmp_path: Path) -> None:
     listener = Listener(context.socket(zmq.ROUTER), f"ipc://{tmp_path}/agent")
     before = (tmp_path / "agent").stat()
     listener.restore()
     assert (tmp_path / "agent").stat().st_ino == before.st_ino
 
 
-def test_what_cannot_be_made_again_is_said_once(
+def test_a_socket_that_cannot_be_restored_is_logged_once_and_restored_later(
     context: zmq.Context[Any], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     run = tmp_path / "run"
@@ -69,24 +69,29 @@ def test_what_cannot_be_made_again_is_said_once(
     assert (run / "agent").is_socket()
 
 
-def test_a_port_needs_no_file(context: zmq.Context[Any]) -> None:
-    Listener(context.socket(zmq.ROUTER), "tcp://127.0.0.1:*").restore()
+def test_restore_leaves_a_tcp_listener_unchanged(context: zmq.Context[Any]) -> None:
+    server = context.socket(zmq.ROUTER)
+    listener = Listener(server, "tcp://127.0.0.1:*")
+    address = server.getsockopt_string(zmq.LAST_ENDPOINT)
+    listener.restore()
+    assert server.getsockopt_string(zmq.LAST_ENDPOINT) == address, "it was bound to a second port"
+    reach(context, server, address)
 
 
-def test_another_process_keeps_its_socket_and_a_file_its_content(context: zmq.Context[Any], tmp_path: Path) -> None:
+def test_binding_replaces_neither_a_live_socket_nor_a_regular_file(context: zmq.Context[Any], tmp_path: Path) -> None:
     address = f"ipc://{tmp_path}/suite/coordinator"
-    door = context.socket(zmq.ROUTER)
-    Listener(door, address)
+    server = context.socket(zmq.ROUTER)
+    Listener(server, address)
     with pytest.raises(zmq.ZMQError, match="Address already in use"):
         Listener(context.socket(zmq.ROUTER), address)
-    reach(context, door, address)
+    reach(context, server, address)
     (tmp_path / "notes").write_text("mine")
     with pytest.raises(StateError, match="notes is not a socket of Seamark"):
         Listener(context.socket(zmq.ROUTER), f"ipc://{tmp_path}/notes")
     assert (tmp_path / "notes").read_text() == "mine"
 
 
-def test_only_its_user_can_connect(context: zmq.Context[Any], tmp_path: Path) -> None:
+def test_only_the_owner_can_connect_to_the_socket(context: zmq.Context[Any], tmp_path: Path) -> None:
     usual = os.umask(0)
     try:
         Listener(context.socket(zmq.ROUTER), f"ipc://{tmp_path}/suite/coordinator")
