@@ -62,15 +62,19 @@ class Bench:
 
 
 def to_lighthouse(effects: list[Effect], kind: type[T]) -> list[T]:
-    return [one.message for one in effects if isinstance(one, ToLighthouse) and isinstance(one.message, kind)]
+    return [
+        effect.message for effect in effects if isinstance(effect, ToLighthouse) and isinstance(effect.message, kind)
+    ]
 
 
 def to_coordinator(effects: list[Effect], kind: type[T]) -> list[T]:
-    return [one.message for one in effects if isinstance(one, ToCoordinator) and isinstance(one.message, kind)]
+    return [
+        effect.message for effect in effects if isinstance(effect, ToCoordinator) and isinstance(effect.message, kind)
+    ]
 
 
 def started(effects: list[Effect]) -> list[str]:
-    return [one.member for one in effects if isinstance(one, StartWorker)]
+    return [effect.member for effect in effects if isinstance(effect, StartWorker)]
 
 
 # --- places, and a host that goes away ---------------------------------------------------------------------

@@ -72,7 +72,7 @@ class Bench:
 
     def told(self, kind: type[T], effects: list[Effect] | None = None) -> list[T]:
         said = self.said if effects is None else effects
-        return [one.message for one in said if isinstance(one, Send) and isinstance(one.message, kind)]
+        return [effect.message for effect in said if isinstance(effect, Send) and isinstance(effect.message, kind)]
 
     def run(self, *, wrapped: bool = True) -> None:
         self.send(StoreReady(self.job.request, "job", "127.0.0.1", 20000, STORE))
@@ -136,7 +136,9 @@ def restarted(bench: Bench) -> Bench:
 
 
 def to_the_lighthouse(effects: list[Effect], kind: type[T]) -> list[T]:
-    return [one.message for one in effects if isinstance(one, ToLighthouse) and isinstance(one.message, kind)]
+    return [
+        effect.message for effect in effects if isinstance(effect, ToLighthouse) and isinstance(effect.message, kind)
+    ]
 
 
 def lost_node(node: str, rank: int, sequence: int) -> FailureEvent:
@@ -191,7 +193,9 @@ def lose_node(bench: Bench, node: str) -> list[Effect]:
 
 def rosters(effects: list[Effect]) -> list[Roster]:
     """Those to the lighthouse."""
-    return [one.message for one in effects if isinstance(one, ToLighthouse) and isinstance(one.message, Roster)]
+    return [
+        effect.message for effect in effects if isinstance(effect, ToLighthouse) and isinstance(effect.message, Roster)
+    ]
 
 
 def places(bench: Bench) -> dict[int, str]:

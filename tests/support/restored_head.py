@@ -23,7 +23,7 @@ T = TypeVar("T", bound=Message)
 
 
 def sent(effects: list[Effect], kind: type[T]) -> list[T]:
-    return [one.message for one in effects if isinstance(one, Send) and isinstance(one.message, kind)]
+    return [effect.message for effect in effects if isinstance(effect, Send) and isinstance(effect.message, kind)]
 
 
 class Head:
@@ -32,7 +32,7 @@ class Head:
     def __init__(self, *records: JobRecord) -> None:
         self.now = 100.0
         self.core = Coordinator(400_000)
-        self.core.restore(self.now, [(one, []) for one in records])
+        self.core.restore(self.now, [(stored, []) for stored in records])
         self.core.inventory.begin(self.now)
 
     def send(self, route: str, message: Message) -> list[Effect]:
@@ -44,7 +44,7 @@ class Head:
         (welcome,) = sent(self.send(node, hello), Welcome)
         if not welcome.tell_jobs:
             return []
-        told = [effect for one in rosters for effect in self.send(node, one)]
+        told = [effect for message in rosters for effect in self.send(node, message)]
         effects = self.send(node, replace(hello, told_jobs=True))
         assert not sent(effects, Welcome)[0].tell_jobs, "it is asked once"
         return [*told, *effects]

@@ -26,7 +26,7 @@ def row(shard: int, state: ShardState, lease_id: int, *, account: bytes = b"") -
 
 
 def rows(*found: ShardRow) -> ShardChanges:
-    return ShardChanges("job", {}, {(7, one.shard): one for one in found}, {}, {})
+    return ShardChanges("job", {}, {(7, shard_row.shard): shard_row for shard_row in found}, {}, {})
 
 
 DATASET = ShardChanges("job", {7: Dataset("d", 100, 10)}, {}, {}, {})

@@ -78,13 +78,13 @@ I2, I3 = successor("i0"), successor("i1")
 def answered(agent: Agent, effects: list[Effect]) -> list[Effect]:
     """What follows once the lighthouse has had the losses among these effects."""
     lost = to_lighthouse(effects, MemberLost)
-    return [effect for one in lost for effect in agent.from_lighthouse(NOW, Acknowledged(one.request))]
+    return [effect for loss in lost for effect in agent.from_lighthouse(NOW, Acknowledged(loss.request))]
 
 
 def test_a_roster_starts_this_node_s_slots_and_announces_them() -> None:
     effects = Bench().first
     assert started(effects) == ["job/0", "job/1"]
-    assert [one.member for one in to_lighthouse(effects, MemberStarted)] == ["job/0", "job/1"]
+    assert [message.member for message in to_lighthouse(effects, MemberStarted)] == ["job/0", "job/1"]
 
 
 def test_the_same_roster_again_starts_nobody() -> None:
@@ -92,15 +92,15 @@ def test_the_same_roster_again_starts_nobody() -> None:
     assert started(bench.agent.from_coordinator(NOW, roster())) == []
 
 
-def test_a_higher_generation_kills_the_old_and_starts_anew() -> None:
+def test_a_higher_generation_kills_the_old_workers_and_starts_new_ones() -> None:
     bench = Bench()
     effects = bench.agent.from_coordinator(NOW, roster(generation=1))
-    assert [one.incarnation for one in effects if isinstance(one, SignalWorker)] == ["i0", "i1"]
+    assert [effect.incarnation for effect in effects if isinstance(effect, SignalWorker)] == ["i0", "i1"]
     assert started(effects) == ["job/0", "job/1"]
     assert to_lighthouse(bench.exit(-9), MemberLost) == [], "a worker that was ordered to end is nobody's loss"
 
 
-def test_who_takes_the_place_of_many_that_got_nowhere_is_started_later() -> None:
+def test_replacements_are_delayed_after_many_workers_died_without_progress() -> None:
     bench = Bench(allowance=20)
     incarnation, pauses = "i0", []
     for worked in (False,) * 7 + (True,):
@@ -113,32 +113,32 @@ def test_who_takes_the_place_of_many_that_got_nowhere_is_started_later() -> None
     assert pauses == [0.0] * 5 + [0.1, 0.2, 0.0]
 
 
-def test_a_worker_that_crashes_is_followed_by_what_it_had_in_hand() -> None:
+def test_a_crash_reports_the_current_batch_before_the_exit() -> None:
     bench = Bench()
     effects = bench.agent.workers.exited(
         NOW, "job", "i0", -11, NOW, "/log", [], in_hand=InHand(7, batch=3, start=12, stop=16)
     )
-    told = [one.message for one in effects if isinstance(one, ToCoordinator)]
+    told = [effect.message for effect in effects if isinstance(effect, ToCoordinator)]
     assert told[0] == ReportFailure("job", "job/0", "i0", "", 3, "", lease_id=7, start=12, stop=16)
     assert isinstance(told[1], WorkerExited), "which is decided on by it"
 
 
-def test_a_death_is_reported_together_with_its_replacement_which_is_forked_once_that_is_known() -> None:
+def test_a_death_is_reported_first_and_the_replacement_starts_after_the_acknowledgement() -> None:
     bench = Bench()
     effects = bench.die()
     (lost,) = to_lighthouse(effects, MemberLost)
     assert (lost.member, lost.incarnation, lost.replacement, lost.detector) == ("job/0", "i0", I2, "canary")
-    assert effects == [ToLighthouse(lost)], "nothing stands before the news, or takes a processor from it"
+    assert effects == [ToLighthouse(lost)], "no other effect delays the report"
     assert answered(bench.agent, effects) == [Remember("job"), StartWorker("job", "job/0", I2)]
 
 
-def test_a_lighthouse_that_comes_anew_keeps_no_successor_waiting() -> None:
+def test_a_waiting_replacement_starts_when_a_new_lighthouse_registers_the_node() -> None:
     bench = Bench()
     bench.die()
     assert started(bench.agent.registered(NOW)) == ["job/0"]
 
 
-def test_death_and_exit_status_are_one_loss() -> None:
+def test_a_death_and_its_exit_status_are_reported_as_one_loss() -> None:
     bench = Bench()
     bench.die()
     effects = bench.exit(-9)
@@ -159,7 +159,9 @@ def test_death_and_exit_status_are_one_loss() -> None:
         pytest.param(Bench(wrapped=False), 1, False, id="nobody's wrapper holds the session together"),
     ],
 )
-def test_who_is_replaced(bench: Bench, status: int, replaced: bool) -> None:
+def test_the_exit_status_and_the_job_decide_whether_a_worker_is_replaced(
+    bench: Bench, status: int, replaced: bool
+) -> None:
     effects = bench.exit(status)
     (lost,) = to_lighthouse(effects, MemberLost)
     assert bool(lost.replacement) is replaced
@@ -181,26 +183,26 @@ def test_a_wrapped_worker_has_completed_when_the_lighthouse_says_so() -> None:
     assert to_coordinator(effects, WorkerExited)[0].completed
 
 
-def test_the_replacement_says_whom_it_replaces() -> None:
+def test_the_start_report_of_a_replacement_names_its_predecessor() -> None:
     bench = Bench()
     bench.die()
     (message,) = to_coordinator(bench.agent.workers.started(NOW, "job", I2, ProcessId(102), NOW), WorkerStarted)
     assert (message.member, message.replaces) == ("job/0", "i0")
 
 
-def test_requests_are_forwarded_and_answers_delivered_to_whom_they_are_for() -> None:
+def test_requests_are_forwarded_and_answers_are_routed_to_their_workers() -> None:
     bench = Bench()
     join = Join("job", "ranks", 0, "job/1", "i1", 1, -1, 0, 0, [])
     assert bench.agent.from_worker(NOW, "i1", join) == [ToLighthouse(join)]
     recipients = [Recipient("job/0", "i0", 1), Recipient("job/1", "i1", 1)]
     answer = QuorumAnswer("job", "ranks", recipients, 1, 0, 0, 0, [], STORE)
-    told = [one for one in bench.agent.from_lighthouse(NOW, answer) if isinstance(one, ToWorker)]
+    told = [effect for effect in bench.agent.from_lighthouse(NOW, answer) if isinstance(effect, ToWorker)]
     assert told == [ToWorker("i0", answer), ToWorker("i1", answer)]
     refused = Refused(1, "STALE_GENERATION", "no", "job", "job/1")
     assert bench.agent.from_lighthouse(NOW, refused) == [ToWorker("i1", refused)]
 
 
-def test_who_joins_is_told_of_failures_although_its_greeting_ended_with_an_earlier_agent() -> None:
+def test_a_join_registers_a_worker_that_had_greeted_an_earlier_agent() -> None:
     bench = Bench(wrapped=False)
     assert bench.agent.node.listening("job") == []
     join = Join("job", "ranks", 0, "job/1", "i1", 1, -1, 0, 0, [])
@@ -246,7 +248,7 @@ def test_reports_are_repeated_until_acknowledged() -> None:
     assert bench.agent.reports.due(NOW + 60.0) == []
 
 
-def test_the_store_is_started_once_per_order_and_its_death_is_repaired() -> None:
+def test_the_store_is_started_once_per_order_and_restarted_if_it_dies() -> None:
     agent = Agent("here", lambda: "s0")
     order = PrepareJob(3, spec(), store=True)
     assert agent.from_coordinator(NOW, order) == [Remember("job"), StartStore("job", "s0", 0)]
@@ -254,13 +256,13 @@ def test_the_store_is_started_once_per_order_and_its_death_is_repaired() -> None
     (ready,) = to_coordinator(agent.stores.started("job", STORE, 20000), StoreReady)
     assert (ready.request, ready.master_port, ready.store) == (3, 20000, STORE)
     agent.from_coordinator(NOW, roster())
-    assert [type(one) for one in agent.stores.exited("job")] == [Remember, StartStore]
+    assert [type(effect) for effect in agent.stores.exited("job")] == [Remember, StartStore]
     (lost,) = to_lighthouse(agent.stores.restarted(NOW, "job", NOW), StoreLost)
     assert lost.store.port == STORE.port
 
 
 @pytest.mark.parametrize("final", [False, True])
-def test_stopping_is_answered_when_it_is_done(final: bool) -> None:
+def test_a_stop_order_is_answered_when_the_stop_is_complete(final: bool) -> None:
     bench = Bench()
     order = StopWorkers(9, "job", 0, 5.0, final)
     assert bench.agent.from_coordinator(NOW, order) == [Remember("job"), StopJobHere("job", 0, 5.0, final)]
@@ -274,8 +276,8 @@ def test_workers_of_an_aborted_job_are_told_before_they_are_stopped(wrapped: boo
     bench = Bench(wrapped=wrapped)
     order = StopWorkers(9, "job", 0, 5.0, True, "the data is poisoned")
     effects = bench.agent.from_coordinator(NOW, order)
-    told = [one.message for one in effects if isinstance(one, TellWorkers)]
-    (stop,) = [one for one in effects if isinstance(one, StopJobHere)]
+    told = [effect.message for effect in effects if isinstance(effect, TellWorkers)]
+    (stop,) = [effect for effect in effects if isinstance(effect, StopJobHere)]
     if wrapped:
         assert told == [JobAborted("job", "the data is poisoned")]
         assert stop == StopJobHere("job", 0, 5.0, True, ABORT_PATIENCE)
@@ -293,7 +295,7 @@ def test_a_worker_that_the_assignment_dropped_is_lost_without_a_replacement() ->
     assert (exited.discarded, exited.charged) == (True, 0)
 
 
-def test_a_worker_that_hangs_is_interrupted_with_everybody_and_then_ended() -> None:
+def test_a_soft_hang_is_reported_as_a_fault_and_a_hard_hang_ends_the_worker() -> None:
     bench = Bench()
     (fault,) = to_lighthouse(
         bench.agent.workers.hangs(NOW, "job", "i0", 3, Verdict("soft", "it sleeps"), 5.0), MemberFaulted
@@ -316,7 +318,7 @@ def test_a_stopped_worker_can_only_be_killed() -> None:
 
 
 @pytest.mark.parametrize("ending", ["ordered", "lost", "unknown"])
-def test_nobody_is_ended_twice(ending: str) -> None:
+def test_a_hang_verdict_is_ignored_for_a_stopping_lost_or_unknown_worker(ending: str) -> None:
     bench = Bench()
     if ending == "ordered":
         bench.agent.from_coordinator(NOW, StopWorkers(9, "job", 0, 5.0, True))
@@ -326,7 +328,7 @@ def test_nobody_is_ended_twice(ending: str) -> None:
     assert bench.agent.workers.hangs(NOW, "job", incarnation, 0, Verdict("hard", "it sleeps"), 5.0) == []
 
 
-def test_an_order_to_stop_that_comes_again_is_carried_out_once() -> None:
+def test_a_repeated_stop_order_is_carried_out_once() -> None:
     bench = Bench()
     bench.agent.from_coordinator(NOW, StopWorkers(9, "job", 0, 5.0, False))
     assert bench.agent.from_coordinator(NOW, StopWorkers(10, "job", 0, 5.0, False)) == [Remember("job")]
@@ -343,7 +345,7 @@ def test_a_new_lighthouse_hears_of_every_living_worker() -> None:
     bench = Bench()
     bench.die("i1")
     announced = to_lighthouse(bench.agent.registered(NOW), MemberStarted)
-    assert [(one.member, one.incarnation) for one in announced] == [("job/0", "i0"), ("job/1", I3)]
+    assert [(message.member, message.incarnation) for message in announced] == [("job/0", "i0"), ("job/1", I3)]
 
 
 def test_a_worker_that_is_stuck_is_killed_and_replaced_once() -> None:
@@ -374,10 +376,10 @@ def test_a_worker_started_just_before_the_end_is_reported() -> None:
     agent = Agent("here", lambda: "new")
     agent.adopt(NOW, remembered(bench), known("i0", "i1", I2))
     reported = to_coordinator(agent.welcomed(NOW), WorkerStarted)
-    assert [(one.incarnation, one.pid, one.replaces) for one in reported][-1] == (I2, 102, "i0")
+    assert [(message.incarnation, message.pid, message.replaces) for message in reported][-1] == (I2, 102, "i0")
 
 
-def test_an_agent_killed_before_its_old_workers_were_leaves_none_of_them_alive() -> None:
+def test_a_restarted_agent_kills_surviving_workers_of_the_old_generation() -> None:
     """Ordered by the roster of the next generation: one of them lives, one was never forked."""
     bench = Bench()
     bench.agent.from_coordinator(NOW, roster(1))
@@ -386,32 +388,39 @@ def test_an_agent_killed_before_its_old_workers_were_leaves_none_of_them_alive()
     assert effects == [SignalWorker("job", "job/0", "i0", signal.SIGKILL)]
     assert list(agent.node.jobs["job"].workers) == ["i0", "i2", "i3"], "of the other nothing will ever be heard"
     agent.workers.exited(NOW, "job", "i0", -9, NOW, "", [])
-    assert [one.generation for one in agent.node.jobs["job"].workers.values()] == [1, 1]
+    assert [worker.generation for worker in agent.node.jobs["job"].workers.values()] == [1, 1]
 
 
-def test_living_workers_are_taken_up_and_nobody_is_started() -> None:
+def test_a_restarted_agent_adopts_living_workers_and_starts_none() -> None:
     bench = Bench()
     agent = Agent("here", lambda: "new")
     assert agent.adopt(NOW, remembered(bench), known("i0", "i1")) == []
     assert agent.node.listening("job") == ["i0", "i1"]
     assert started(agent.from_coordinator(NOW, roster())) == []
-    assert [one.pid for one in to_coordinator(agent.welcomed(NOW), WorkerStarted)] == [100, 101]
-    assert [one.incarnation for one in to_lighthouse(agent.registered(NOW), MemberStarted)] == ["i0", "i1"]
+    assert [message.pid for message in to_coordinator(agent.welcomed(NOW), WorkerStarted)] == [100, 101]
+    assert [message.incarnation for message in to_lighthouse(agent.registered(NOW), MemberStarted)] == ["i0", "i1"]
 
 
-def test_a_worker_that_is_to_end_while_it_is_being_forked_is_killed_as_soon_as_it_is_there() -> None:
+def test_a_worker_ordered_to_end_during_its_fork_is_killed_once_it_exists() -> None:
     """The order to kill it found no process."""
     numbers = itertools.count()
     agent = Agent("here", lambda: f"i{next(numbers)}")
     agent.from_coordinator(NOW, roster())
-    ordered = [one for one in agent.from_coordinator(NOW, roster(1)) if isinstance(one, SignalWorker)]
-    assert [(one.incarnation, one.signum) for one in ordered] == [("i0", signal.SIGKILL), ("i1", signal.SIGKILL)]
+    ordered = [effect for effect in agent.from_coordinator(NOW, roster(1)) if isinstance(effect, SignalWorker)]
+    assert [(effect.incarnation, effect.signum) for effect in ordered] == [
+        ("i0", signal.SIGKILL),
+        ("i1", signal.SIGKILL),
+    ]
     assert ordered[0] in agent.workers.started(NOW, "job", "i0", ProcessId(100), NOW)
-    kills = [one for one in agent.workers.started(NOW, "job", I2, ProcessId(102), NOW) if isinstance(one, SignalWorker)]
+    kills = [
+        effect
+        for effect in agent.workers.started(NOW, "job", I2, ProcessId(102), NOW)
+        if isinstance(effect, SignalWorker)
+    ]
     assert kills == [], "one of the generation that runs"
 
 
-def test_how_a_worker_ended_and_that_it_has_no_keeper_is_written_down() -> None:
+def test_the_exit_status_and_the_loss_of_the_keeper_are_persisted() -> None:
     bench = Bench()
     assert bench.agent.workers.keeper_lost("job") == [Remember("job")]
     assert [worker.orphan for worker in remembered(bench).workers.values()] == [True, True]
@@ -429,7 +438,7 @@ def test_a_worker_that_had_completed_and_ended_unseen_is_not_lost() -> None:
     assert to_coordinator(effects, WorkerExited)[0].completed
 
 
-def test_a_worker_that_was_to_be_started_is_started() -> None:
+def test_a_restarted_agent_starts_a_worker_whose_start_was_pending() -> None:
     bench = Bench()
     assert started(Agent("here", lambda: "new").adopt(NOW, remembered(bench), known("i0"))) == ["job/1"]
 
@@ -444,11 +453,13 @@ def test_a_loss_that_nobody_acknowledged_is_reported_again() -> None:
 
 
 def quorum(*incarnations: str) -> QuorumAnswer:
-    chosen = [Member(f"job/{rank}", one, rank, "here", rank, {}) for rank, one in enumerate(incarnations)]
+    chosen = [
+        Member(f"job/{rank}", incarnation, rank, "here", rank, {}) for rank, incarnation in enumerate(incarnations)
+    ]
     return QuorumAnswer("job", "ranks", [], 5, 0, 3, 3, chosen, STORE)
 
 
-def test_a_loss_is_told_every_new_lighthouse_until_a_quorum_was_answered_without_the_lost_one() -> None:
+def test_a_loss_is_repeated_to_each_new_lighthouse_until_a_quorum_excludes_the_worker() -> None:
     bench = Bench()
     (lost,) = to_lighthouse(bench.die("i0"), MemberLost)
     bench.agent.from_lighthouse(NOW, Acknowledged(lost.request))
@@ -460,7 +471,7 @@ def test_a_loss_is_told_every_new_lighthouse_until_a_quorum_was_answered_without
     assert to_lighthouse(bench.agent.registered(NOW), MemberLost) == []
 
 
-def test_an_agent_killed_right_after_the_news_of_a_death_announces_the_same_successor() -> None:
+def test_an_agent_restarted_right_after_reporting_a_death_names_the_same_replacement() -> None:
     bench = Bench()
     before = remembered(bench)
     (told,) = bench.die("i0")
@@ -472,26 +483,26 @@ def test_an_agent_killed_right_after_the_news_of_a_death_announces_the_same_succ
     assert again.replacement == told.message.replacement != ""
 
 
-def test_what_others_act_upon_is_written_down_before_they_hear_of_it() -> None:
+def test_a_quorum_is_persisted_before_workers_are_told() -> None:
     bench = Bench()
     bench.die("i0")
     answer = msgspec.structs.replace(quorum(I2, "i1"), recipients=[Recipient("job/1", "i1", 1)])
-    assert [type(one) for one in bench.agent.from_lighthouse(NOW, answer)] == [Remember, ToWorker]
+    assert [type(effect) for effect in bench.agent.from_lighthouse(NOW, answer)] == [Remember, ToWorker]
 
 
-def test_that_no_quorum_is_known_can_be_sent() -> None:
+def test_an_empty_last_quorum_can_be_encoded() -> None:
     (last,) = to_lighthouse(Bench().agent.registered(NOW), LastQuorum)
     assert last.quorum_id == 0
     assert decode(encode(last)) == last
 
 
 def test_the_announcement_of_a_worker_that_died_is_not_repeated() -> None:
-    """Repeated after the news of its end it would raise it from the dead, and its replacements would be refused."""
+    """After the report of its death, a repeat would mark it as alive, and its replacements would be refused."""
     bench = Bench()
     bench.agent.registered(NOW)
     bench.die("i0")
     again = to_lighthouse(bench.agent.reports.due(NOW + RESEND_INTERVAL), MemberStarted)
-    assert [one.incarnation for one in again] == ["i1"]
+    assert [message.incarnation for message in again] == ["i1"]
 
 
 def test_an_exit_is_kept_by_the_keeper_until_the_coordinator_knows_it() -> None:
@@ -508,13 +519,13 @@ def test_an_exit_is_kept_by_the_keeper_until_the_coordinator_knows_it() -> None:
     assert agent.node.jobs["job"].exited == {}
 
 
-def test_a_lighthouse_that_is_new_hears_of_the_last_quorum_before_all_else() -> None:
+def test_a_new_lighthouse_is_sent_the_last_quorum_first() -> None:
     bench = Bench()
     answer = QuorumAnswer("job", "ranks", [Recipient("job/0", "i0", 1)], 5, 0, 3, 3, [], STORE)
     bench.agent.from_lighthouse(NOW, answer)
     bench.die("i1")
-    messages = [one.message for one in bench.agent.registered(NOW) if isinstance(one, ToLighthouse)]
-    assert [type(one) for one in messages] == [LastQuorum, MemberLost, MemberStarted, MemberStarted]
+    messages = [effect.message for effect in bench.agent.registered(NOW) if isinstance(effect, ToLighthouse)]
+    assert [type(message) for message in messages] == [LastQuorum, MemberLost, MemberStarted, MemberStarted]
     assert (messages[0].iteration, messages[0].completed) == (3, False)
     bench.agent.from_lighthouse(NOW, Completed("job", "ranks", [Recipient("job/0", "i0", 2)]))
     assert bench.agent.node.jobs["job"].quorum.completed
@@ -522,7 +533,7 @@ def test_a_lighthouse_that_is_new_hears_of_the_last_quorum_before_all_else() -> 
     assert again == messages[0]
 
 
-def test_an_exit_that_an_earlier_agent_reported_is_not_forgotten_before_it_was_taken() -> None:
+def test_an_exit_reported_by_an_earlier_agent_is_kept_until_it_is_acknowledged() -> None:
     """The keeper tells a new agent of it before that has taken the job up: the coordinator may never have heard."""
     bench = Bench()
     bench.exit(-9)
@@ -540,7 +551,7 @@ def test_an_exit_that_an_earlier_agent_reported_is_not_forgotten_before_it_was_t
     assert not agent.node.knows("job", "i0")
 
 
-def test_the_order_of_a_coordinator_started_anew_finds_the_store_that_runs() -> None:
+def test_a_prepare_order_of_a_restarted_coordinator_reuses_the_running_store() -> None:
     agent = Agent("here", lambda: "s0")
     agent.from_coordinator(NOW, PrepareJob(3, spec(), store=True))
     assert agent.from_coordinator(NOW, PrepareJob(4, spec(), store=True)) == [], "it is being started"
@@ -564,23 +575,23 @@ def test_a_failed_preparation_is_told_and_tried_again_when_the_order_is_repeated
     assert effects == [Remember("job"), StartStore("job", "s0", 0)]
 
 
-def test_a_keeper_that_was_killed_at_its_start_is_told_as_that() -> None:
+def test_a_keeper_killed_during_its_start_is_reported_as_killed() -> None:
     agent = Agent("here", lambda: "s0")
     agent.from_coordinator(NOW, PrepareJob(3, spec(), store=True))
     (failed,) = to_coordinator(agent.stores.failed("job", "it was killed", killed=True), PrepareFailed)
     assert failed.killed
 
 
-def test_a_stop_that_is_under_way_when_its_job_is_taken_up_is_not_begun_again() -> None:
+def test_a_running_stop_is_not_started_again_when_its_job_is_adopted() -> None:
     bench = Bench()
     bench.agent.from_coordinator(NOW, StopWorkers(7, "job", 0, 5.0, final=True))
     known = dict.fromkeys(("i0", "i1", I2), (ProcessId(100), NOW))
     for stopping, begun in ((True, 0), (False, 1)):
         effects = Agent("here", lambda: "new").adopt(NOW, remembered(bench), known, stopping=stopping)
-        assert sum(isinstance(one, StopJobHere) for one in effects) == begun
+        assert sum(isinstance(effect, StopJobHere) for effect in effects) == begun
 
 
-def test_only_a_stop_that_is_new_is_under_way_when_its_job_is_taken_up() -> None:
+def test_only_a_new_or_newly_final_stop_order_counts_as_started_since() -> None:
     passing, final = (StopWorkers(7, "job", 0, 5.0, final) for final in (False, True))
     table = [(stopped_since(before, now)) for before in (None, passing, final) for now in (None, passing, final)]
     assert table == [False, True, True, False, False, True, False, False, False]
@@ -609,7 +620,7 @@ def snapshot(sequence: int) -> Snapshot:
     return Snapshot(0, "job", 1, sequence, [], [], False, "")
 
 
-def test_a_failure_is_told_at_once_and_a_gap_before_it_is_asked_for() -> None:
+def test_a_failure_is_forwarded_at_once_and_a_gap_triggers_a_snapshot_request() -> None:
     agent = Bench().agent
     assert agent.sessions.heard(event(1)) == [TellWorkers("job", event(1))]
     told, asked = agent.sessions.heard(event(3))
@@ -618,7 +629,7 @@ def test_a_failure_is_told_at_once_and_a_gap_before_it_is_asked_for() -> None:
     assert agent.sessions.heard(event(4)) == [TellWorkers("job", event(4))]
 
 
-def test_an_agent_started_anew_asks_for_what_it_missed_even_if_it_heard_a_beat_before_it_had_its_workers() -> None:
+def test_a_restarted_agent_asks_for_missed_events_even_if_a_beat_came_before_adoption() -> None:
     bench = Bench()
     agent = Agent("here", lambda: "new")
     beat = EventBeat(1, {"job": 5}, {})
@@ -629,14 +640,14 @@ def test_an_agent_started_anew_asks_for_what_it_missed_even_if_it_heard_a_beat_b
     assert agent.sessions.heard(beat) == []
 
 
-def test_events_of_a_lighthouse_that_was_replaced_are_nothing() -> None:
+def test_events_of_an_older_lighthouse_epoch_are_ignored() -> None:
     agent = Bench().agent
     agent.sessions.heard(EventBeat(2, {}, {}))
     assert agent.sessions.heard(event(1, epoch=1)) == []
     assert agent.sessions.heard(event(1, epoch=2)) == [TellWorkers("job", event(1, epoch=2))]
 
 
-def test_a_store_that_is_elsewhere_now_can_come_back_here() -> None:
+def test_a_store_that_moved_away_can_be_started_here_again() -> None:
     agent = Agent("n0", itertools.count().__next__)  # type: ignore[arg-type]
     agent.from_coordinator(NOW, PrepareJob(3, spec(), store=True))
     agent.stores.started("job", STORE, 20000)
@@ -645,47 +656,49 @@ def test_a_store_that_is_elsewhere_now_can_come_back_here() -> None:
     away = msgspec.structs.replace(there, store=StoreAddress("10.0.0.2", 20402, "store-9"), store_node="n1")
     assert Remember("job") in agent.from_coordinator(NOW, away)
     assert agent.stores.exited("job") == [], "what is left of the old one is nobody's store"
-    assert any(isinstance(one, StartStore) for one in agent.from_coordinator(NOW, PrepareJob(4, spec(), store=True)))
+    assert any(
+        isinstance(effect, StartStore) for effect in agent.from_coordinator(NOW, PrepareJob(4, spec(), store=True))
+    )
 
 
-def test_a_place_that_came_here_is_started_and_one_that_went_is_ended() -> None:
+def test_a_rank_that_moves_here_is_started_and_one_that_moves_away_is_killed() -> None:
     bench = Bench()
     effects = bench.agent.from_coordinator(NOW, moved(1, "there", "here", "here"))
     assert started(effects) == ["job/2"]
-    assert [one.incarnation for one in effects if isinstance(one, SignalWorker)] == ["i0"]
+    assert [effect.incarnation for effect in effects if isinstance(effect, SignalWorker)] == ["i0"]
     assert to_lighthouse(bench.exit(-9), MemberLost) == [], "nobody's loss"
 
 
-def test_who_lives_in_a_place_that_was_lost_and_is_here_again_is_replaced() -> None:
+def test_old_workers_are_replaced_when_their_lost_slots_return_to_this_node() -> None:
     """The others have gone on without it: it may wait for them in a collective that they left long ago."""
     bench = Bench()
     effects = bench.agent.from_coordinator(NOW, moved(2, "here", "here", "there", again=True))
     assert started(answered(bench.agent, effects)) == ["job/0", "job/1"]
     lost = to_lighthouse(effects, MemberLost)
-    assert [(one.incarnation, one.replacement) for one in lost] == [("i0", I2), ("i1", I3)]
-    assert [one.incarnation for one in effects if isinstance(one, SignalWorker)] == ["i0", "i1"]
+    assert [(loss.incarnation, loss.replacement) for loss in lost] == [("i0", I2), ("i1", I3)]
+    assert [effect.incarnation for effect in effects if isinstance(effect, SignalWorker)] == ["i0", "i1"]
     (exited,) = to_coordinator(bench.exit(-9), WorkerExited)
     assert exited.ordered, "nobody's failure"
     assert bench.agent.from_coordinator(NOW, moved(1, "there", "there", "there")) == [ToCoordinator(Acknowledged(7))]
 
 
-def test_a_place_that_is_here_again_is_filled_also_without_an_allowance() -> None:
+def test_returned_slots_are_filled_even_without_a_restart_allowance() -> None:
     bench = Bench(allowance=0)
     effects = bench.agent.from_coordinator(
         NOW, msgspec.structs.replace(moved(2, "here", "here", again=True), allowance=0)
     )
     assert started(effects) == ["job/0", "job/1"]
-    assert [one.replacement for one in to_lighthouse(effects, MemberLost)] == ["", ""]
+    assert [loss.replacement for loss in to_lighthouse(effects, MemberLost)] == ["", ""]
 
 
-def test_what_is_asked_of_a_node_that_still_ends_the_job_is_done_afterwards() -> None:
+def test_a_roster_that_arrives_during_a_stop_is_applied_afterwards() -> None:
     bench = Bench()
     bench.agent.from_coordinator(NOW, StopWorkers(9, "job", 0, 5.0, True))
     assert started(bench.agent.from_coordinator(NOW, moved(1, "here"))) == []
     assert started(bench.agent.stopped(NOW, "job", final=True)) == ["job/0"]
 
 
-def test_what_was_asked_of_a_node_before_the_last_order_to_end_is_forgotten() -> None:
+def test_a_later_stop_order_discards_a_pending_roster() -> None:
     bench = Bench()
     bench.agent.from_coordinator(NOW, StopWorkers(9, "job", 0, 5.0, True))
     bench.agent.from_coordinator(NOW, moved(1, "here"))
@@ -693,10 +706,10 @@ def test_what_was_asked_of_a_node_before_the_last_order_to_end_is_forgotten() ->
     assert started(bench.agent.stopped(NOW, "job", final=True)) == []
 
 
-def test_a_node_that_drains_asks_its_workers_and_gives_none_of_them_a_successor() -> None:
+def test_a_draining_node_asks_its_workers_to_end_and_replaces_none() -> None:
     bench = Bench()
     effects = bench.agent.node.drain("spot")
-    assert [one for one in effects if isinstance(one, EndWorker)] == [
+    assert [effect for effect in effects if isinstance(effect, EndWorker)] == [
         EndWorker("job", "i0", PREEMPTION_GRACE),
         EndWorker("job", "i1", PREEMPTION_GRACE),
     ]
@@ -706,11 +719,13 @@ def test_a_node_that_drains_asks_its_workers_and_gives_none_of_them_a_successor(
     assert (lost.cause.kind, lost.cause.text, lost.replacement) == ("node", "node here drains: spot", "")
     assert bench.agent.node.busy
     effects = bench.exit(-9, "i1")
-    assert [type(one) for one in effects if isinstance(one, StopJobHere)] == [StopJobHere], "keeper and store, too"
+    assert [type(effect) for effect in effects if isinstance(effect, StopJobHere)] == [StopJobHere], (
+        "keeper and store, too"
+    )
     assert not bench.agent.node.busy
 
 
-def test_a_node_that_leaves_knows_whether_it_owes_an_answer_to_an_order_to_stop() -> None:
+def test_a_draining_node_answers_a_stop_order_that_arrives_while_it_stops() -> None:
     bench = Bench()
     bench.agent.node.drain("spot")
     assert not bench.agent.node.stopping
@@ -723,13 +738,13 @@ def test_a_node_that_leaves_knows_whether_it_owes_an_answer_to_an_order_to_stop(
     assert not bench.agent.node.stopping
 
 
-def test_a_node_that_drains_ends_nobody_twice_who_ends_already() -> None:
+def test_a_drain_does_not_signal_workers_that_are_already_stopping() -> None:
     bench = Bench()
     bench.agent.from_coordinator(NOW, StopWorkers(9, "job", 0, 5.0, True))
     assert bench.agent.node.drain("spot") == [Introduce()]
 
 
-def test_a_node_serves_again() -> None:
+def test_a_drain_can_be_undone() -> None:
     bench = Bench()
     order = DrainNode(1, "here", "a new driver")
     bench.agent.from_coordinator(NOW, order)
@@ -738,7 +753,7 @@ def test_a_node_serves_again() -> None:
     assert bench.agent.node.draining == ""
 
 
-def test_the_end_of_a_node_s_part_is_not_taken_back_by_a_restart_of_all() -> None:
+def test_a_restart_order_during_a_drain_does_not_undo_the_final_stop_on_this_node() -> None:
     bench = Bench()
     bench.agent.node.drain("spot")
     for incarnation in ("i0", "i1"):
@@ -749,7 +764,7 @@ def test_the_end_of_a_node_s_part_is_not_taken_back_by_a_restart_of_all() -> Non
     assert started(bench.agent.from_coordinator(NOW, roster(generation=1))) == ["job/0", "job/1"]
 
 
-def test_a_node_that_drains_starts_nobody() -> None:
+def test_a_draining_node_starts_no_worker() -> None:
     agent = Agent("here", lambda: "i")
     agent.node.drain("spot")
     for _ in range(2):
@@ -759,12 +774,12 @@ def test_a_node_that_drains_starts_nobody() -> None:
     assert started(agent.from_coordinator(NOW, moved(1, "here", again=True))) == ["job/0"]
 
 
-def test_a_node_that_drains_goes_on_doing_so_under_a_new_agent() -> None:
+def test_a_drain_continues_after_an_agent_restart() -> None:
     bench = Bench()
     again = Agent("here", lambda: "new")
     again.node.drain("spot")
     effects = again.adopt(NOW, bench.agent.node.jobs["job"], {"i0": (ProcessId(100), NOW)})
-    assert [one.incarnation for one in effects if isinstance(one, EndWorker)] == ["i0"]
+    assert [effect.incarnation for effect in effects if isinstance(effect, EndWorker)] == ["i0"]
     (lost,) = to_lighthouse(effects, MemberLost)
     assert (lost.incarnation, lost.cause.kind) == ("i1", "node"), "it was to be started, and never is"
     assert started(effects) == []
@@ -779,23 +794,23 @@ def test_a_refusal_of_a_process_does_not_reach_its_successor() -> None:
     assert bench.agent.from_lighthouse(NOW, refused) == []
 
 
-def test_a_worker_that_was_on_its_way_when_its_node_began_to_drain_is_asked_too() -> None:
+def test_a_worker_that_was_starting_when_the_drain_began_is_asked_to_end_too() -> None:
     agent = Agent("here", lambda: "i0")
     agent.from_coordinator(NOW, moved(0, "here"))
     agent.node.drain("")
     assert agent.node.draining == "no reason was given"
     effects = agent.workers.started(NOW, "job", "i0", ProcessId(100), NOW)
-    assert [one.incarnation for one in effects if isinstance(one, EndWorker)] == ["i0"]
+    assert [effect.incarnation for effect in effects if isinstance(effect, EndWorker)] == ["i0"]
 
 
-def test_a_job_of_the_same_name_is_another_job_whatever_its_generation() -> None:
+def test_a_new_submission_under_the_same_name_is_a_new_job_in_any_generation() -> None:
     bench = Bench()
     bench.agent.from_coordinator(NOW, roster(generation=3))
     again = msgspec.structs.replace(roster(generation=0), submission="another")
     assert started(bench.agent.from_coordinator(NOW, again)) == ["job/0", "job/1"]
 
 
-def test_who_was_asked_to_end_is_spared_when_its_node_serves_again() -> None:
+def test_undoing_a_drain_spares_the_workers_that_were_asked_to_end() -> None:
     bench = Bench()
     bench.agent.node.drain("spot")
     assert bench.agent.node.must_end("job", "i0")
@@ -803,7 +818,7 @@ def test_who_was_asked_to_end_is_spared_when_its_node_serves_again() -> None:
     assert not bench.agent.node.must_end("job", "i0")
 
 
-def test_a_plain_worker_that_ends_well_because_it_was_asked_has_not_completed() -> None:
+def test_an_unwrapped_worker_that_exits_0_during_a_drain_has_not_completed() -> None:
     bench = Bench(wrapped=False)
     bench.agent.node.drain("spot")
     (exited,) = to_coordinator(bench.exit(0), WorkerExited)

@@ -1,4 +1,4 @@
-"""How long a worker may be at one attempt at a shard."""
+"""The time limit for one attempt at a shard."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from seamark.progress import InHand
 from seamarkd.agent.rules.hang import AttemptWatch
 
 
-def test_the_time_runs_from_lease_to_lease_and_not_from_batch_to_batch() -> None:
+def test_the_attempt_timeout_restarts_with_each_lease_and_not_with_each_batch() -> None:
     watch = AttemptWatch(10.0)
     assert watch.look(0.0, InHand(7)) is None
     assert watch.look(9.9, InHand(7, 3, 12, 16)) is None
@@ -19,7 +19,7 @@ def test_the_time_runs_from_lease_to_lease_and_not_from_batch_to_batch() -> None
     assert watch.look(21.0, InHand(8)) is not None
 
 
-def test_who_has_no_shard_in_hand_or_no_timeout_is_never_late() -> None:
+def test_a_worker_without_a_shard_or_without_a_timeout_never_times_out() -> None:
     assert [AttemptWatch(1.0).look(at, None) for at in (0.0, 100.0)] == [None, None]
     endless = AttemptWatch(0.0)
     assert [endless.look(at, InHand(7)) for at in (0.0, 1e9)] == [None, None]

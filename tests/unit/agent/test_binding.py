@@ -96,11 +96,13 @@ VIRTUAL = machine(["0-1"], sockets=1, smt=1, cache=2)
         (VIRTUAL, "none", 2, ["0-1", "0-1"]),
     ],
 )
-def test_which_processors(topology: Topology, mode: CpuBinding, count: int, expected: list[str]) -> None:
+def test_each_binding_mode_gives_the_ranks_their_processors_on_known_machines(
+    topology: Topology, mode: CpuBinding, count: int, expected: list[str]
+) -> None:
     assert cpu_sets(topology, count, mode) == [frozenset(parse_list(text)) for text in expected]
 
 
-def test_more_ranks_than_gpus_and_gpus_without_a_node() -> None:
+def test_binding_handles_more_ranks_than_gpus_and_gpus_without_a_numa_node() -> None:
     three = msgspec.structs.replace(DGX_H100, gpus=(1, -1, 5))
     assert cpu_sets(three, 4, "node") == [
         frozenset(parse_list(text)) for text in ("56-111,168-223", "0-55,112-167", "56-111,168-223", "56-111,168-223")
@@ -131,10 +133,10 @@ def test_every_rank_gets_processors_of_the_host(topology: Topology, count: int, 
     sets = cpu_sets(topology, count, mode)
     there = {cpu.number for cpu in topology.cpus}
     assert len(sets) == count
-    assert all(one and one <= there for one in sets)
+    assert all(cpus and cpus <= there for cpus in sets)
     if mode == "exclusive":
         cores = {cpu.number: (cpu.node, cpu.core) for cpu in topology.cpus}
-        used = [{cores[number] for number in one} for one in sets]
+        used = [{cores[number] for number in cpus} for cpus in sets]
         for first in range(count):
             for second in range(first):
                 # Ranks share a core only if there are too few.
@@ -152,7 +154,7 @@ def test_every_rank_gets_processors_of_the_host(topology: Topology, count: int, 
         (["GPU-6a-ff", "GPU-2a", "MIG-6a"], (1, 0, -1)),
     ],
 )
-def test_the_gpus_that_a_job_sees(names: list[str], gpus: tuple[int, ...]) -> None:
+def test_the_topology_is_reduced_to_the_gpus_that_a_job_sees(names: list[str], gpus: tuple[int, ...]) -> None:
     host = msgspec.structs.replace(DGX_H100, uuids=tuple(f"GPU-{number}a-ff" for number in range(8)))
     assert with_visible_gpus(host, names).gpus == gpus
     assert with_visible_gpus(host, None) == host
@@ -176,7 +178,7 @@ def test_a_rank_is_bound_to_the_numa_node_of_the_gpu_that_it_has(
 
 
 @pytest.mark.parametrize(("text", "numbers"), [("", []), ("0", [0]), ("0-2,5,7-8\n", [0, 1, 2, 5, 7, 8])])
-def test_lists_in_the_kernel_s_format(text: str, numbers: list[int]) -> None:
+def test_cpu_lists_of_the_kernel_are_parsed(text: str, numbers: list[int]) -> None:
     assert parse_list(text) == numbers
 
 
@@ -186,12 +188,12 @@ def test_the_topology_of_this_host_is_that_of_lscpu() -> None:
     expected = {int(cpu): (int(core), int(socket or 0), int(node or 0)) for cpu, core, socket, node in rows}
     found = read_topology().cpus
     assert {cpu.number for cpu in found} == os.sched_getaffinity(0)
-    for one in found:
+    for processor in found:
         for other in found:
-            mine, theirs = expected[one.number], expected[other.number]
-            assert (mine[0] == theirs[0]) == (one.core == other.core)
-            assert (mine[1] == theirs[1]) == (one.socket == other.socket)
-            assert (mine[2] == theirs[2]) == (one.node == other.node)
+            mine, theirs = expected[processor.number], expected[other.number]
+            assert (mine[0] == theirs[0]) == (processor.core == other.core)
+            assert (mine[1] == theirs[1]) == (processor.socket == other.socket)
+            assert (mine[2] == theirs[2]) == (processor.node == other.node)
 
 
 def put(root: Path, path: str, text: str) -> None:

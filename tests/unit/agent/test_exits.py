@@ -26,7 +26,7 @@ from seamarkd.common.worker_exits import NOT_STARTED, UNKNOWN_STATUS, exception_
         (NOT_STARTED, "exit", "could not be started"),
     ],
 )
-def test_causes(status: int, kind: str, text: str) -> None:
+def test_an_exit_status_gives_the_kind_and_text_of_the_cause(status: int, kind: str, text: str) -> None:
     cause = exit_cause(status)
     assert (cause.kind, cause.text) == (kind, text)
 
@@ -69,7 +69,7 @@ def test_a_lack_of_memory_is_named() -> None:
 @pytest.mark.parametrize(
     ("ends", "status"), [("import sys; sys.exit(43)", 43), ("import os; os.kill(os.getpid(), 15)", -signal.SIGTERM)]
 )
-def test_the_status_of_a_process_that_is_not_reaped_yet(ends: str, status: int) -> None:
+def test_the_exit_status_is_read_before_the_process_is_reaped(ends: str, status: int) -> None:
     process = subprocess.Popen([sys.executable, "-c", ends])
     pidfd = pidfd_open(process.pid)
     try:

@@ -32,7 +32,9 @@ ORDER = "CUDA_DEVICE_ORDER"
         (4, "1,1", ""),
     ],
 )
-def test_the_gpus_of_an_agent(tmp_path: Path, installed: int, variable: str | None, names: str | None) -> None:
+def test_the_gpus_of_an_agent_follow_from_its_devices_and_cuda_visible_devices(
+    tmp_path: Path, installed: int, variable: str | None, names: str | None
+) -> None:
     put(tmp_path, *(f"dev/nvidia{number}" for number in range(installed)))
     found = agent_gpus({ROCR: "0"} | ({} if variable is None else {CUDA: variable}), tmp_path)
     assert (" ".join(found.names) if found.known else None) == names
@@ -84,7 +86,7 @@ LAYERS = {HIP: ALL, ROCR: "4,5,6,7"}
         (amd(), {HIP: "5,4"}, None, {HIP: "5,4"}, {HIP: "4"}),
     ],
 )
-def test_what_local_rank_1_sees(
+def test_a_rank_gets_gpu_variables_that_match_its_assignment_and_binding(
     agent: AgentGpus, job: dict[str, str], assigned: list[str] | None, default: dict[str, str], single: dict[str, str]
 ) -> None:
     gpus = {"there": ["9"]} | ({} if assigned is None else {"here": assigned})

@@ -1,4 +1,4 @@
-"""When a worker hangs: tables of what its page says over time, and what its watch says to that."""
+"""Hang detection for one worker: the verdicts that follow from its progress page over time."""
 
 from __future__ import annotations
 
@@ -66,26 +66,26 @@ class Worker:
         return [kind for _, kind, _ in self.said]
 
 
-def test_who_gives_signs_of_life_is_left_alone() -> None:
+def test_a_worker_with_signs_of_life_gets_no_verdict() -> None:
     assert Worker().go(60.0, signs=True).said == []
     assert Worker().go(60.0, pings=True).said == []
 
 
-def test_who_runs_no_python_is_interrupted_and_then_ended() -> None:
+def test_a_worker_that_runs_no_python_gets_a_soft_and_then_a_hard_verdict() -> None:
     worker = Worker().go(3.5)
     assert worker.verdicts == ["soft", "hard"]
     assert worker.said[0] == (52.25, "soft", "it ran no Python for 2.0 s (2 s are allowed)")
     assert 3.0 <= worker.said[1][0] - 50.25 < 3.0 + EVERY
 
 
-def test_who_pinged_once_has_to_go_on_pinging() -> None:
+def test_after_its_first_ping_a_worker_must_keep_pinging() -> None:
     worker = Worker().go(5.0, signs=True)
     worker.pings += 1
     worker.go(2.5, signs=True)
     assert [text for _, _, text in worker.said] == ["it did not call ping() for 2.0 s (2 s are allowed)"]
 
 
-def test_the_first_ping_has_a_time_of_its_own() -> None:
+def test_the_first_ping_has_its_own_timeout() -> None:
     slow = Worker(limits=LIMITS._replace(initial=5.0)).go(4.5, signs=True)
     assert slow.said == []
     slow.go(1.0, signs=True)
@@ -93,11 +93,11 @@ def test_the_first_ping_has_a_time_of_its_own() -> None:
 
 
 @pytest.mark.parametrize("phase", [Phase.WAITING, Phase.OUTSIDE])
-def test_nobody_is_judged_while_it_waits_for_others(phase: Phase) -> None:
+def test_a_worker_that_waits_or_is_outside_the_function_gets_no_verdict(phase: Phase) -> None:
     assert Worker(phase=phase).go(60.0).said == []
 
 
-def test_a_new_phase_or_iteration_begins_anew() -> None:
+def test_a_new_phase_or_iteration_resets_the_timers() -> None:
     worker = Worker().go(1.75)
     worker.iteration += 1
     worker.go(1.75)
@@ -107,11 +107,11 @@ def test_a_new_phase_or_iteration_begins_anew() -> None:
     assert worker.go(1.75).said == []
 
 
-def test_without_a_timeout_nobody_hangs() -> None:
+def test_without_a_timeout_there_is_no_verdict() -> None:
     assert Worker(limits=Timeouts()).go(600.0).said == []
 
 
-def test_every_open_section_is_looked_at() -> None:
+def test_every_open_section_is_checked() -> None:
     outer, inner = OpenSection(1, 1.0, "step"), OpenSection(2, 30.0, "forward")
     worker = Worker(sections=(outer, inner)).go(1.5, signs=True, pings=True)
     assert worker.said == [(51.25, "soft", "it has been in section 'step' for 1.0 s (1 s are allowed)")]
@@ -129,7 +129,7 @@ def test_a_section_with_a_timeout_is_judged_by_that_alone() -> None:
     assert worker.verdicts == ["soft"]
 
 
-def test_a_section_that_is_opened_again_begins_anew() -> None:
+def test_reopening_a_section_resets_its_timer() -> None:
     worker = Worker()
     for number in range(1, 20):
         worker.sections = (OpenSection(number, 1.0, "forward"),)
@@ -137,7 +137,7 @@ def test_a_section_that_is_opened_again_begins_anew() -> None:
     assert worker.said == []
 
 
-def test_time_between_sections_is_limited_once_there_was_one() -> None:
+def test_the_timeout_between_sections_applies_only_after_the_first_section() -> None:
     worker = Worker(limits=LIMITS._replace(outside=1.0)).go(5.0, signs=True)
     assert worker.said == []
     worker.sections = (OpenSection(1, 0.0, "forward"),)
@@ -147,7 +147,7 @@ def test_time_between_sections_is_limited_once_there_was_one() -> None:
     assert worker.said[0][2] == "it was in no section for 1.0 s (1 s are allowed)"
 
 
-def test_who_is_stopped_by_a_signal_is_found_in_any_phase() -> None:
+def test_a_worker_stopped_by_a_signal_is_detected_in_any_phase() -> None:
     worker = Worker(phase=Phase.OUTSIDE, stopped=True).go(1.0)
     assert worker.verdicts == ["stopped"]
     worker = Worker(stopped=True).go(0.25)
@@ -155,7 +155,7 @@ def test_who_is_stopped_by_a_signal_is_found_in_any_phase() -> None:
     assert worker.go(0.5).said == []
 
 
-def test_an_agent_that_stood_still_blames_nobody() -> None:
+def test_a_pause_of_the_agent_causes_no_verdict() -> None:
     worker = Worker(sections=(OpenSection(1, 1.5, "forward"),)).go(0.5)
     worker.now += 600.0
     worker.look()
@@ -167,7 +167,7 @@ def test_an_agent_that_stood_still_blames_nobody() -> None:
     assert worker.said == []
 
 
-def test_a_verdict_is_repeated_but_not_at_every_look() -> None:
+def test_a_verdict_is_repeated_but_not_at_every_check() -> None:
     worker = Worker(limits=Timeouts(soft=1.0)).go(8.0)
     assert worker.verdicts == ["soft"] * 4
 
@@ -178,7 +178,7 @@ def test_a_verdict_is_repeated_but_not_at_every_look() -> None:
     quiet=st.floats(0.0, 300.0),
     chatter=st.integers(0, 20),
 )
-def test_nobody_is_judged_before_its_time_and_everybody_soon_after(
+def test_a_verdict_comes_neither_before_its_timeout_nor_long_after(
     soft: float, more: float, quiet: float, chatter: int
 ) -> None:
     worker = Worker(limits=Timeouts(soft, soft + more, 1.0)).go(EVERY * chatter, signs=True)
@@ -196,7 +196,7 @@ def test_nobody_is_judged_before_its_time_and_everybody_soon_after(
 CALCULATED = Timeouts(soft=60.0, hard=90.0, safety=5.0)
 
 
-def test_a_calculated_timeout_is_so_many_times_what_was_observed() -> None:
+def test_a_calculated_timeout_is_a_multiple_of_the_observed_interval() -> None:
     worker = Worker(limits=CALCULATED)
     for _ in range(45):
         worker.go(2.0, signs=True).go(EVERY, pings=True)
@@ -206,7 +206,7 @@ def test_a_calculated_timeout_is_so_many_times_what_was_observed() -> None:
     assert worker.verdicts == ["soft"]
 
 
-def test_nothing_is_calculated_below_what_a_pause_may_take_nor_above_what_was_given() -> None:
+def test_a_calculated_timeout_stays_between_a_floor_and_the_configured_timeout() -> None:
     quick = Worker(limits=CALCULATED).go(30.0, pings=True)
     assert quick.go(4.5, signs=True).said == []
     assert quick.go(1.0, signs=True).verdicts == ["soft"]
@@ -236,7 +236,7 @@ def test_a_section_has_a_calculated_timeout_of_its_own() -> None:
     assert "'forward'" in worker.said[0][2]
 
 
-def test_windows_are_merged() -> None:
+def test_the_longest_intervals_of_successive_windows_are_averaged() -> None:
     observed = Observed()
     for seconds in (*[1.0] * (WINDOW - 1), 10.0, *[2.0] * WINDOW):
         observed.add(seconds)
@@ -257,14 +257,14 @@ def test_by_default_a_rank_that_takes_no_step_is_idle_unless_it_works() -> None:
     assert "it works, but took no step" in worker.said[0][2]
 
 
-def test_an_idle_rank_says_so_again_before_its_word_is_void() -> None:
+def test_an_idle_verdict_is_repeated_before_it_expires() -> None:
     worker = Worker(limits=TOGETHER).go(12.5)
     times = [at for at, _, _ in worker.said]
     assert set(worker.verdicts) == {"idle"}
     assert all(later - at < 1.25 for at, later in itertools.pairwise(times))
 
 
-def test_who_does_not_leave_an_iteration_that_was_given_up_is_ended_once_it_is_idle() -> None:
+def test_a_worker_that_stays_in_an_abandoned_iteration_is_ended_once_it_is_idle() -> None:
     worker = Worker(limits=TOGETHER, given_up=0, worked=True).go(20.0)
     assert worker.said == []
     worker.worked = False
@@ -273,7 +273,7 @@ def test_who_does_not_leave_an_iteration_that_was_given_up_is_ended_once_it_is_i
 
 
 @pytest.mark.parametrize("limits", [LIMITS, TOGETHER])
-def test_who_is_held_by_a_debugger_is_left_alone(limits: Timeouts) -> None:
+def test_a_worker_held_by_a_debugger_gets_no_verdict(limits: Timeouts) -> None:
     worker = Worker(limits=limits).go(1.0)
     worker.traced = True
     worker.go(60.0)

@@ -1,4 +1,4 @@
-"""Where a process is that can't say it: asked by a signal, or seen from outside."""
+"""The stack of a process that can't report it itself: requested by a signal, or observed from outside."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_a_process_that_a_debugger_holds_is_left_alone() -> None:
 
 
 @pytest.mark.parametrize(("whose", "says"), [("before", "heard"), ("after", "heard"), ("dumps", "Current thread")])
-def test_a_signal_that_the_script_uses_stays_its_own(whose: str, says: str) -> None:
+def test_a_handler_of_the_script_for_the_stack_signal_is_kept(whose: str, says: str) -> None:
     with worker(whose) as (child, page):
         assert page.stacks == (0, 0)
         child.send_signal(STACKS_SIGNAL)

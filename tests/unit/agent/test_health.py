@@ -43,7 +43,7 @@ from seamarkd.config.settings import HEALTH_CHECKS
         (LEAST_DISK, "Read-only file system", "/d can't be written: Read-only file system"),
     ],
 )
-def test_what_is_wrong_with_a_disk(free: int, error: str, problem: str) -> None:
+def test_a_full_or_unwritable_disk_is_a_problem(free: int, error: str, problem: str) -> None:
     assert disk_problem(Path("/d"), free, error) == problem
 
 
@@ -59,7 +59,7 @@ def test_what_is_wrong_with_a_disk(free: int, error: str, problem: str) -> None:
         (2, [Gpu("GPU 0"), Gpu("GPU 1", "GPU is lost")], "GPU 1 does not answer: GPU is lost"),
     ],
 )  # fmt: skip
-def test_what_is_wrong_with_gpus(devices: int, gpus: list[Gpu], problem: str) -> None:
+def test_missing_or_failing_gpus_are_a_problem(devices: int, gpus: list[Gpu], problem: str) -> None:
     assert gpu_problem(devices, gpus) == problem
 
 
@@ -98,7 +98,7 @@ def test_a_node_introduces_itself_again_when_its_health_changes() -> None:
 # --- Seamark's own checks
 
 
-def test_this_host_s_disk_and_shared_memory() -> None:
+def test_the_disk_and_shared_memory_checks_pass_on_this_host() -> None:
     assert check_disk([Path("/"), Path("/tmp")]) == ""
     assert check_shm() == "" or psutil.disk_usage("/dev/shm").free < LEAST_SHM
 
@@ -161,7 +161,7 @@ def lost(handle: int) -> None:
         (None, "can't check 2 GPUs: pip install nvidia-ml-py"),
     ],
 )
-def test_what_the_driver_says(
+def test_the_gpu_check_reports_errors_of_the_driver(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nvml: SimpleNamespace | None, problem: str
 ) -> None:
     for name in ("nvidia0", "nvidia1", "nvidiactl"):
@@ -199,7 +199,7 @@ def test_a_program_passes_or_reports_a_problem(tmp_path: Path, name: str) -> Non
     check = program(tmp_path / "check", text)
     assert asyncio.run(probe([check], [], 1.0)) == [Finding(check, problem)]
     deadline = time.monotonic() + 20.0
-    while any(check in (one.info["cmdline"] or ()) for one in psutil.process_iter(["cmdline"])):
+    while any(check in (process.info["cmdline"] or ()) for process in psutil.process_iter(["cmdline"])):
         assert time.monotonic() < deadline, "a process of the check lives on"
         time.sleep(0.01)
 
@@ -213,10 +213,10 @@ def test_a_program_that_can_t_be_run_is_a_problem(tmp_path: Path) -> None:
     ]
 
 
-def test_seamark_s_own_checks_are_programs_too(tmp_path: Path) -> None:
+def test_the_built_in_checks_run_as_programs_too(tmp_path: Path) -> None:
     found = asyncio.run(probe(HEALTH_CHECKS, [tmp_path / "gone"], 30.0))
     assert found[0] == Finding("disk", f"{tmp_path}/gone can't be written: No such file or directory")
-    assert [one.check for one in found] == list(HEALTH_CHECKS)
+    assert [finding.check for finding in found] == list(HEALTH_CHECKS)
 
 
 def test_the_event_loop_runs_on_during_checks(tmp_path: Path) -> None:

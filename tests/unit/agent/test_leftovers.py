@@ -16,15 +16,15 @@ from seamarkd.agent.keeper.processes import start_time
 from seamarkd.agent.keeper.records import write_identity
 from seamarkd.agent.rules.state import ProcessId
 
-DOOR = "ipc:///run/user/1/seamark/agent"
+AGENT_ADDRESS = "ipc:///run/user/1/seamark/agent"
 
 
 def test_page_and_mark_say_to_which_worker_a_process_belongs() -> None:
-    one = Identity(DOOR, "job", "job/0", "a", 10, 100, 1)
-    ended = Identity(DOOR, "job", "job/1", "b", 20, 200, 2)
-    gone = Identity(DOOR, "job", "job/2", "c", 30, 300, 3)
-    elsewhere = Identity(DOOR + "2", "job", "job/0", "d", 40, 400, 4)
-    unmarked = Identity(DOOR, "job", "job/3", "e", 50, 500, 5)
+    running = Identity(AGENT_ADDRESS, "job", "job/0", "a", 10, 100, 1)
+    ended = Identity(AGENT_ADDRESS, "job", "job/1", "b", 20, 200, 2)
+    gone = Identity(AGENT_ADDRESS, "job", "job/2", "c", 30, 300, 3)
+    elsewhere = Identity(AGENT_ADDRESS + "2", "job", "job/0", "d", 40, 400, 4)
+    unmarked = Identity(AGENT_ADDRESS, "job", "job/3", "e", 50, 500, 5)
     marked = {
         ProcessId(10, 100): 1,
         ProcessId(11, 101): 1,
@@ -34,7 +34,7 @@ def test_page_and_mark_say_to_which_worker_a_process_belongs() -> None:
         ProcessId(60, 600): 6,
     }
     living = [ProcessId(10, 100), ProcessId(40, 400), ProcessId(50, 500)]
-    assert group_by_worker(DOOR, [one, ended, gone, elsewhere, unmarked, one], marked, living) == [
+    assert group_by_worker(AGENT_ADDRESS, [running, ended, gone, elsewhere, unmarked, running], marked, living) == [
         LivingWorker("job", "job/0", "a", ProcessId(10, 100), (ProcessId(11, 101), ProcessId(12, 102))),
         LivingWorker("job", "job/1", "b", ProcessId(), (ProcessId(21, 201),)),
         LivingWorker("job", "job/3", "e", ProcessId(50, 500)),
@@ -66,7 +66,7 @@ def test_a_page_identifies_its_worker() -> None:
     fd = create()
     page = ProgressPage(fd)
     assert page.identity is None
-    names = (DOOR, "jöb \udcff", "jöb/0", "a1")
+    names = (AGENT_ADDRESS, "jöb \udcff", "jöb/0", "a1")
     write_identity(fd, names, 10, 100, 1 << 62)
     assert page.identity == (*names, 10, 100, 1 << 62)
     assert not page.attached, "its worker has not signed it yet"
@@ -79,12 +79,12 @@ def test_a_page_identifies_its_worker() -> None:
 def test_exactly_the_named_processes_are_ended() -> None:
     processes = [subprocess.Popen(["sleep", "60"]) for _ in range(3)]
     try:
-        first, second, third = (ProcessId(one.pid, start_time(one.pid)) for one in processes)
+        first, second, third = (ProcessId(child.pid, start_time(child.pid)) for child in processes)
         ended = ProcessId(first.pid, first.start_time - 1)
         assert (
             end_processes([first, second, second, third._replace(start_time=third.start_time + 1), ended], 10.0) == []
         )
-        assert [one.wait(10.0) for one in processes[:2]] == [-signal.SIGKILL] * 2
+        assert [child.wait(10.0) for child in processes[:2]] == [-signal.SIGKILL] * 2
         assert processes[2].poll() is None, "its start time is another one"
         assert end_processes([first], 10.0) == [], "it had ended before"
     finally:

@@ -28,7 +28,7 @@ def disk(path: Path) -> int:
 
 
 @pytest.mark.parametrize(("generation", "name"), [(0, "rank_3.log"), (1, "rank_3.generation_1.log")])
-def test_a_file_per_rank_and_generation(generation: int, name: str) -> None:
+def test_each_rank_and_generation_has_its_own_log_file(generation: int, name: str) -> None:
     job = msgspec.structs.replace(spec(), log_dir="/logs")
     assert log_path(job, Slot("job/3", 3, 1, "n", 1), generation) == Path("/logs") / name
 
@@ -53,7 +53,7 @@ NAMES = [
         ("rank_11.generation_9.log", 2, ["rank_11.log"]),
     ],
 )
-def test_which_files_are_outdated(current: str, generations: int, gone: list[str], tmp_path: Path) -> None:
+def test_logs_of_old_generations_are_removed(current: str, generations: int, gone: list[str], tmp_path: Path) -> None:
     assert outdated(NAMES, current, generations) == gone
     for name in NAMES:
         create_log(tmp_path / name)
@@ -75,12 +75,14 @@ def test_which_files_are_outdated(current: str, generations: int, gone: list[str
         (400 * KIB, 2_000 * KIB, 1_000 * KIB, 0),
     ],
 )
-def test_how_much_is_freed(size: int, allocated: int, limit: int, freed: int) -> None:
+def test_a_log_above_its_limit_is_cut_to_half_in_whole_blocks(
+    size: int, allocated: int, limit: int, freed: int
+) -> None:
     assert bytes_to_free(size, allocated, limit) == freed
     assert freed % BLOCK == 0
 
 
-def test_the_newest_half_stays_and_so_does_the_size(tmp_path: Path) -> None:
+def test_shortening_keeps_the_newest_half_and_the_file_size(tmp_path: Path) -> None:
     path = create_log(tmp_path / "log")
     content = b"".join(b"%07d\n" % number for number in range(64 * KIB))
     path.write_bytes(content)
@@ -92,7 +94,7 @@ def test_the_newest_half_stays_and_so_does_the_size(tmp_path: Path) -> None:
     shorten(tmp_path / "absent", 1)
 
 
-def test_a_file_that_can_have_no_hole_is_copied_and_emptied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_hole_punching_a_log_is_copied_and_truncated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise OSError(errno.EOPNOTSUPP, "Operation not supported")
 

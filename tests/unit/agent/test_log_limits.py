@@ -73,8 +73,8 @@ def test_the_oldest_ended_job_goes_first_and_no_more_than_needed(disk: Disk) -> 
     )
     disk.enough = 2
     assert make_room(disk.homes, {living})
-    assert [logs(one) for one in (oldest, old)] == [set(), set()]
-    assert [len(logs(one)) for one in (living, newer)] == [2, 2]
+    assert [logs(job) for job in (oldest, old)] == [set(), set()]
+    assert [len(logs(job)) for job in (living, newer)] == [2, 2]
 
 
 def test_a_removed_log_that_is_still_open_costs_no_other_job_its_logs(
@@ -83,7 +83,7 @@ def test_a_removed_log_that_is_still_open_costs_no_other_job_its_logs(
     living, newer, oldest = disk.job("living", 400), disk.job("newer", 1), disk.job("oldest", 300)
     monkeypatch.setattr(full_disk, "_missing", lambda _: 2 * LOG)  # until the file is closed
     assert not make_room(disk.homes, {living})
-    assert [len(logs(one)) for one in (oldest, newer)] == [0, 2]
+    assert [len(logs(job)) for job in (oldest, newer)] == [0, 2]
 
 
 def test_a_directory_stays_while_a_process_writes_a_log_there(disk: Disk) -> None:
@@ -125,7 +125,7 @@ def test_a_log_that_is_only_read_is_not_being_written(tmp_path: Path) -> None:
     assert is_written(tmp_path / "missing"), "a missing file may be written"
 
 
-def test_a_result_names_the_full_disk() -> None:
+def test_the_result_of_a_failed_job_names_the_full_log_disk() -> None:
     tail = ["Traceback", f"{LOG_DISK_FULL} (/logs)"]
     assert failure(1, tail) == f"exited with code 1; {LOG_DISK_FULL} (/logs)"
     assert failure(1, tail[:1]) == "exited with code 1"

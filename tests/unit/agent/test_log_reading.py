@@ -1,4 +1,4 @@
-"""What an agent answers to questions about logs: only Seamark's files of the job's log directory, in pieces."""
+"""How an agent answers log requests: only Seamark's files in the job's log directory, in pieces."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def logs(tmp_path: Path) -> Path:
 def listed(directory: Path | None, *ranks: int, newest: bool = False) -> list[tuple[int, int]]:
     answer = answer_to(ListLogs(1, "job", newest, list(ranks)), lambda: directory, "n")
     assert isinstance(answer, LogList)
-    return [(one.rank, one.generation) for one in answer.files]
+    return [(file.rank, file.generation) for file in answer.files]
 
 
 def piece(directory: Path | None, **wanted: int) -> LogPiece:
@@ -43,7 +43,7 @@ def test_the_logs_of_a_job_are_listed(logs: Path) -> None:
     assert listed(None, 0) == []
 
 
-def test_of_the_newest_logs_the_one_before_a_restart_of_all_ranks_is_still_listed(logs: Path) -> None:
+def test_the_list_of_newest_logs_includes_the_previous_generation(logs: Path) -> None:
     """Its last lines may have been written since the last look."""
     create_log(logs / "rank_0.generation_2.log")
     assert listed(logs, 0, 1, newest=True) == [(0, 1), (0, 2), (1, 0)]
@@ -61,7 +61,7 @@ def test_an_error_of_the_disk_is_the_answer() -> None:
     assert read.problem == "Input/output error"
 
 
-def test_of_a_directory_with_the_logs_of_a_thousand_ranks_an_agent_lists_its_own_and_a_few(tmp_path: Path) -> None:
+def test_among_a_thousand_logs_an_agent_lists_its_own_and_a_few_others(tmp_path: Path) -> None:
     for rank in range(1_000):
         (tmp_path / f"rank_{rank}.log").touch()
     assert listed(tmp_path, 998, 999) == [(rank, 0) for rank in (*range(OTHERS_LISTED), 998, 999)]
@@ -110,13 +110,15 @@ def test_the_newest_log_of_a_rank_is_read_unless_another_is_wanted(logs: Path) -
         ({"lines": 2, "most": 3}, 4, "two"),
     ],
 )
-def test_where_a_piece_begins_and_ends(tmp_path: Path, wanted: dict[str, int], offset: int, text: str) -> None:
+def test_a_read_returns_the_requested_range_of_the_log(
+    tmp_path: Path, wanted: dict[str, int], offset: int, text: str
+) -> None:
     (tmp_path / "rank_0.log").write_text("one\ntwo\nthree\n")
     found = piece(tmp_path, **wanted)
     assert (found.offset, found.text, found.size) == (offset, text, 14)
 
 
-def test_of_a_log_whose_beginning_is_gone_the_piece_begins_with_the_next_line(tmp_path: Path) -> None:
+def test_a_read_of_a_shortened_log_begins_at_the_next_whole_line(tmp_path: Path) -> None:
     path = create_log(tmp_path / "rank_0.log")
     path.write_bytes(b"".join(b"line %07d\n" % number for number in range(10_000)))
     shorten(path, 65_536)
@@ -144,7 +146,7 @@ def test_all_bytes_arrive_over_the_network_as_the_same_lines(
     assert shown == (expected if lines is None else expected[len(expected) - min(lines, len(expected)) :])
 
 
-def test_a_piece_of_the_greatest_size_is_a_message_whatever_its_bytes(tmp_path: Path) -> None:
+def test_a_piece_of_maximum_size_fits_into_a_message_whatever_its_bytes(tmp_path: Path) -> None:
     for content in (b"\xff", b"\x00", "é".encode(), b"x"):
         (tmp_path / "rank_0.log").write_bytes(content * LOG_PIECE * 2)
         found = decode(encode(piece(tmp_path, offset=0)))

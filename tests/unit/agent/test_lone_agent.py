@@ -1,4 +1,4 @@
-"""The agent of one monitored process: what it does where a coordinator would have been."""
+"""The agent of one monitored process, which works without a coordinator."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def join(incarnation: str = "first") -> Join:
     return Join("job", "ranks", 0, "job/1", incarnation, 1, -1, 0, 0, [], 0)
 
 
-def test_the_roster_is_told_first_and_the_same_by_every_rank() -> None:
+def test_every_rank_sends_the_same_roster_before_anything_else() -> None:
     roster, last, started = told(agent().registered(0.0))
     assert isinstance(roster, Roster)
     assert [type(last), type(started)] == [LastQuorum, MemberStarted]
@@ -63,7 +63,7 @@ def test_a_later_lighthouse_hears_that_the_job_runs_already() -> None:
     assert first.running
 
 
-def test_it_is_quiet_once_all_is_acknowledged() -> None:
+def test_no_report_is_pending_once_all_are_acknowledged() -> None:
     lone = agent()
     messages = told(lone.registered(0.0))
     assert not lone.all_acknowledged
@@ -72,7 +72,7 @@ def test_it_is_quiet_once_all_is_acknowledged() -> None:
     assert lone.all_acknowledged
 
 
-def test_a_death_names_the_next_life_unless_this_was_the_last() -> None:
+def test_a_death_report_names_the_replacement_unless_no_restart_follows() -> None:
     lone = agent()
     effects = lone.workers.dying(1.0, "job", "first", "canary", 1.0)
     (loss,) = told(effects)
@@ -86,7 +86,7 @@ def test_a_death_names_the_next_life_unless_this_was_the_last() -> None:
     assert loss.replacement == ""
 
 
-def test_whoever_waits_is_told_when_the_monitor_is_gone() -> None:
+def test_the_announced_replacement_is_reported_lost_when_the_monitor_ends() -> None:
     lone = agent()
     (loss,) = told(lone.workers.dying(1.0, "job", "first", "canary", 1.0))
     assert isinstance(loss, MemberLost)
@@ -95,7 +95,7 @@ def test_whoever_waits_is_told_when_the_monitor_is_gone() -> None:
     assert (never.incarnation, never.replacement) == (loss.replacement, "")
 
 
-def test_a_life_that_nobody_named_is_announced() -> None:
+def test_a_process_that_was_not_announced_as_a_replacement_is_reported_once() -> None:
     lone = agent()
     (started,) = told(lone.restarted(0.0, "unheard-of"))
     assert isinstance(started, MemberStarted)
@@ -111,12 +111,12 @@ def test_a_join_waits_for_the_store() -> None:
     assert told(lone.from_worker(0.0, "first", join())) == [join()]
 
 
-def test_the_end_of_the_job_is_asked_of_the_lighthouse() -> None:
+def test_an_abort_request_is_forwarded_to_the_lighthouse() -> None:
     request = AbortJob("job", "job/1", "first", "enough")
     assert told(agent().from_worker(0.0, "first", request)) == [request]
 
 
-def test_an_aborted_job_is_ended_once_and_who_asks_meanwhile_is_told_again() -> None:
+def test_an_aborted_job_is_stopped_once_and_a_repeated_abort_is_only_forwarded() -> None:
     lone = agent()
     lone.from_worker(0.0, "first", join())
     aborted = JobAborted("job", "job/3: enough")
@@ -127,7 +127,7 @@ def test_an_aborted_job_is_ended_once_and_who_asks_meanwhile_is_told_again() -> 
     assert lone.stopping
 
 
-def test_an_agent_that_comes_after_the_greeting_knows_from_the_page_who_listens() -> None:
+def test_a_restarted_agent_learns_from_the_progress_page_that_its_worker_is_wrapped() -> None:
     lone = agent(again=True)
     assert lone.node.listening("job") == []
     lone.wrapped("job", "first")
@@ -140,7 +140,7 @@ def test_a_name_that_was_used_is_refused_with_the_lighthouse_s_sentence() -> Non
     assert lone.refused == "it has ended"
 
 
-def test_an_agent_that_takes_up_what_another_wrote_down_knows_the_last_quorum_and_names_the_same_successor() -> None:
+def test_a_restarted_agent_keeps_the_last_quorum_and_names_the_same_replacement() -> None:
     before = agent()
     before.from_worker(0.0, "first", join())
     job = msgspec.json.decode(msgspec.json.encode(before.node.jobs["job"]), type=Job)
@@ -149,7 +149,9 @@ def test_an_agent_that_takes_up_what_another_wrote_down_knows_the_last_quorum_an
     after = LoneAgent(LAUNCH, store_ready=True, again=True)
     assert after.begin(1.0, job) == []
     assert after.node.listening("job") == ["first"]
-    assert job.quorum.iteration in {one.iteration for one in told(after.registered(1.0)) if isinstance(one, LastQuorum)}
+    assert job.quorum.iteration in {
+        message.iteration for message in told(after.registered(1.0)) if isinstance(message, LastQuorum)
+    }
     (loss,) = told(after.workers.dying(2.0, "job", "first", "canary", 2.0))
     assert isinstance(first, MemberLost)
     assert isinstance(loss, MemberLost)

@@ -80,7 +80,7 @@ NOT_WHOLE: dict[str, Callable[[Path], object]] = {
 
 
 @pytest.mark.parametrize("write", WHOLE.values(), ids=WHOLE)
-def test_a_whole_checkpoint_counts_from_its_last_write(write: Callable[[Path], object], tmp_path: Path) -> None:
+def test_a_complete_checkpoint_is_dated_by_its_last_write(write: Callable[[Path], object], tmp_path: Path) -> None:
     write(tmp_path)
     files = [path for path in tmp_path.rglob("*") if path.is_file()]
     for path in files:
@@ -91,12 +91,12 @@ def test_a_whole_checkpoint_counts_from_its_last_write(write: Callable[[Path], o
 
 
 @pytest.mark.parametrize("write", NOT_WHOLE.values(), ids=NOT_WHOLE)
-def test_what_is_half_written_or_something_else_does_not(write: Callable[[Path], object], tmp_path: Path) -> None:
+def test_partial_checkpoints_and_other_files_are_ignored(write: Callable[[Path], object], tmp_path: Path) -> None:
     torch.save(STATE, tmp_path / "older.pt")
     os.utime(tmp_path / "older.pt", (0, 500.0))
     write(tmp_path)
     assert newest_checkpoint(tmp_path) == 500.0
 
 
-def test_a_directory_that_is_missing_has_none(tmp_path: Path) -> None:
+def test_a_missing_directory_has_no_checkpoint(tmp_path: Path) -> None:
     assert newest_checkpoint(tmp_path / "missing") is None

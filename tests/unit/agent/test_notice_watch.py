@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from seamarkd.agent.host import preemption_notice as notice
+from seamarkd.agent.host import preemption_notice
 from seamarkd.agent.host.preemption_notice import NoticeWatch, fetch, is_notice, read, sentence
 from support.standalone import wait_for
 
@@ -29,7 +29,7 @@ from support.standalone import wait_for
         (500, "x", False),
     ],
 )
-def test_which_answers_of_a_metadata_service_are_notices(status: int, body: str, expected: bool) -> None:
+def test_only_certain_answers_of_a_metadata_service_count_as_notices(status: int, body: str, expected: bool) -> None:
     assert is_notice(status, body) is expected
 
 
@@ -53,7 +53,7 @@ def test_an_empty_file_and_a_directory_are_notices_too(tmp_path: Path) -> None:
     assert read(tmp_path / "empty") == ""
     assert read(tmp_path) == ""
     (tmp_path / "long").write_bytes(b"\xff" * 100_000)
-    assert len(read(tmp_path / "long") or "") == notice.LONGEST_BODY
+    assert len(read(tmp_path / "long") or "") == preemption_notice.LONGEST_BODY
 
 
 def test_a_new_file_is_reported_once(tmp_path: Path) -> None:
@@ -82,8 +82,8 @@ def answers(
     monkeypatch: pytest.MonkeyPatch, closed_url: str
 ) -> Iterator[tuple[str, list[tuple[int, bytes]], list[str]]]:
     """A metadata service: its address, its answers (it repeats the last one), and the headers that it got."""
-    monkeypatch.setattr(notice, "URL_INTERVAL", 0.01)
-    monkeypatch.setattr(notice, "URL_TIMEOUT", 0.5)
+    monkeypatch.setattr(preemption_notice, "URL_INTERVAL", 0.01)
+    monkeypatch.setattr(preemption_notice, "URL_TIMEOUT", 0.5)
     monkeypatch.setenv("http_proxy", closed_url)
     will: list[tuple[int, bytes]] = []
     got: list[str] = []
@@ -132,7 +132,7 @@ def test_a_service_that_does_not_answer_is_logged_once_and_asked_again(
         return fetch(address if asked > 5 else closed_url)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(notice, "fetch", with_faults)
+        patch.setattr(preemption_notice, "fetch", with_faults)
         told: list[str] = []
         watch = NoticeWatch(url, told.append)
         wait_for("the notice", lambda: told)

@@ -7,7 +7,7 @@ from pathlib import Path
 from seamarkd.agent.host.oom import OomKills, own_counter
 
 
-def test_version_2_has_one_hierarchy(tmp_path: Path) -> None:
+def test_the_oom_counter_of_cgroup_v2_counts_each_new_kill_once(tmp_path: Path) -> None:
     file = tmp_path / "system.slice/seamark.service/memory.events"
     file.parent.mkdir(parents=True)
     file.write_text("low 0\noom 1\noom_kill 1\noom_group_kill 0\n")
@@ -20,7 +20,7 @@ def test_version_2_has_one_hierarchy(tmp_path: Path) -> None:
     assert not counter.rose(), "each kill counts once"
 
 
-def test_version_1_has_one_for_memory(tmp_path: Path) -> None:
+def test_the_oom_counter_of_cgroup_v1_is_found_in_the_memory_hierarchy(tmp_path: Path) -> None:
     file = tmp_path / "memory/job_7/memory.oom_control"
     file.parent.mkdir(parents=True)
     file.write_text("oom_kill_disable 0\nunder_oom 0\noom_kill 4\n")

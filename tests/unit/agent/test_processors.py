@@ -34,7 +34,7 @@ def v1(directory: str, quota: int) -> dict[str, str]:
         (V1, v1("cpu/other", 25_000), math.inf),
     ],
 )
-def test_the_lowest_quota_of_a_cgroup_and_those_above_it(
+def test_the_cpu_quota_is_the_lowest_of_a_cgroup_and_its_ancestors(
     tmp_path: Path, cgroup: str, files: dict[str, str], quota: float
 ) -> None:
     for name, text in files.items():

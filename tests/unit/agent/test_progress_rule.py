@@ -1,4 +1,4 @@
-"""When a job hangs by default: tables of what is known of a rank, and of what all ranks say."""
+"""The default rule for hangs, as tables: the verdict for one rank, and for the whole job."""
 
 from __future__ import annotations
 
@@ -31,12 +31,14 @@ SET = Timeouts(soft=5.0, hard=90.0, grace=5.0)
         (SET, Clocks(idle=1e6, stepless=1e6, given_up=1e6), None),
     ],
 )
-def test_one_rank(limits: Timeouts, clocks: Clocks, kind: str | None) -> None:
+def test_a_rank_is_idle_after_too_long_without_work_or_without_a_step(
+    limits: Timeouts, clocks: Clocks, kind: str | None
+) -> None:
     verdict = judge(limits, clocks)
     assert (verdict.kind if verdict else None) == kind
 
 
-def test_the_limit_is_named() -> None:
+def test_the_verdict_names_the_limit_that_was_exceeded() -> None:
     idle, works_on = judge(DEFAULT, Clocks(61.0)), judge(DEFAULT, Clocks(0.0, 3601.0))
     assert idle is not None
     assert works_on is not None
@@ -53,7 +55,9 @@ def test_the_limit_is_named() -> None:
         ({"a": 12.0, "b": 10.0}, (), False),
     ],
 )
-def test_a_job_hangs_once_all_its_ranks_say_so(idle: dict[str, float], returned: tuple[str, ...], hangs: bool) -> None:
+def test_a_job_hangs_once_all_its_ranks_are_idle(
+    idle: dict[str, float], returned: tuple[str, ...], hangs: bool
+) -> None:
     assert all_idle(10.0, {"a", "b"}, returned, idle) is hangs
 
 
@@ -78,5 +82,7 @@ START = Use({1: 5.0, 2: 1.0}, {7: 3.0}, disk=1_000, faults=50, waits_for_disk=Fa
         (START._replace(waits_for_disk=True), (1, 2), True),
     ],
 )
-def test_what_is_work_within_thirty_seconds(after: Use, spinning: tuple[int, ...], expected: bool) -> None:
+def test_only_enough_activity_within_thirty_seconds_counts_as_work(
+    after: Use, spinning: tuple[int, ...], expected: bool
+) -> None:
     assert works(30.0, START, after, spinning) is expected

@@ -1,4 +1,4 @@
-"""Reports of an agent: repeated until acknowledged, and never after what makes them untrue."""
+"""Reports of an agent: repeated until acknowledged, and never after they have become untrue."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_a_report_is_repeated_at_its_interval_until_it_is_acknowledged() -> None
     assert not reports
 
 
-def test_what_waits_for_the_answer_follows_it_or_the_first_repetition_or_the_end_of_who_was_to_answer() -> None:
+def test_deferred_effects_run_at_the_acknowledgement_the_first_resend_or_a_new_lighthouse() -> None:
     reports, then = Reports(), [Remember("job")]
     reports.send(0.0, started(1), then=then)
     assert reports.due(9.0) == [started(1), *then]
@@ -51,37 +51,37 @@ def test_what_waits_for_the_answer_follows_it_or_the_first_repetition_or_the_end
     assert reports.forget_lighthouse() == then
 
 
-def test_an_announcement_is_withdrawn_and_nothing_else_is() -> None:
+def test_withdrawing_an_announcement_keeps_the_other_reports() -> None:
     reports = Reports()
     sent = [started(1, "i0"), running(2), started(3, "i1")]
-    for one in sent:
-        reports.send(0.0, one)
+    for report in sent:
+        reports.send(0.0, report)
     reports.withdraw_announcement("i0")
-    assert messages(reports, 9.0) == [one.message for one in sent[1:]]
+    assert messages(reports, 9.0) == [kept.message for kept in sent[1:]]
 
 
-def test_a_new_lighthouse_is_told_anew_and_the_coordinator_as_before() -> None:
+def test_a_new_lighthouse_drops_pending_lighthouse_reports_and_keeps_coordinator_reports() -> None:
     reports = Reports()
-    for one in (started(1), running(2)):
-        reports.send(0.0, one)
+    for report in (started(1), running(2)):
+        reports.send(0.0, report)
     reports.forget_lighthouse()
     assert messages(reports, 9.0) == [running(2).message]
 
 
-def test_who_comes_first_is_repeated_first() -> None:
+def test_a_priority_report_is_repeated_first() -> None:
     reports = Reports()
     reports.send(0.0, started(1))
     reports.send(0.0, quorum(2), first=True)
     assert messages(reports, 9.0) == [quorum(2).message, started(1).message]
 
 
-def test_without_a_coordinator_nobody_acknowledges_what_it_would_be_told() -> None:
+def test_without_a_coordinator_its_reports_are_not_kept_for_repetition() -> None:
     reports = Reports(has_coordinator=False)
     assert reports.send(0.0, running(1)) == running(1)
     assert not reports
 
 
-def test_a_report_that_nobody_could_take_is_given_up_and_what_waited_for_its_answer_follows() -> None:
+def test_an_unsendable_report_is_dropped_and_its_deferred_effects_run() -> None:
     reports, then = Reports(), [Remember("job")]
     reports.send(0.0, started(1, "i" * 201), then=then)
     assert reports.due(9.0) == then

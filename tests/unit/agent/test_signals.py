@@ -54,14 +54,14 @@ def agent(handling: set[int]) -> Agent:
 
 
 def answer(effects: list[AgentEffect]) -> Message:
-    (told,) = [one.message for one in effects if isinstance(one, ToCoordinator)]
+    (told,) = [effect.message for effect in effects if isinstance(effect, ToCoordinator)]
     return told
 
 
 def test_a_rank_gets_a_signal_once_and_one_without_a_handler_none() -> None:
     there = agent(handling={101})
     effects = there.from_coordinator(1.0, ORDER)
-    assert [one for one in effects if isinstance(one, SignalWorker)] == [
+    assert [effect for effect in effects if isinstance(effect, SignalWorker)] == [
         SignalWorker("job", "job/1", "i1", signal.SIGUSR1, group=False)
     ]
     assert answer(effects) == JobSignalled(7, "job", "first", 1, 1, "n0")
@@ -73,7 +73,7 @@ def test_a_rank_gets_a_signal_once_and_one_without_a_handler_none() -> None:
     )
 
 
-def test_an_agent_remembers_the_latest_signals_alone() -> None:
+def test_an_agent_remembers_only_the_latest_signal_ids() -> None:
     there = agent(handling={100, 101})
     for number in range(REMEMBERED + 1):
         there.from_coordinator(1.0, replace(ORDER, signal_id=str(number)))
@@ -105,10 +105,10 @@ def coordinator() -> Coordinator:
 
 
 def sent(effects: list[Effect]) -> list[tuple[bytes, Message]]:
-    return [(one.to, one.message) for one in effects if isinstance(one, Send)]
+    return [(effect.to, effect.message) for effect in effects if isinstance(effect, Send)]
 
 
-def test_a_launcher_is_answered_once_all_nodes_have_given_its_signal() -> None:
+def test_a_launcher_is_answered_once_all_nodes_have_delivered_its_signal() -> None:
     there = coordinator()
     assert sent(there.handle(1.0, b"person", ORDER)) == [(b"n0", ORDER), (b"n1", ORDER)]
     assert sent(there.handle(1.0, b"n1", JobSignalled(7, "job", "first", 2, 0, "n1"))) == []
@@ -148,7 +148,7 @@ def test_an_order_to_stop_may_leave_the_workers_more_time() -> None:
     limits = {}
     for grace in (0.0, 30.0):
         there = coordinator()
-        orders = [one for _, one in sent(there.handle(1.0, b"person", StopJob(1, "job", "enough", grace)))]
-        limits[grace] = {one.grace for one in orders if isinstance(one, StopWorkers)}
+        orders = [message for _, message in sent(there.handle(1.0, b"person", StopJob(1, "job", "enough", grace)))]
+        limits[grace] = {order.grace for order in orders if isinstance(order, StopWorkers)}
         assert there.jobs["job"].stop_deadline == 1.0 + (grace or STOP_GRACE) + NODE_SILENT
     assert limits == {0.0: {STOP_GRACE}, 30.0: {30.0}}

@@ -1,4 +1,4 @@
-"""What an agent writes down for its next start, and when the next start uses it."""
+"""What an agent stores for its next start, and when the next start uses it."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_each_node_of_each_suite_has_its_own_directory(tmp_path: Path) -> None:
         for coordinator in ("tcp://head:29712", "tcp://head:1")
     }
     assert len(directories) == 6
-    assert all(one.parent == tmp_path / "agents" and len(one.name) < 255 for one in directories)
+    assert all(path.parent == tmp_path / "agents" and len(path.name) < 255 for path in directories)
 
 
 def test_a_reboot_removes_the_records(directory: Path, tmp_path: Path) -> None:

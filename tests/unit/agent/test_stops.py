@@ -46,8 +46,8 @@ def test_a_stop_that_fails_is_logged_and_reported_as_complete(
         jobs = RunningJobs(core.node, JobRecords(tmp_path), LogWatch(1 << 20))
         performed: list[Effect] = []
         context = AgentContext(core, jobs, Tasks(), performed.extend)
-        news = CheckpointNews(jobs, lambda job: "", lambda message: None)
-        exits = Exits(context, OomKills(None), news, lambda job, incarnation: tmp_path / incarnation)
+        checkpoints = CheckpointNews(jobs, lambda job: "", lambda message: None)
+        exits = Exits(context, OomKills(None), checkpoints, lambda job, incarnation: tmp_path / incarnation)
         unreachable: asyncio.Future[KeeperClient] = asyncio.get_running_loop().create_future()
         unreachable.set_exception(OSError(errno.EMFILE, "Too many open files"))
         running = jobs.add("job", RunningJob(unreachable, str(tmp_path / "keeper")))
@@ -58,7 +58,7 @@ def test_a_stop_that_fails_is_logged_and_reported_as_complete(
             exits.watch_orphan("job", running, handle)
             with monkeypatch.context() as denied:
                 denied.setattr(os, "killpg", refuse)
-                await Stopper(context, exits, news).stop(order)
+                await Stopper(context, exits, checkpoints).stop(order)
         finally:
             process.kill()
             process.wait()
@@ -67,7 +67,7 @@ def test_a_stop_that_fails_is_logged_and_reported_as_complete(
         return performed
 
     performed = asyncio.run(scenario())
-    told = [one.message for one in performed if isinstance(one, ToCoordinator)]
+    told = [effect.message for effect in performed if isinstance(effect, ToCoordinator)]
     assert told == [WorkersStopped(7, "job", 0)]
     assert "can't stop the workers: [Errno 24] Too many open files" in caplog.text
     assert "Operation not permitted" in caplog.text

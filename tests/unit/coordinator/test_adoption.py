@@ -64,7 +64,7 @@ NEXT = {"generation": 1}
         (None, {"a": A, "b": roster("job/1", spec=replace(SPEC, argv=["x.py"]))}, BOTH, SETTLE_TIME, "leave"),
     ],
 )
-def test_what_becomes_of_a_job(
+def test_the_copy_and_the_rosters_of_the_nodes_decide_whether_a_job_is_adopted(
     known: JobRecord | None, rosters: dict[str, Roster], heard: set[str], waited: float, kind: str
 ) -> None:
     assert decide(OpenJob(0.0, known, rosters=rosters), heard, waited).kind == kind

@@ -1,4 +1,4 @@
-"""A host loses its power: what its agent says when it is back, and what the daemons make of their records of it."""
+"""A host loses power: what its agent reports when it is back, and how the daemons update their records."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def booted() -> Agent:
     return Agent("here", lambda: f"i{next(numbers)}")
 
 
-def test_an_agent_without_memory_leaves_the_places_of_a_running_job() -> None:
+def test_an_agent_without_state_gives_up_its_slots_in_a_running_job() -> None:
     agent = booted()
     effects = agent.from_coordinator(NOW, replace(roster(), running=True))
     assert (started(effects), to_coordinator(effects, NodeLeft)) == ([], [NodeLeft("job", "here")])
@@ -69,17 +69,17 @@ def test_an_agent_without_memory_leaves_the_places_of_a_running_job() -> None:
     assert (last.node, last.members) == ("here", []), "a new lighthouse waits for no more of this node"
 
 
-def test_an_agent_without_memory_starts_the_workers_of_a_job_that_starts() -> None:
+def test_an_agent_without_state_starts_the_workers_of_a_starting_job() -> None:
     assert started(booted().from_coordinator(NOW, roster())) == ["job/0", "job/1"]
 
 
-def test_an_agent_starts_the_workers_of_a_running_job_whose_places_are_new_here() -> None:
+def test_an_agent_starts_the_workers_of_a_running_job_whose_slots_are_new_here() -> None:
     slots = [Slot("job/0", 0, 0, "there", 0), Slot("job/1", 1, 0, "here", 1, placed=1)]
     new = replace(roster(), running=True, slots=slots, placement=2)
     assert started(booted().from_coordinator(NOW, new)) == ["job/1"]
 
 
-def test_a_roster_does_not_make_a_store_that_is_being_started_one_that_serves() -> None:
+def test_a_roster_does_not_mark_a_starting_store_as_ready() -> None:
     agent = booted()
     agent.from_coordinator(NOW, PrepareJob(3, spec(), store=True))
     agent.from_coordinator(NOW, replace(roster(), store_node="here"))
@@ -102,15 +102,19 @@ def test_the_node_of_the_store_says_whether_it_still_has_it() -> None:
     assert (bench.job.store, bench.job.next_store_node) == (STORE, "")
 
 
-def test_a_store_that_was_lost_with_its_host_is_another_one_for_all() -> None:
+def test_the_replacement_of_a_lost_store_is_announced_to_the_lighthouse_and_all_nodes() -> None:
     bench = restarted(spread())
     bench.hello("n1")
     bench.hello("n0")
     (order,) = bench.told(PrepareJob)
     effects = bench.send(StoreReady(order.request, "job", "10.0.0.2", 20400, MOVED))
-    news = [one.message for one in effects if isinstance(one, ToLighthouse) and isinstance(one.message, StoreLost)]
-    assert [(one.store, one.node) for one in news] == [(MOVED, "n0")]
-    assert {one.store for one in bench.told(Roster, effects)} == {MOVED}
+    reports = [
+        effect.message
+        for effect in effects
+        if isinstance(effect, ToLighthouse) and isinstance(effect.message, StoreLost)
+    ]
+    assert [(message.store, message.node) for message in reports] == [(MOVED, "n0")]
+    assert {told.store for told in bench.told(Roster, effects)} == {MOVED}
 
 
 def test_a_job_whose_store_is_lost_while_it_starts_begins_again() -> None:
@@ -140,16 +144,16 @@ def test_a_job_of_one_host_is_started_again_without_a_charge(policy: str) -> Non
     (stop,) = bench.told(StopWorkers)
     bench.send(WorkersStopped(stop.request, "job", 0))
     assert bench.job.state == "STARTING"
-    assert [one.store for one in bench.told(PrepareJob)] == [True], "the record of the store is not relied on"
+    assert [prepare.store for prepare in bench.told(PrepareJob)] == [True], "the record of the store is not relied on"
 
 
-def test_the_others_go_on_in_process_and_have_the_store() -> None:
+def test_the_surviving_node_continues_in_process_and_takes_over_the_store() -> None:
     bench = restarted(wide(2))
     bench.hello("n1")
     bench.hello("n0")
     effects = bench.send(NodeLeft("job", "n0"))
     assert [slot.node for slot in bench.job.slots] == ["n1", "n1"]
-    assert [one.store for one in bench.told(PrepareJob, effects)] == [True]
+    assert [prepare.store for prepare in bench.told(PrepareJob, effects)] == [True]
     assert bench.job.next_store_node == "n1"
     bench.hello("n0")
     assert rosters(bench.said)[-1].placement == 2
@@ -174,7 +178,7 @@ def test_a_job_that_was_starting_waits_for_its_nodes() -> None:
     assert bench.job.state == "STARTING"
 
 
-def test_processes_of_a_host_whose_clock_began_again_are_news() -> None:
+def test_a_process_from_a_rebooted_host_is_accepted_although_its_clock_is_earlier() -> None:
     bench = Bench()
     bench.run()
     bench.send(WorkerStarted(0, "job", 0, "job/1", "before", 1, 9_000.0, "", "n0"))
@@ -183,7 +187,7 @@ def test_processes_of_a_host_whose_clock_began_again_are_news() -> None:
     assert bench.job.processes["job/1"].incarnation == "after"
 
 
-def test_a_shard_of_a_process_that_ended_with_its_host_is_another_one_s() -> None:
+def test_the_shard_of_a_process_lost_in_a_reboot_goes_to_another_rank() -> None:
     bench = Bench(independent=True)
     bench.run(wrapped=False)
     for rank, incarnation in enumerate(("a", "b")):
@@ -193,14 +197,14 @@ def test_a_shard_of_a_process_that_ended_with_its_host_is_another_one_s() -> Non
         consumer = f"{incarnation}#set/0"
         bench.send(OpenShards(1, "job", f"job/{rank}", consumer, "set", Dataset("set", 4, 4)))
         answers = bench.told(ShardAnswer, bench.send(LeaseShard(2, "job", f"job/{rank}", consumer, "set")))
-        return [one.lease for one in answers]
+        return [answer.lease for answer in answers]
 
     (first,) = lease(0, "a")
     assert first is not None
     assert lease(1, "b") == [None], "there is one shard"
     effects = bench.send(WorkerStarted(0, "job", 0, "job/0", "after", 1, 2.0, "", "n0"))
-    given = [one.lease for one in bench.told(ShardAnswer, effects) if one.lease]
-    assert [one.shard for one in given] == [first.shard]
+    given = [answer.lease for answer in bench.told(ShardAnswer, effects) if answer.lease]
+    assert [granted.shard for granted in given] == [first.shard]
 
 
 def test_queued_jobs_keep_their_order() -> None:
@@ -232,7 +236,7 @@ def without_a_store(sequence: int) -> FailureEvent:
     return FailureEvent("job", RANKS, 1, sequence, failure)
 
 
-def test_ranks_that_find_no_store_have_it_looked_for_and_are_restarted_in_the_end() -> None:
+def test_ranks_without_a_store_trigger_a_check_and_finally_a_restart() -> None:
     bench = Bench()
     bench.run()
     (order,) = bench.told(PrepareJob, bench.core.from_lighthouse(bench.now, without_a_store(1)))
@@ -297,30 +301,30 @@ def lost(nodes: list[str], heard: list[str], *, running: bool = True) -> set[str
     for tick in range(int(INTRODUCTION_TIME) + 2):
         for node in heard:
             core.nodes.nodes[node].last_beat = float(tick)
-        published = [one.message for one in core.tick(float(tick)) if isinstance(one, Publish)]
-        found |= {one.failure.node for one in published if isinstance(one, FailureEvent)}
+        published = [effect.message for effect in core.tick(float(tick)) if isinstance(effect, Publish)]
+        found |= {event.failure.node for event in published if isinstance(event, FailureEvent)}
     return found
 
 
-def test_a_node_that_was_lost_while_no_lighthouse_was_there_is_missed_once() -> None:
+def test_a_node_lost_while_no_lighthouse_ran_is_reported_once() -> None:
     assert lost(["a", "b"], ["a"]) == {"b"}
     assert lost(["a", "b"], ["a", "b"]) == set()
     assert lost(["a", "b"], ["a"], running=False) == set(), "the coordinator waits for those of a job that starts"
 
 
-def test_people_read_whom_the_others_wait_for() -> None:
+def test_the_quorum_status_names_the_missing_ranks_and_their_nodes() -> None:
     bench = Members()
     bench.join(0, 1)
     bench.do(bench.group.tick(bench.now))
     assert bench.group.quorum.reason.startswith("waits for rank 2 on node n0, 3 on node n0: ")
 
 
-def test_a_lighthouse_that_hears_too_few_has_trouble_of_its_own() -> None:
+def test_a_lighthouse_that_hears_too_few_nodes_declares_none_lost() -> None:
     assert lost(["a", "b"], []) == set()
     assert lost(["a", "b", "c"], ["a"]) == set()
 
 
-def test_all_is_started_anew_where_no_rank_of_the_job_was_left() -> None:
+def test_a_job_is_restarted_if_none_of_its_ranks_is_left() -> None:
     bench = wide(2)
     restarted(bench)
     for node in ("n0", "n1"):
@@ -330,7 +334,7 @@ def test_all_is_started_anew_where_no_rank_of_the_job_was_left() -> None:
     bench.hello("n0")
     bench.hello("n1")
     bench.send(WorkersStopped(bench.job.request, "job", 0))
-    (order,) = [one for one in bench.told(PrepareJob) if one.store]
+    (order,) = [prepare for prepare in bench.told(PrepareJob) if prepare.store]
     bench.send(StoreReady(order.request, "job", "127.0.0.1", 20000, STORE))
     start_all(bench)
     assert (bench.job.state, bench.job.generation, len(bench.job.slots)) == ("RUNNING", 1, 4)
@@ -348,7 +352,7 @@ def test_a_rank_that_was_lost_has_not_finished_because_the_others_have() -> None
 
 
 @pytest.mark.parametrize(("status", "finished"), [(0, True), (UNKNOWN_STATUS, False)])
-def test_of_a_rank_whose_exit_code_is_lost_it_is_not_known_that_it_has_finished(status: int, finished: bool) -> None:
+def test_a_rank_with_an_unknown_exit_status_does_not_count_as_finished(status: int, finished: bool) -> None:
     bench = Bench(independent=True)
     bench.run(wrapped=False)
     bench.send(WorkerStarted(0, "job", 0, "job/0", "a", 1, 1.0, "", "n0"))

@@ -35,7 +35,7 @@ class Hosts:
         if not any(isinstance(effect, Send) for effect in effects):
             request = SubmitJob(1, spec, submission, host=host)
             effects = self.core.begin(now, host.encode(), request, None)
-        (answer,) = [one.message for one in effects if isinstance(one, Send) and one.to == host.encode()]
+        (answer,) = [effect.message for effect in effects if isinstance(effect, Send) and effect.to == host.encode()]
         assert isinstance(answer, JobStatus | Refused)
         return answer
 
@@ -51,7 +51,7 @@ def states(*answers: JobStatus | Refused) -> list[str]:
     return [answer.state if isinstance(answer, JobStatus) else answer.code for answer in answers]
 
 
-def test_the_commands_of_all_hosts_have_one_job() -> None:
+def test_the_commands_of_all_hosts_share_one_submission() -> None:
     hosts = Hosts()
     assert states(hosts.run("a"), hosts.run("b"), hosts.run("c"), hosts.run("b")) == ["PENDING"] * 4
     assert hosts.submission() == "s1"
@@ -84,9 +84,9 @@ def test_another_script_or_a_plain_command_does_not_follow_the_job() -> None:
     hosts.run("a")
     assert states(hosts.run("b", argv=["other.py"])) == ["NAME_TAKEN"]
     plain = hosts.core.handle(0.0, b"x", SubmitJob(1, job_spec("4711"), "plain"))
-    assert [one.message.code for one in plain if isinstance(one, Send) and isinstance(one.message, Refused)] == [
-        "NAME_TAKEN"
-    ]
+    assert [
+        effect.message.code for effect in plain if isinstance(effect, Send) and isinstance(effect.message, Refused)
+    ] == ["NAME_TAKEN"]
 
 
 @pytest.mark.parametrize("restarted", [False, True])
@@ -131,12 +131,14 @@ def test_the_refusal_of_another_command_names_the_cure() -> None:
         ("seamark.program ./train.sh", "seamark.program ./eval.sh", SCRIPT),
     ],
 )
-def test_which_commands_are_for_one_job(ours: str, theirs: str, expected: str) -> None:
-    one, other = (job_spec(argv=line.split(), min_nodes=2, max_nodes=2) for line in (ours, theirs))
-    assert difference(one, other) == expected
+def test_commands_match_if_their_script_and_arguments_agree_apart_from_host_specifics(
+    ours: str, theirs: str, expected: str
+) -> None:
+    first, other = (job_spec(argv=line.split(), min_nodes=2, max_nodes=2) for line in (ours, theirs))
+    assert difference(first, other) == expected
 
 
-def test_commands_for_one_job_ask_for_the_same_ranks() -> None:
+def test_commands_with_different_sizes_or_script_kinds_do_not_match() -> None:
     job = job_spec(min_nodes=2, max_nodes=2, nproc_per_node=4)
     assert difference(job, job_spec(min_nodes=1, max_nodes=2, nproc_per_node=4)) == "--nnodes"
     assert difference(job, job_spec(min_nodes=2, max_nodes=2, nproc_per_node=8)) == "--nproc-per-node"

@@ -56,7 +56,7 @@ def test_the_oldest_ended_jobs_are_forgotten_first_also_those_that_ended_before_
         for kept in [written(state="SUCCEEDED", submitted_at=float(at), ended_at=float(at + 20))]
     ]
     core = Coordinator(2)
-    core.restore(50.0, [(on_clock(one, new), []) for one in ended])
+    core.restore(50.0, [(on_clock(stored, new), []) for stored in ended])
     assert {status(job, 50.0).running_for for job in core.jobs.values()} == {20.0}
     effects = core.handle(50.0, b"user", SubmitJob(1, record().spec, "submission"))
-    assert [one.job for one in effects if isinstance(one, DeleteJob)] == ["9999", "9998"]
+    assert [effect.job for effect in effects if isinstance(effect, DeleteJob)] == ["9999", "9998"]

@@ -36,9 +36,11 @@ def test_a_job_that_runs_is_taken_over_without_a_new_rank() -> None:
     effects = [*head.hello("b", roster("job/1")), *head.pass_time()]
     assert not sent(effects, PrepareJob)
     assert not sent(effects, StopWorkers)
-    (persisted,) = [one for one in effects if isinstance(one, Persist)]
+    (persisted,) = [effect for effect in effects if isinstance(effect, Persist)]
     assert (persisted.record.state, persisted.record.unconfirmed, persisted.fresh) == ("RUNNING", False, False)
-    told = [one.message for one in effects if isinstance(one, ToLighthouse) and isinstance(one.message, Roster)]
+    told = [
+        effect.message for effect in effects if isinstance(effect, ToLighthouse) and isinstance(effect.message, Roster)
+    ]
     assert (told[0].slots, told[0].running) == (SLOTS, True)
     # The nodes introduce themselves again, because their reports until now had no effect.
     (answer,) = sent(head.send("a", Beat("a", "ia", 2)), BeatAnswer)
@@ -60,7 +62,7 @@ def test_a_job_that_only_the_nodes_know_is_taken_over_as_a_new_one() -> None:
     head = Head()
     head.hello("a", roster("job/0"))
     effects = [*head.hello("b", roster("job/1")), *head.pass_time()]
-    (persisted,) = [one for one in effects if isinstance(one, Persist)]
+    (persisted,) = [effect for effect in effects if isinstance(effect, Persist)]
     assert (persisted.fresh, persisted.record.submission) == (True, "first")
     assert head.core.jobs["job"].state == "RUNNING"
 
@@ -83,7 +85,7 @@ def test_an_earlier_run_does_not_replace_a_later_one_that_has_ended_since() -> N
     effects = head.hello("a", roster("job/0"))
     head.pass_time()
     assert head.core.jobs["job"].submission == "later"
-    assert [one.final for one in sent(effects, StopWorkers)] == [True], "no rank of the earlier run may go on"
+    assert [order.final for order in sent(effects, StopWorkers)] == [True], "no rank of the earlier run may go on"
 
 
 def test_a_newer_run_is_not_stopped_for_one_that_has_left_the_node() -> None:
@@ -93,7 +95,7 @@ def test_a_newer_run_is_not_stopped_for_one_that_has_left_the_node() -> None:
     assert head.core.jobs["job"].submission == "first"
 
 
-def test_a_job_that_seemed_to_wait_goes_on_where_it_runs() -> None:
+def test_a_job_that_is_pending_in_the_copy_continues_where_it_already_runs() -> None:
     head = Head(replace(record("PENDING"), slots=[], store_node="", unconfirmed=False))
     effects = [*head.hello("a", roster("job/0")), *head.hello("b", roster("job/1")), *head.pass_time()]
     assert not sent(effects, StopWorkers)
@@ -149,7 +151,7 @@ def test_a_job_that_is_left_alone_can_be_cancelled() -> None:
     head.hello("b", roster("job/1", generation=1))
     head.pass_time()
     effects = head.send("user", StopJob(1, "job", "enough"))
-    assert [one.final for one in sent(effects, StopWorkers)] == [True, True]
+    assert [order.final for order in sent(effects, StopWorkers)] == [True, True]
     assert sent(effects, JobStatus)[0].state == "STOPPING"
     assert head.core.inventory.jobs == {}
 
@@ -176,7 +178,7 @@ def test_an_agent_of_the_first_release_is_not_asked_and_its_ranks_are_left_alone
     assert head.core.jobs["job"].state == "FAILED"
 
 
-def test_nobody_gets_a_wrong_answer_while_the_nodes_are_asked() -> None:
+def test_requests_are_deferred_while_the_nodes_are_asked() -> None:
     head = Head(record())
     assert head.send("user", SubmitJob(1, job_spec("new"), "n")) == [], "the command asks again"
     assert head.send("user", FollowJob(2, "unknown")) == []
@@ -197,7 +199,7 @@ def test_a_waiting_job_of_a_coordinator_that_had_ended_starts() -> None:
     assert sent([*head.hello("b"), *head.pass_time(1.0)], PrepareJob)
 
 
-def test_a_node_that_has_not_told_its_jobs_gets_no_new_rank() -> None:
+def test_a_node_that_has_not_reported_its_jobs_gets_no_new_rank() -> None:
     head = Head(replace(record("PENDING"), slots=[], store_node="", unconfirmed=False))
     for name in ("a", "b"):
         head.send(name, NodeHello(name, f"i{name}", "ipc:///a", 2, "seamark 0.2.0"))

@@ -94,15 +94,15 @@ def test_a_job_is_durable_before_it_is_acknowledged() -> None:
     effects = Bench.submit(bench)
     assert bench.told(JobStatus, effects), "the same submission again is answered the same way"
     fresh = Coordinator(1).handle(0.0, b"operator", SubmitJob(1, spec(), "once"))
-    kinds = [type(one) for one in fresh]
+    kinds = [type(effect) for effect in fresh]
     assert kinds.index(Persist) < kinds.index(Send)
 
 
-def test_the_path_to_running() -> None:
+def test_agents_get_the_roster_after_the_lighthouse_and_then_the_job_runs() -> None:
     bench = Bench()
     assert bench.told(PrepareJob)
     effects = bench.send(StoreReady(bench.job.request, "job", "127.0.0.1", 20000, STORE))
-    (roster,) = [one.message for one in effects if isinstance(one, ToLighthouse)]
+    (roster,) = [effect.message for effect in effects if isinstance(effect, ToLighthouse)]
     assert isinstance(roster, Roster)
     assert (roster.generation, roster.min_members, roster.allowance) == (0, WORLD, 2)
     assert bench.told(Roster) == [], "agents get the roster once the lighthouse has it"
@@ -110,7 +110,7 @@ def test_the_path_to_running() -> None:
     assert bench.job.state == "RUNNING"
 
 
-def test_a_lighthouse_that_answers_later_than_the_roster_is_repeated_has_taken_it() -> None:
+def test_a_late_acknowledgement_of_a_repeated_roster_is_accepted() -> None:
     bench = Bench()
     effects = bench.send(StoreReady(bench.job.request, "job", "127.0.0.1", 20000, STORE))
     (first,) = to_the_lighthouse(effects, Roster)
@@ -134,14 +134,14 @@ def test_a_store_that_is_reported_twice_starts_no_second_generation() -> None:
 def test_all_nodes_prepare_at_once_and_one_starts_the_store() -> None:
     bench = Bench(min_nodes=2, max_nodes=2)
     bench.hello("n1", 16)
-    assert sorted(one.store for one in bench.told(PrepareJob)) == [False, True]
+    assert sorted(order.store for order in bench.told(PrepareJob)) == [False, True]
     first = bench.job.slots[0].node
     for node in ("n0", "n1"):
         bench.hello(node)
-        assert [one.store for one in bench.told(PrepareJob)] == [node == first]
+        assert [order.store for order in bench.told(PrepareJob)] == [node == first]
 
 
-def test_what_is_said_of_an_older_order_to_prepare_changes_nothing() -> None:
+def test_a_prepare_failure_for_another_request_is_ignored() -> None:
     bench = Bench()
     bench.send(PrepareFailed(bench.job.request + 1, "job", "of another time"))
     assert bench.job.state == "STARTING"
@@ -171,7 +171,7 @@ def test_a_job_that_waits_names_the_nodes_and_jobs_that_could_make_room() -> Non
         "lacks 2 slots on n0, used by job (2)"
     )
     assert bench.core.jobs["next"].sentence == waits
-    (shown,) = (one for one in bench.core.status(0.0, 1).jobs if one.job == "next")
+    (shown,) = (listed for listed in bench.core.status(0.0, 1).jobs if listed.job == "next")
     assert shown.sentence == waits
     bench.hello("drained")
     assert bench.core.jobs["next"].state == "STARTING"
@@ -183,7 +183,7 @@ def test_a_dead_process_is_not_shown_on_the_node_that_its_rank_moves_to() -> Non
     first, second = (bench.job.processes[f"job/{rank}"] for rank in range(WORLD))
     first.node = second.node = "gone"
     second.alive = False
-    shown = [(one.node, one.pid, one.alive) for one in bench.core.status(0.0, 1).members["job"]]
+    shown = [(member.node, member.pid, member.alive) for member in bench.core.status(0.0, 1).members["job"]]
     assert shown == [("gone", 100, True), ("n0", 0, False)]
 
 
@@ -213,7 +213,7 @@ def test_a_name_is_taken_while_its_job_lives() -> None:
     assert refused.code == "NAME_TAKEN"
 
 
-def test_who_takes_a_name_again_is_told_what_is_forgotten() -> None:
+def test_reusing_a_job_name_gives_a_notice_that_the_previous_run_is_forgotten() -> None:
     bench = Bench()
     bench.run()
     assert bench.told(JobStatus, bench.submit())[0].notice == ""
@@ -225,7 +225,7 @@ def test_who_takes_a_name_again_is_told_what_is_forgotten() -> None:
     assert (status.datasets, status.incidents) == ([], 0)
 
 
-def test_what_can_not_work_is_refused_at_once() -> None:
+def test_an_invalid_job_is_refused_at_once() -> None:
     effects = Coordinator(1).handle(0.0, b"o", SubmitJob(1, spec(min_nodes=3, max_nodes=2), "once"))
     (effect,) = effects
     assert isinstance(effect, Send)
@@ -240,7 +240,7 @@ def test_a_replaced_worker_is_charged_and_nothing_else_happens() -> None:
     assert (bench.job.process_restarts, bench.job.budget.remaining(0.0)) == (1, 1)
 
 
-def test_a_replacement_that_could_not_be_started_leaves_no_place_that_nobody_fills() -> None:
+def test_a_replacement_that_cannot_start_restarts_all_workers() -> None:
     bench = Bench()
     bench.run()
     last = WorkerExited(0, "job", 0, "job/1", "old", -9, True, False, False, "new", "/log", [], 1)
@@ -251,7 +251,7 @@ def test_a_replacement_that_could_not_be_started_leaves_no_place_that_nobody_fil
     assert bench.told(StopWorkers)
 
 
-def test_who_completed_has_finished_although_nobody_saw_how_it_ended() -> None:
+def test_a_completed_rank_with_an_unknown_exit_status_counts_as_finished() -> None:
     bench = Bench()
     bench.run()
     bench.exit(0, UNKNOWN_STATUS, completed=True)
@@ -421,14 +421,14 @@ def test_the_lighthouse_hears_of_the_end_of_a_job_once_it_is_durable() -> None:
     assert to_the_lighthouse(bench.said, JobEnded) == [JobEnded("job", "once")]
 
 
-def test_who_asks_again_for_the_end_of_a_job_puts_it_off_no_further() -> None:
+def test_a_repeated_stop_request_does_not_extend_the_deadline() -> None:
     bench = Bench()
     bench.run()
     bench.send(StopJob(5, "job", "Ctrl-C"), b"operator")
     until, asked = bench.job.stop_deadline, bench.job.request
     while bench.now < until:
         again = bench.send(StopJob(6, "job", "Ctrl-C"), b"operator")
-        assert [one.state for one in bench.told(JobStatus, again)] == ["STOPPING"]
+        assert [answer.state for answer in bench.told(JobStatus, again)] == ["STOPPING"]
         assert (bench.job.stop_deadline, bench.job.request) == (until, asked)
         bench.now += 3.0
         bench.core.tick(bench.now)
@@ -446,7 +446,7 @@ def test_a_job_that_has_succeeded_is_not_cancelled_while_its_workers_end() -> No
     assert (bench.job.state, bench.job.result) == ("SUCCEEDED", "all 2 ranks completed")
 
 
-def test_followers_are_told_until_they_stop_asking() -> None:
+def test_followers_are_notified_until_they_stop_asking() -> None:
     bench = Bench()
     bench.run()
     assert NotifyFollowers("job") in bench.exit(0, -9, replacement="x")
@@ -457,7 +457,7 @@ def test_followers_are_told_until_they_stop_asking() -> None:
     assert NotifyFollowers("job") in bench.exit(1, -9, replacement="z")
 
 
-def test_people_see_what_the_quorum_waits_for() -> None:
+def test_the_status_says_what_the_quorum_waits_for() -> None:
     bench = Bench()
     bench.run()
     bench.core.from_lighthouse(0.0, EventBeat(1, {"job": 0}, {}))
@@ -472,18 +472,18 @@ def test_people_see_what_the_quorum_waits_for() -> None:
     assert bench.core.from_lighthouse(3.6, beat) == [], "it is another time"
 
 
-def test_the_incidents_of_a_large_job_are_answered_as_far_back_as_a_message_goes() -> None:
+def test_an_answer_has_as_many_incidents_of_a_large_job_as_fit_into_a_message() -> None:
     bench = Bench()
     bench.run()
     members = [Member(f"job/{rank}", f"{rank:032x}", rank, f"node-{rank // 8}", rank % 8) for rank in range(1_000)]
-    one = Incident(1, RANKS, 0, [], [], 1, 0.0, members, {}, {}, [])
-    bench.job.incidents.incidents = [replace(one, number=number) for number in range(1, 201)]
+    incident = Incident(1, RANKS, 0, [], [], 1, 0.0, members, {}, {}, [])
+    bench.job.incidents.incidents = [replace(incident, number=number) for number in range(1, 201)]
     (answer,) = bench.told(Incidents, bench.send(IncidentsRequest(3, "job"), b"operator"))
     assert decode(encode(answer)) == answer
     numbers = [incident.number for incident in answer.incidents]
     assert numbers == list(range(201 - len(numbers), 201))
     assert len(numbers) > 10
-    bench.job.incidents.incidents = [replace(one, members=members * 60)]
+    bench.job.incidents.incidents = [replace(incident, members=members * 60)]
     (answer,) = bench.told(Incidents, bench.send(IncidentsRequest(3, "job"), b"operator"))
     assert len(answer.incidents) == 1
     bench.job.incidents.incidents = []
@@ -498,8 +498,8 @@ def test_the_status_of_a_thousand_jobs_that_failed_fits_into_a_message() -> None
     bench.core.jobs |= {f"job{number}": bench.job for number in range(ENDED_KEPT)}
     answer = bench.core.status(bench.now, 1)
     assert decode(encode(answer)) == answer
-    (one,) = bench.told(JobStatus, bench.send(FollowJob(2, "job"), b"operator"))
-    assert one.log_tail == bench.job.log_tail
+    (followed,) = bench.told(JobStatus, bench.send(FollowJob(2, "job"), b"operator"))
+    assert followed.log_tail == bench.job.log_tail
 
 
 def test_an_unknown_job_is_refused() -> None:
@@ -531,7 +531,7 @@ def test_an_exit_is_acknowledged_once_it_is_durable_and_charged_once(heard: bool
     bench.run()
     exited = WorkerExited(9, "job", 0, "job/1", "g0r1", -9, True, False, False, "g0r1b", "", [], 1)
     if heard:
-        kinds = [type(one) for one in bench.send(exited) if isinstance(one, Persist | Send)]
+        kinds = [type(effect) for effect in bench.send(exited) if isinstance(effect, Persist | Send)]
         assert kinds == [Persist, Send]
         restarted(bench)
         bench.hello()
@@ -552,7 +552,7 @@ def test_finished_ranks_stay_finished() -> None:
 
 
 @pytest.mark.parametrize("state", ["STARTING", "RESTARTING", "STOPPING"])
-def test_what_was_begun_is_finished(state: str) -> None:
+def test_a_restarted_coordinator_continues_a_start_restart_or_stop(state: str) -> None:
     bench = Bench(policy="any-failed")
     if state != "STARTING":
         bench.run(wrapped=False)
@@ -587,7 +587,7 @@ def test_the_same_submission_is_the_same_job_even_when_it_has_ended() -> None:
     bench.all_stopped()
     restarted(bench)
     bench.submit()
-    assert [one.state for one in bench.told(JobStatus)] == ["CANCELLED"]
+    assert [answer.state for answer in bench.told(JobStatus)] == ["CANCELLED"]
     bench.send(SubmitJob(1, bench.spec, "again"), b"operator")
     assert bench.job.state in ("PENDING", "STARTING")
 
@@ -604,7 +604,7 @@ def test_without_room_on_the_disk_new_jobs_are_refused_and_running_ones_go_on() 
 
 
 @pytest.mark.parametrize("heard_live", [False, True])
-def test_what_happened_while_it_was_away_is_learned_from_a_snapshot_once(heard_live: bool) -> None:
+def test_missed_events_are_learned_from_a_snapshot_and_applied_once(heard_live: bool) -> None:
     bench = Bench()
     bench.run()
     cause = Cause(kind="signal", status=9, text="killed")
@@ -619,7 +619,7 @@ def test_what_happened_while_it_was_away_is_learned_from_a_snapshot_once(heard_l
     for _ in range(2):
         bench.core.from_lighthouse(2.0, Snapshot(1, "job", 1, 3, events, quorums, False, ""))
         assert (bench.job.iteration, bench.job.restarts) == (1, 1)
-        assert [(one.iteration, one.next_iteration) for one in bench.job.incidents.incidents] == [(0, 1)]
+        assert [(incident.iteration, incident.next_iteration) for incident in bench.job.incidents.incidents] == [(0, 1)]
         restarted(bench)
 
 
@@ -635,10 +635,10 @@ def test_each_failure_of_a_plain_script_is_an_incident() -> None:
         bench.exit(rank, 1)
         bench.all_stopped()
         bench.start_workers()
-    assert [one.failures[0].rank for one in bench.job.incidents.incidents] == [1, 0, 1]
+    assert [incident.failures[0].rank for incident in bench.job.incidents.incidents] == [1, 0, 1]
 
 
-def test_a_job_that_has_ended_is_asked_about_once() -> None:
+def test_the_snapshot_of_an_ended_job_is_requested_once() -> None:
     bench = Bench()
     bench.run()
     bench.send(StopJob(5, "job", "Ctrl-C"), b"operator")
@@ -653,7 +653,7 @@ def test_a_job_that_has_ended_is_asked_about_once() -> None:
 
 
 @pytest.mark.parametrize("missed", [False, True])
-def test_what_the_lighthouse_says_of_an_earlier_job_of_the_name_is_not_the_next_ones(missed: bool) -> None:
+def test_events_of_an_earlier_job_with_the_same_name_do_not_affect_the_new_one(missed: bool) -> None:
     bench = Bench()
     bench.run()
     bench.send(StopJob(5, "job", "Ctrl-C"), b"operator")
@@ -761,14 +761,14 @@ def test_a_function_that_fails_at_once_again_and_again_comes_to_an_end() -> None
 
 
 @pytest.mark.parametrize(("text", "told"), [("IndexError: out.", "IndexError: out"), ("E: wait...", "E: wait...")])
-def test_the_sentence_goes_on_after_the_full_stop_of_an_error(text: str, told: str) -> None:
+def test_the_final_period_of_an_error_is_dropped_inside_the_status_sentence(text: str, told: str) -> None:
     bench = Bench()
     bench.run()
     quorums(bench, 1, 3, text)
     assert f"rank 1 raised {told} for the third time" in bench.job.sentence
 
 
-def test_processes_are_started_anew_for_an_error_that_stays_and_then_the_job_ends() -> None:
+def test_a_persistent_error_restarts_the_processes_and_then_ends_the_job() -> None:
     bench = Bench()
     bench.run()
     quorums(bench, 1, 2)
@@ -804,7 +804,7 @@ def test_a_job_that_is_given_up_goes_on_if_its_nodes_find_a_new_checkpoint(saved
     assert bench.job.state == state
 
 
-def test_starts_in_a_row_that_get_nowhere_are_put_off_more_and_more() -> None:
+def test_restarts_without_progress_are_delayed_more_and_more() -> None:
     bench = Bench(policy="any-failed", max_restarts=20)
     bench.run(wrapped=False)
     pauses = []
@@ -827,7 +827,7 @@ def test_starts_in_a_row_that_get_nowhere_are_put_off_more_and_more() -> None:
     assert bench.job.state == "STARTING", "it has made a step"
 
 
-def test_who_fails_again_and_again_in_the_same_way_is_named() -> None:
+def test_a_rank_that_keeps_failing_in_the_same_way_is_named_in_a_notice() -> None:
     bench = Bench()
     bench.run()
     for number in range(1, 4):
@@ -868,7 +868,7 @@ def test_restarts_with_steps_between_them_are_not_counted() -> None:
 # --- what outlives the store --------------------------------------------------------------------------------
 
 
-def test_the_latest_of_what_workers_share_is_durable_and_goes_with_the_roster() -> None:
+def test_the_newest_shared_state_is_persisted_and_sent_with_the_roster() -> None:
     bench = Bench()
     bench.run()
     effects = bench.send(SharedState("job", "job/0", "g0r0", 2, "two"))
@@ -894,7 +894,9 @@ def test_a_store_whose_host_was_lost_is_started_on_another_node() -> None:
     (lost,) = (effect.message for effect in moved if isinstance(effect, ToLighthouse))
     assert isinstance(lost, StoreLost)
     assert (lost.store, lost.node) == (MOVED, "n1")
-    assert {(one.store, one.store_node, one.master_port) for one in bench.told(Roster, moved)} == {(MOVED, "n1", 20400)}
+    assert {(roster.store, roster.store_node, roster.master_port) for roster in bench.told(Roster, moved)} == {
+        (MOVED, "n1", 20400)
+    }
     assert [effect.record.store_node for effect in moved if isinstance(effect, Persist)] == ["n1"]
     bench.now += 5.0
     assert lost in [effect.message for effect in bench.core.tick(bench.now) if isinstance(effect, ToLighthouse)]
@@ -938,7 +940,7 @@ def test_a_node_that_can_not_have_the_store_is_asked_after_the_others() -> None:
     assert bench.told(PrepareJob, bench.core.tick(bench.now)) != [], "and again"
 
 
-def test_a_store_moves_although_nobody_of_its_node_was_a_member_any_more() -> None:
+def test_the_store_moves_from_a_silent_node_that_has_no_member() -> None:
     bench = spread()
     bench.now += 5.0
     bench.hello("n1")
@@ -947,19 +949,21 @@ def test_a_store_moves_although_nobody_of_its_node_was_a_member_any_more() -> No
     assert bench.job.next_store_node == "n1"
 
 
-def test_a_coordinator_started_anew_says_where_the_store_is_and_moves_it_for_no_silence_of_its_own() -> None:
+def test_a_restarted_coordinator_announces_the_store_and_does_not_move_it() -> None:
     bench = spread()
     again = Coordinator(2)
     again.restore(100.0, [(record(bench.job), [])])
     again.handle(100.1, b"node", NodeHello("n1", "i", "ipc:///a", 8))
-    assert [one for one in again.tick(100.2) if isinstance(one, Send) and isinstance(one.message, PrepareJob)] == []
+    assert [
+        effect for effect in again.tick(100.2) if isinstance(effect, Send) and isinstance(effect.message, PrepareJob)
+    ] == []
     again.handle(109.0, b"node", NodeHello("n0", "i", "ipc:///a", 8))
     again.handle(109.0, b"node", StoreReady(again.jobs["job"].request, "job", "127.0.0.1", 20000, STORE))
-    messages = [one.message for one in again.tick(111.0) if isinstance(one, ToLighthouse)]
+    messages = [effect.message for effect in again.tick(111.0) if isinstance(effect, ToLighthouse)]
     assert [message.store for message in messages if isinstance(message, StoreLost)] == [STORE]
 
 
-def test_the_places_of_a_lost_node_go_to_one_that_has_room() -> None:
+def test_the_slots_of_a_lost_node_move_to_a_node_with_room() -> None:
     bench = wide(2)
     bench.hello("n2")
     assert places(bench) == {0: "n0", 1: "n0", 2: "n1", 3: "n1"}, "it is not taken while nobody misses it"
@@ -983,7 +987,7 @@ def test_where_no_node_has_room_the_lighthouse_is_told_so_and_the_next_node_fill
     assert rosters(bench.said)[0].placement == 2
 
 
-def test_a_node_that_comes_back_gets_its_places_again() -> None:
+def test_a_node_that_comes_back_gets_its_slots_again() -> None:
     bench = wide(2)
     lose_node(bench, "n1")
     bench.hello("n1")
@@ -1034,7 +1038,7 @@ def test_below_the_minimum_a_job_waits_for_nodes_and_starts_when_they_come() -> 
     assert (bench.job.state, places(bench)) == ("STARTING", {0: "n0", 1: "n0", 2: "n5", 3: "n5"})
 
 
-def test_nobody_is_left_to_take_the_newcomers_in() -> None:
+def test_a_job_that_loses_all_its_ranks_starts_again_on_another_node() -> None:
     bench = wide(1)
     bench.hello("n1")
     lose_node(bench, "n0")
@@ -1103,7 +1107,7 @@ def test_a_node_that_has_nothing_left_of_an_ended_job_is_told_of_it_no_more() ->
     assert bench.told(StopWorkers) == []
 
 
-def test_the_exit_itself_says_that_its_node_drains() -> None:
+def test_an_exit_report_that_names_a_drain_is_not_charged() -> None:
     """It may be heard before the node introduces itself to a coordinator that was started anew."""
     bench = wide(2, wrapped=False)
     process = bench.job.processes["job/2"]
@@ -1125,7 +1129,7 @@ def test_an_order_to_drain_is_repeated_until_the_node_says_so() -> None:
 
 
 @pytest.mark.parametrize("policy", ["any-failed", "replace", "min-healthy"])
-def test_a_new_node_within_the_maximum(policy: str) -> None:
+def test_the_policy_decides_whether_a_job_grows_onto_a_new_node(policy: str) -> None:
     bench = wide(1, max_nodes=2, policy=policy, wrapped=policy == "replace")
     bench.hello("n1")
     if policy == "any-failed":
@@ -1136,7 +1140,7 @@ def test_a_new_node_within_the_maximum(policy: str) -> None:
     assert bench.job.generation == (1 if policy == "any-failed" else 0)
 
 
-def test_a_node_that_came_before_the_wrapper_was_reached_is_taken_then() -> None:
+def test_a_job_grows_onto_a_waiting_node_once_its_wrapper_registers() -> None:
     bench = wide(1, max_nodes=2, wrapped=False)
     bench.hello("n1")
     assert len(bench.job.slots) == 2
@@ -1186,7 +1190,7 @@ def test_min_healthy_ends_what_comes_back_with_a_lost_node_and_uses_it_when_all_
     assert (bench.job.generation, places(bench)[3]) == (1, "n1")
 
 
-def test_min_healthy_counts_who_had_finished_on_a_node_that_is_lost() -> None:
+def test_min_healthy_counts_finished_ranks_of_a_lost_node() -> None:
     """MIN is two ranks: one runs, and one has finished."""
     bench = wide(2, policy="min-healthy", worker_group="rank")
     bench.exit(0, 1)
@@ -1195,7 +1199,7 @@ def test_min_healthy_counts_who_had_finished_on_a_node_that_is_lost() -> None:
     assert (bench.job.state, places(bench)) == ("RUNNING", {0: "n0", 1: "n0"})
 
 
-def test_min_healthy_takes_a_node_that_came_back_for_well_again() -> None:
+def test_min_healthy_restores_a_lost_node_that_is_in_the_next_quorum() -> None:
     """It was back before the others had gone on without it."""
     bench = wide(2, policy="min-healthy")
     lose_node(bench, "n1")
@@ -1217,7 +1221,7 @@ def test_an_exit_that_a_node_reports_after_its_places_were_given_away_changes_no
     assert bench.job.processes["job/3"].alive
 
 
-def test_where_everybody_is_outlives_the_coordinator() -> None:
+def test_the_placement_of_a_job_survives_a_coordinator_restart() -> None:
     bench = wide(2)
     bench.hello("n2")
     lose_node(bench, "n1")
@@ -1270,7 +1274,7 @@ def test_no_job_is_placed_on_an_unhealthy_node_until_its_checks_pass() -> None:
     unhealthy(bench, "n0")
     assert bench.job.state == "PENDING"
     status = bench.core.status(0.0, 1)
-    assert [(one.node, one.unhealthy) for one in status.nodes] == [("n0", "disk: full")]
+    assert [(node.node, node.unhealthy) for node in status.nodes] == [("n0", "disk: full")]
     bench.core.tick(1.0)
     assert bench.job.state == "PENDING", "it is not refused either: the node has the places"
     bench.hello("n0")
@@ -1308,7 +1312,7 @@ def test_a_restart_for_a_node_that_drains_is_charged_to_nobody(first: str) -> No
 def test_an_order_to_drain_reaches_its_node_or_is_refused() -> None:
     bench = wide(2)
     bench.send(DrainNode(5, "n1", "why"), b"operator")
-    assert [type(one.message) for one in bench.said if isinstance(one, Send)] == [DrainNode, Acknowledged]
+    assert [type(effect.message) for effect in bench.said if isinstance(effect, Send)] == [DrainNode, Acknowledged]
     bench.send(DrainNode(6, "n7", "why"), b"operator")
     (refused,) = bench.told(Refused)
     assert refused.reason == "there is no node n7 here; there are: n0, n1"
@@ -1336,7 +1340,7 @@ def test_a_node_that_is_never_heard_again_is_forgotten_unless_a_job_is_on_it() -
     assert not answer.known, "it introduces itself, and is there again"
 
 
-def test_news_of_a_process_that_was_replaced_is_old_news() -> None:
+def test_a_late_start_report_of_a_replaced_process_is_ignored() -> None:
     bench = Bench()
     bench.run()
     for incarnation, forked_at in (("second", 5.0), ("first", 4.0), ("third", 6.0), ("second", 5.0)):
@@ -1359,7 +1363,7 @@ def test_an_agent_that_was_not_heard_for_a_moment_introduces_itself_and_is_told_
     assert known_after(0.5)
 
 
-def test_places_on_a_node_that_drains_and_starts_nobody_go_elsewhere() -> None:
+def test_empty_slots_of_a_draining_node_move_elsewhere() -> None:
     bench = wide(2)
     drains(bench, "n1")
     bench.hello("n2")
@@ -1376,7 +1380,7 @@ def test_a_node_that_was_prepared_in_vain_is_told_of_the_end_of_the_job() -> Non
     bench.send(NodeHello("n1", "i", "ipc:///a", 8), b"n1")
     assert places(bench)[3] == "n1", "it serves again before anybody had left"
     bench.send(StopJob(7, "job", "enough"), b"operator")
-    told = {one.to for one in bench.said if isinstance(one, Send) and isinstance(one.message, StopWorkers)}
+    told = {effect.to for effect in bench.said if isinstance(effect, Send) and isinstance(effect.message, StopWorkers)}
     assert told == {b"node", b"n1", b"n2"}
 
 
@@ -1406,7 +1410,7 @@ def test_a_coordinator_whose_host_goes_away_has_its_workers_save_and_the_next_on
     assert bench.job.iteration == max(iteration, 0)
 
 
-def test_one_that_is_killed_while_its_host_goes_away_goes_on_with_that() -> None:
+def test_a_coordinator_killed_during_a_suspend_continues_the_stop_after_its_restart() -> None:
     bench = Bench()
     bench.run()
     bench.core.suspend(bench.now)
@@ -1426,7 +1430,7 @@ def test_a_job_that_ends_while_its_host_goes_away_has_ended() -> None:
     assert bench.job.state == "CANCELLED"
 
 
-def test_a_node_without_a_place_in_a_job_speaks_for_none_of_it() -> None:
+def test_a_node_without_a_slot_in_a_job_cannot_speak_for_it() -> None:
     bench = Bench(nodes=2)
     for message in (
         AbortJob("job", "job/0", "i", "why"),
@@ -1478,7 +1482,7 @@ def test_what_agents_refused_is_in_the_status_until_they_come_back() -> None:
     assert [node.refused for node in bench.core.status(0.0, 1).nodes] == [{}], "it says so again"
 
 
-def test_a_node_that_drained_and_ended_without_a_word_is_not_waited_for_any_longer() -> None:
+def test_a_drained_node_that_ends_silently_is_no_longer_waited_for() -> None:
     bench = Bench()
     bench.run()
     bench.send(NodeHello("n0", "i", "ipc:///a", 8, draining="spot"))
@@ -1494,7 +1498,7 @@ def test_a_node_that_drained_and_ended_without_a_word_is_not_waited_for_any_long
 # --- at the seams ------------------------------------------------------------------------------------------
 
 
-def test_that_the_last_generation_had_completed_says_nothing_of_the_next() -> None:
+def test_a_new_generation_does_not_inherit_the_completed_flag() -> None:
     bench = Bench()
     bench.run()
     bench.job.completed = True
@@ -1504,7 +1508,7 @@ def test_that_the_last_generation_had_completed_says_nothing_of_the_next() -> No
     assert not bench.job.completed
 
 
-def test_what_ends_a_job_while_it_is_put_aside_has_ended_it() -> None:
+def test_an_abort_or_completion_during_a_suspend_ends_the_job_but_a_plain_exit_does_not() -> None:
     aborted = Bench()
     aborted.run()
     aborted.core.suspend(aborted.now)
@@ -1527,7 +1531,7 @@ def test_what_ends_a_job_while_it_is_put_aside_has_ended_it() -> None:
     assert saved.job.state == "PENDING", "who saved and ended with 0 has not come to the end"
 
 
-def test_of_a_node_that_drains_one_rank_ends_and_the_others_still_count() -> None:
+def test_the_exit_of_one_rank_on_a_draining_node_leaves_the_others_alive() -> None:
     bench = Bench(policy="replace", independent=True, min_nodes=1)
     bench.run(wrapped=False)
     bench.send(NodeHello("n0", "i", "ipc:///a", 8, draining="spot"))
@@ -1547,7 +1551,7 @@ def test_of_a_node_that_drains_one_rank_ends_and_the_others_still_count() -> Non
         ({"min_nodes": 1_000, "max_nodes": 1_000, "nproc_per_node": 100}, "100,000 ranks of this job are more than"),
     ],
 )
-def test_a_job_whose_roster_no_message_holds_is_refused(change: dict[str, Any], why: str) -> None:
+def test_a_job_whose_roster_does_not_fit_into_a_message_is_refused(change: dict[str, Any], why: str) -> None:
     assert refusal(job_spec()) is None
     assert why in str(refusal(job_spec(**change)))
 

@@ -1,4 +1,4 @@
-"""Questions about logs on their way from a user to the agents, and the answers on their way back."""
+"""Log requests on their way from a user to the agents, and the answers on their way back."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def coordinator(**software: str) -> Coordinator:
 
 
 def sent(effects: list[Effect]) -> dict[bytes, Any]:
-    return {one.to: one.message for one in effects if isinstance(one, Send)}
+    return {effect.to: effect.message for effect in effects if isinstance(effect, Send)}
 
 
 def file(rank: int, node: str, identity: str = "", generation: int = 0) -> RankLog:
@@ -85,7 +85,7 @@ def test_a_node_that_is_away_or_too_old_is_named_and_the_others_are_listed() -> 
     assert ended.missing == {"n0": "sends no heartbeat", "n1": FIRST_RELEASE}
 
 
-def test_an_agent_that_does_not_answer_keeps_nobody_waiting() -> None:
+def test_a_silent_agent_does_not_block_the_answer() -> None:
     there = coordinator()
     asked = sent(there.handle(1.0, b"person", LIST))
     answer(there, 1.0, asked[b"n0"], file(0, "n0"), node="n0")
@@ -95,7 +95,7 @@ def test_an_agent_that_does_not_answer_keeps_nobody_waiting() -> None:
     assert REPEAT_INTERVAL < remote_logs.FOLLOW_TIMEOUT, "who follows the logs hears it in time"
 
 
-def test_a_node_that_the_job_has_left_is_asked_too_but_not_for_what_is_new() -> None:
+def test_a_former_node_of_the_job_is_asked_too_except_for_the_newest_logs() -> None:
     there = coordinator()
     lost = Failure("lost", "job/2", "i", 2, "n2", 0, Cause("exit"), 0.0, 0.0, 0.0, "agent")
     there.jobs["job"].incidents.incidents.append(Incident(1, "ranks", 0, [lost], [], 1, 0.0, [], {}, {}, []))
@@ -113,7 +113,7 @@ def test_a_piece_comes_from_the_node_of_the_rank_and_only_from_there() -> None:
     assert sent(there.handle(1.0, b"n1", piece)) == {b"person": replace(piece, request=8)}
 
 
-def test_what_an_agent_can_not_read_is_refused_with_its_reason() -> None:
+def test_a_read_error_of_an_agent_is_returned_with_its_reason() -> None:
     there = coordinator()
     question = sent(there.handle(1.0, b"person", READ))[b"n1"]
     piece = LogPiece(question.request, "job", "n1", 2, 0, 0, 0, "", problem="node n1 has no log of rank 2")
@@ -139,10 +139,10 @@ def test_no_agent_of_another_user_is_asked() -> None:
     assert there.foreign("user-1", READ), "and a guest sees no logs of the suite's jobs"
 
 
-def test_so_much_is_read_in_a_second_and_who_wants_more_is_told_when() -> None:
+def test_log_reads_are_rate_limited_and_the_answer_says_how_long_to_wait() -> None:
     there = coordinator()
     answers = [sent(there.handle(5.0, b"person", replace(READ, request=number))) for number in range(100)]
-    read = [one for one in answers if b"n1" in one]
+    read = [messages for messages in answers if b"n1" in messages]
     assert len(read) == BURST // LOG_PIECE
     pause = answers[-1][b"person"].pause
     assert 0 < pause <= LOG_PIECE / BYTES_PER_SECOND

@@ -126,16 +126,16 @@ def test_a_fault_counts_once_and_its_consequences_do_not() -> None:
         failure("node", rank=5, node="n1", detector="drain"),
         failure("joined", rank=4),
     ]
-    for sequence, one in enumerate(failures, 1):
-        bench.core.cluster.counts.failed(_incident(bench, one, sequence), one)
+    for sequence, reported in enumerate(failures, 1):
+        bench.core.cluster.counts.failed(_incident(bench, reported, sequence), reported)
     faults = read(bench)["seamark_faults_total"]
     assert isinstance(faults, dict)
     assert {cause: number for cause, number in faults.items() if number} == {"signal": 1, "node": 1}
     assert "exception" in faults, "a counter begins with 0, so that Prometheus sees its first rise"
 
 
-def _incident(bench: Bench, one: Failure, sequence: int):  # type: ignore[no-untyped-def]
-    bench.job.incidents.failed(FailureEvent("job", "ranks", 1, sequence, one))
+def _incident(bench: Bench, reported: Failure, sequence: int):  # type: ignore[no-untyped-def]
+    bench.job.incidents.failed(FailureEvent("job", "ranks", 1, sequence, reported))
     return bench.job.incidents.incidents[-1]
 
 
@@ -201,7 +201,7 @@ def test_the_number_of_series_is_limited() -> None:
     assert series < 4 * JOBS_SHOWN + NODES_SHOWN + 70
 
 
-def test_the_lighthouse_tells_late_heartbeats() -> None:
+def test_the_lighthouse_metrics_report_late_heartbeats() -> None:
     core = Lighthouse(1)
     for node in "ab":
         core.handle(0.0, node.encode(), NodeHello(node, "i", f"tcp://{node}:1", 8))
@@ -211,7 +211,7 @@ def test_the_lighthouse_tells_late_heartbeats() -> None:
     assert reading["seamark_heartbeat_age_seconds"] == pytest.approx(5.05)
 
 
-def test_an_agent_tells_the_memory_of_living_workers_and_the_room_on_its_disks(tmp_path: Path) -> None:
+def test_the_agent_metrics_report_worker_memory_and_free_disk_space(tmp_path: Path) -> None:
     node = Node("n", str)
     node.jobs["job"] = job = Job("job", job_spec())
     job.workers["i0"] = Worker("job/0", "i0", 0, ProcessId(os.getpid(), 1))

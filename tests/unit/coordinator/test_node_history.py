@@ -41,7 +41,9 @@ def test_a_node_that_can_not_reach_another_one_stays_up() -> None:
         ("new driver", "disk: full", 0, ("drained", "new driver")),
     ],
 )
-def test_the_state_of_a_node_that_beats(draining: str, unhealthy: str, used: int, expected: tuple[str, str]) -> None:
+def test_the_state_of_a_live_node_follows_from_its_drain_and_health(
+    draining: str, unhealthy: str, used: int, expected: tuple[str, str]
+) -> None:
     assert present_state(draining, unhealthy, used) == expected
 
 
@@ -54,7 +56,7 @@ def test_the_state_of_a_node_that_beats(draining: str, unhealthy: str, used: int
         ("drained", "new driver", ("left", "new driver")),
     ],
 )
-def test_the_state_of_a_node_that_is_silent(before: str, reason: str, expected: tuple[str, str]) -> None:
+def test_a_silent_node_is_lost_unless_it_was_draining(before: str, reason: str, expected: tuple[str, str]) -> None:
     assert absent_state(NodeRecord(before, reason, 0.0), "silent") == expected
 
 
@@ -78,7 +80,9 @@ def failure(member: int, node: str = "a", kind: Any = "signal", *, communication
         ([], failure(-1, "", "store"), False),
     ],
 )
-def test_which_failure_is_a_fault_of_its_node(earlier: list[Failure], new: Failure, expected: bool) -> None:
+def test_a_failure_counts_as_a_node_fault_only_if_it_is_no_consequence(
+    earlier: list[Failure], new: Failure, expected: bool
+) -> None:
     incident = Incident(1, "ranks", 0, [*earlier, new], [], -1, -1.0, [], {}, {}, [])
     assert begins_fault(incident, new) is expected
 
@@ -129,7 +133,7 @@ class Suite:
 
     def states(self) -> dict[str, tuple[str, str, float]]:
         status = self.core.status(self.now, 1)
-        return {one.node: (one.state, one.reason, one.since) for one in (*status.nodes, *status.absent_nodes)}
+        return {node.node: (node.state, node.reason, node.since) for node in (*status.nodes, *status.absent_nodes)}
 
 
 def test_a_silent_node_is_lost_since_its_last_heartbeat_until_it_is_back() -> None:
@@ -141,7 +145,7 @@ def test_a_silent_node_is_lost_since_its_last_heartbeat_until_it_is_back() -> No
     suite.wait(3 * DAY / 3_600)
     assert suite.states() == {"a": ("up", "", 0.0), "b": ("lost", SILENT, 5.0)}
     status = suite.core.status(suite.now, 1)
-    assert ([one.node for one in status.nodes], status.absent_nodes[0].faults) == (["a"], 1)
+    assert ([node.node for node in status.nodes], status.absent_nodes[0].faults) == (["a"], 1)
     suite.hello("b")
     assert suite.states()["b"] == ("up", "", suite.now)
 
@@ -201,7 +205,7 @@ def test_after_a_restart_lost_nodes_stay_lost_and_others_are_missed() -> None:
     assert again.states()["c"][:2] == ("lost", SILENT)
 
 
-def test_after_a_shutdown_in_order_nobody_is_missed_but_who_was_lost_before() -> None:
+def test_after_an_orderly_shutdown_absent_nodes_have_left_and_lost_ones_stay_lost() -> None:
     first = Suite("a", "b", "c")
     first.beating.discard("b")
     first.wait(NODE_SILENT + 1.0)
@@ -229,7 +233,7 @@ def test_a_lost_node_is_removed_by_name_and_a_living_one_is_not() -> None:
     assert suite.states()["b"][0] == "up"
 
 
-def test_a_node_of_a_guest_is_not_missed() -> None:
+def test_a_silent_node_of_a_guest_is_not_recorded_as_lost() -> None:
     suite = Suite("a")
     suite.core.handle(0.0, b"g", NodeHello("user-1", "i", "ipc:///g", 8), "user-1")
     suite.wait(NODE_SILENT + 1.0)
@@ -262,7 +266,7 @@ def test_a_node_that_is_lost_with_ranks_is_named_at_once_with_their_job() -> Non
     bench = wide(2)
     lose_node(bench, "n1")
     status = bench.core.status(bench.now, 1)
-    assert [one.node for one in status.nodes] == ["n0"]
+    assert [node.node for node in status.nodes] == ["n0"]
     (lost,) = status.absent_nodes
     assert (lost.node, lost.state, lost.faults) == ("n1", "lost", 1)
     assert lost.reason == "sends no heartbeat; it ran ranks of job"
@@ -274,7 +278,7 @@ def test_ranks_that_leave_a_draining_node_are_no_loss_of_it() -> None:
     event = lost_node("n1", 2, 1)
     bench.core.from_lighthouse(bench.now, replace(event, failure=replace(event.failure, detector="canary")))
     status = bench.core.status(bench.now, 1)
-    assert [(one.node, one.state, one.faults) for one in status.nodes] == [("n0", "up", 0), ("n1", "drained", 0)]
+    assert [(node.node, node.state, node.faults) for node in status.nodes] == [("n0", "up", 0), ("n1", "drained", 0)]
 
 
 def test_a_killed_rank_is_one_fault_of_its_node_however_often_it_is_reported() -> None:
@@ -284,4 +288,4 @@ def test_a_killed_rank_is_one_fault_of_its_node_however_often_it_is_reported() -
     for sequence in (1, 2):
         killed = replace(event.failure, cause=Cause(kind="signal", status=9), detector="canary")
         bench.core.from_lighthouse(bench.now, replace(event, sequence=sequence, failure=killed))
-    assert [one.faults for one in bench.core.status(bench.now, 1).nodes] == [0, 1]
+    assert [node.faults for node in bench.core.status(bench.now, 1).nodes] == [0, 1]

@@ -84,14 +84,16 @@ class Hosts(Bench):
 
 def asked(effects: list[Effect]) -> dict[str, dict[str, str]]:
     return {
-        one.to.decode(): one.message.addresses
-        for one in effects
-        if isinstance(one, Send) and isinstance(one.message, ProbeNodes)
+        effect.to.decode(): effect.message.addresses
+        for effect in effects
+        if isinstance(effect, Send) and isinstance(effect.message, ProbeNodes)
     }
 
 
 def stopped(effects: list[Effect]) -> list[str]:
-    return [one.to.decode() for one in effects if isinstance(one, Send) and isinstance(one.message, StopWorkers)]
+    return [
+        effect.to.decode() for effect in effects if isinstance(effect, Send) and isinstance(effect.message, StopWorkers)
+    ]
 
 
 def test_after_a_fault_the_nodes_of_the_job_and_free_ones_probe_each_other() -> None:
@@ -106,7 +108,7 @@ def test_after_a_fault_the_nodes_of_the_job_and_free_ones_probe_each_other() -> 
     assert hosts.fail(Cause("hang")) == everyone
 
 
-def test_nobody_is_asked_who_does_not_know_the_question_or_works_alone() -> None:
+def test_old_agents_and_independent_jobs_are_not_asked_to_probe() -> None:
     assert Hosts(old="b").fail().keys() == {"a", "c"}
     assert Hosts(old="abc").fail() == {}
     assert Hosts(independent=True).fail() == {}
@@ -123,7 +125,7 @@ def test_ranks_move_to_a_free_node_that_is_reached(told: dict[str, str]) -> None
     assert (loss.member, loss.node, loss.cause, loss.detector) == ("job/1", "b", Cause("node", text=why), CUT_OFF)
     (roster,) = rosters(effects)
     assert {slot.rank: slot.node for slot in roster.slots} == places(hosts) == {0: "a", 1: "c"}
-    kinds = [type(one.message) for one in effects if hasattr(one, "message")]
+    kinds = [type(effect.message) for effect in effects if hasattr(effect, "message")]
     assert kinds.index(MemberLost) < kinds.index(Roster), "the loss is of the earlier place"
     assert stopped(effects) == ["b"]
     assert hosts.job.sentence == f"{why}; ranks 1 start on c"
@@ -147,7 +149,7 @@ def test_nothing_moves_if_all_reach_each_other_or_a_free_node_is_cut_off() -> No
     assert places(hosts) == {0: "a", 1: "b"}
 
 
-def test_a_dead_node_is_the_business_of_the_lighthouse() -> None:
+def test_a_dead_node_is_left_to_the_lighthouse() -> None:
     hosts = Hosts()
     hosts.fail()
     hosts.now += PATIENCE
@@ -170,8 +172,8 @@ def test_the_node_with_the_fault_leaves_and_the_store_with_it() -> None:
     hosts.fail()
     effects = hosts.answer(a="bc", b="a", c="a")
     assert places(hosts) == {0: "c", 1: "b"}
-    orders = [one for one in effects if isinstance(one, Send) and isinstance(one.message, PrepareJob)]
-    assert [(one.to, one.message.store) for one in orders] == [(b"c", True)]
+    orders = [effect for effect in effects if isinstance(effect, Send) and isinstance(effect.message, PrepareJob)]
+    assert [(order.to, order.message.store) for order in orders] == [(b"c", True)]
     assert stopped(effects) == [], "its store is needed until there is another one"
     moved = StoreReady(hosts.job.request, "job", "127.0.0.3", 20000, StoreAddress("127.0.0.3", 20002, "s1"))
     assert stopped(hosts.send(moved, b"c")) == ["a"]

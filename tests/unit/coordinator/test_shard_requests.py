@@ -1,4 +1,4 @@
-"""Which job's shards a message or an event is about, and who is told."""
+"""How shard requests and worker events reach the shards of their job, and who gets the answers."""
 
 from __future__ import annotations
 
@@ -77,14 +77,16 @@ class Bench:
 
     def decided(self) -> list[tuple[str, str]]:
         shards = self.job.shards
-        return [(one.kind, one.action) for one in shards.decisions] if shards else []
+        return [(decision.kind, decision.action) for decision in shards.decisions] if shards else []
 
 
 def told(effects: list[Effect]) -> list[ShardAnswer]:
-    return [one.message for one in effects if isinstance(one, Send) and isinstance(one.message, ShardAnswer)]
+    return [
+        effect.message for effect in effects if isinstance(effect, Send) and isinstance(effect.message, ShardAnswer)
+    ]
 
 
-def test_what_is_taken_is_to_be_durable_before_it_is_told() -> None:
+def test_a_completion_is_persisted_before_it_is_answered() -> None:
     made = Bench()
     lease = made.lease()
     effects = made.ask(CompleteShard, shard=lease.shard, lease_id=lease.lease_id)
@@ -101,29 +103,29 @@ def test_what_is_taken_is_to_be_durable_before_it_is_told() -> None:
         ({"incarnation": "zombie"}, "RUNNING", "this process has been replaced: its requests don't count any more"),
     ],
 )
-def test_who_may_not_ask_is_told_why(fields: dict[str, object], state: str, why: str) -> None:
+def test_a_refused_request_gets_the_reason(fields: dict[str, object], state: str, why: str) -> None:
     made = Bench()
     made.job.state = state  # type: ignore[assignment]
     (answer,) = told(made.ask(LeaseShard, **fields))
     assert (answer.kind, answer.reason) == ("refused", why)
 
 
-def test_of_a_job_that_ends_what_is_done_is_taken_and_nothing_is_given() -> None:
+def test_a_stopping_job_records_completions_and_grants_no_leases() -> None:
     made = Bench()
     lease = made.lease()
     made.job.state = "STOPPING"
     (answer,) = told(made.ask(CompleteShard, shard=lease.shard, lease_id=lease.lease_id, more=True))
     assert (answer.kind, answer.lease) == ("recorded", None)
-    assert [(one.kind, one.reason) for one in told(made.ask(LeaseShard))] == [("wait", "the job ends")]
+    assert [(reply.kind, reply.reason) for reply in told(made.ask(LeaseShard))] == [("wait", "the job ends")]
 
 
-def test_who_has_ended_may_not_ask() -> None:
+def test_a_request_of_a_dead_process_is_refused() -> None:
     made = Bench()
     made.job.processes["job/0"].alive = False
     assert [answer.kind for answer in told(made.ask(LeaseShard))] == ["refused"]
 
 
-def test_what_comes_before_its_agent_has_introduced_it_is_not_answered() -> None:
+def test_a_request_from_an_unknown_agent_or_process_is_not_answered() -> None:
     made = Bench()
     assert made.ask(LeaseShard, route=b"another agent") == []
     del made.job.processes["job/0"]
@@ -135,23 +137,23 @@ def test_a_node_that_drains_gets_nothing_more_and_its_waiters_are_told() -> None
     made.lease(0), made.lease(1), made.lease(0)
     made.job.processes["job/2"] = Process("i2", 1, True, "n1")
     made.ask(OpenShards, 2, route=b"r1", spec=SET)
-    assert [one.lease.shard for one in told(made.ask(LeaseShard, 2, route=b"r1")) if one.lease] == [2]
+    assert [reply.lease.shard for reply in told(made.ask(LeaseShard, 2, route=b"r1")) if reply.lease] == [2]
     made.job.processes["job/3"] = Process("i3", 1, True, "n1")
-    assert [one.kind for one in told(made.ask(LeaseShard, 3, route=b"r1"))] == ["wait"]
+    assert [reply.kind for reply in told(made.ask(LeaseShard, 3, route=b"r1"))] == ["wait"]
     (answer,) = told(made.dispatch.drain("n1"))
     assert (answer.consumer, answer.kind) == ("i3#set/0", "drain")
     made.nodes["n1"].draining = "spot"
-    assert [one.kind for one in told(made.ask(LeaseShard, 3, route=b"r1"))] == ["drain"]
+    assert [reply.kind for reply in told(made.ask(LeaseShard, 3, route=b"r1"))] == ["drain"]
 
 
-def test_nothing_is_given_while_there_is_a_reason_not_to() -> None:
+def test_no_lease_is_granted_during_a_hold() -> None:
     made = Bench()
     made.ask(OpenShards, spec=SET)
     made.dispatch.hold = "the disk is full"
-    assert [(one.kind, one.reason) for one in told(made.ask(LeaseShard))] == [("wait", "the disk is full")]
+    assert [(reply.kind, reply.reason) for reply in told(made.ask(LeaseShard))] == [("wait", "the disk is full")]
     assert made.dispatch.tick(1.0, settled=True) == []
     made.dispatch.hold = ""
-    assert [one.kind for one in told(made.dispatch.tick(2.0, settled=True))] == ["leased"]
+    assert [reply.kind for reply in told(made.dispatch.tick(2.0, settled=True))] == ["leased"]
 
 
 @pytest.mark.parametrize(
@@ -167,7 +169,7 @@ def test_nothing_is_given_while_there_is_a_reason_not_to() -> None:
         ({"status": 0, "completed": True}, [("unknown", "Retry")]),
     ],
 )
-def test_how_a_worker_ended_decides_about_what_it_had(
+def test_the_exit_of_a_worker_decides_the_failure_kind_of_its_shards(
     changes: dict[str, object], decided: list[tuple[str, str]]
 ) -> None:
     made = Bench(failure_patterns=[FailurePattern("^my: disk", "hardware")])
@@ -191,14 +193,14 @@ def test_how_a_worker_ended_decides_about_what_it_had(
         (Cause(kind="joined", text="a rank has come"), []),
     ],
 )
-def test_a_fault_of_a_worker_that_goes_on_is_its_shard_s(cause: Cause, decided: list[tuple[str, str]]) -> None:
+def test_a_fault_of_a_surviving_worker_is_charged_to_its_shard(cause: Cause, decided: list[tuple[str, str]]) -> None:
     made = Bench()
     made.lease()
     made.dispatch.faulted(0.0, made.job, "i0", cause)
     assert made.decided() == decided
 
 
-def test_what_a_worker_reported_of_its_fault_is_believed_first() -> None:
+def test_the_failure_kind_that_a_worker_reports_takes_precedence() -> None:
     made = Bench()
     lease = made.lease()
     report = ReportFailure("job", "job/0", "i0", "poison_input", 1, "bad", lease.lease_id)
@@ -206,11 +208,11 @@ def test_what_a_worker_reported_of_its_fault_is_believed_first() -> None:
     made.dispatch.faulted(0.0, made.job, "i0", Cause(kind="exception", text="CUDA out of memory"))
     answer = made.decisions()
     assert isinstance(answer, Decisions)
-    assert [(one.kind, one.batch) for one in answer.decisions] == [("poison_input", 1)]
+    assert [(decision.kind, decision.batch) for decision in answer.decisions] == [("poison_input", 1)]
 
 
 @pytest.mark.parametrize(("draining", "kind"), [("", "hardware"), ("spot", "spot_preemption")])
-def test_with_a_node_all_is_lost_that_its_workers_had(draining: str, kind: str) -> None:
+def test_the_loss_of_a_node_ends_all_leases_of_its_workers(draining: str, kind: str) -> None:
     made = Bench()
     made.lease(0), made.lease(1)
     made.dispatch.node_lost(0.0, made.job, "n1", draining)
@@ -219,7 +221,7 @@ def test_with_a_node_all_is_lost_that_its_workers_had(draining: str, kind: str) 
     assert made.job.shards.holders() == {"i0"}
 
 
-def test_a_restart_of_all_gives_everything_back_and_charges_nobody() -> None:
+def test_a_restart_of_all_ranks_releases_all_leases_without_charge() -> None:
     made = Bench()
     made.lease(0), made.lease(1)
     made.dispatch.release_all(0.0, made.job)
@@ -227,7 +229,7 @@ def test_a_restart_of_all_gives_everything_back_and_charges_nobody() -> None:
     assert (made.job.shards.holders(), made.decided()) == (set(), [])
 
 
-def test_events_of_a_job_without_shards_are_nothing() -> None:
+def test_events_of_a_job_without_shards_have_no_effect() -> None:
     made = Bench()
     started = WorkerStarted(1, "job", 1, "job/0", "i0", 1, 0.0, "")
     effects = [
@@ -253,14 +255,14 @@ def test_decisions_are_found_by_data_set_and_shard() -> None:
     def found(**about: object) -> list[int]:
         answer = made.decisions(**about)
         assert isinstance(answer, Decisions)
-        return [one.shard for one in answer.decisions]
+        return [decision.shard for decision in answer.decisions]
 
     assert found() == [0, 1]
     assert found(dataset="set", shard=1) == [1]
     assert found(dataset="other") == []
 
 
-def test_a_back_off_that_somebody_waits_for_is_due_until_the_job_ends() -> None:
+def test_a_back_off_sets_a_timer_only_while_a_rank_waits_and_the_job_runs() -> None:
     made = Bench()
     lease = made.lease(0)
     made.lease(1), made.lease(1)
@@ -288,14 +290,14 @@ def test_a_failure_is_dealt_with_at_once_while_another_job_s_shard_waits_out_its
             made.ask(LeaseShard, rank, job=name, route=route)
     held = waiting.job.shards
     assert held is not None
-    (lease,) = [one for one in held._ledgers["set"].leases() if one.holder.member == "job/0"]
+    (lease,) = [granted for granted in held._ledgers["set"].leases() if granted.holder.member == "job/0"]
     told_so = FailShard(9, "waiting", "job/0", "i0#set/0", "set", lease.shard, lease.lease_id, "oom")
     waiting.dispatch.handle(0.0, b"r0", told_so)
     waiting.ask(LeaseShard, 3, job="waiting", route=b"r1")
     assert (waiting.dispatch.due() or 0.0) > 0.0, "nothing of it is to be done before"
     failing.ask(LeaseShard, 3, job="failing", route=b"r1")
     # No tick, and no time, between the failure and the lease of who waits.
-    (given,) = [one for one in told(failing.exit(0, drains="spot")) if one.kind == "leased"]
+    (given,) = [reply for reply in told(failing.exit(0, drains="spot")) if reply.kind == "leased"]
     assert given.consumer == "i3#set/0"
 
 

@@ -38,8 +38,8 @@ def submit(core: Coordinator, name: str, user: str, **changes: object) -> tuple[
     wanted = replace(spec(**changes), name=name)
     effects = core.handle(0.0, b"person", SubmitJob(1, wanted, name + user), user)
     sent = [effect for effect in effects if isinstance(effect, Send)]
-    (answer,) = (one.message for one in sent if isinstance(one.message, JobStatus | Refused))
-    return answer, [one.to for one in sent if isinstance(one.message, PrepareJob)]
+    (answer,) = (effect.message for effect in sent if isinstance(effect.message, JobStatus | Refused))
+    return answer, [effect.to for effect in sent if isinstance(effect.message, PrepareJob)]
 
 
 def test_a_job_runs_on_its_users_node() -> None:
@@ -73,7 +73,7 @@ def test_a_job_whose_users_agent_is_away_says_who_starts_it() -> None:
     assert core.jobs["a"].sentence == "waits for its user's agent: seamark up starts it"
 
 
-def test_a_name_belongs_to_who_used_it_first_also_after_a_new_start() -> None:
+def test_a_job_name_stays_with_its_first_user_after_a_restart() -> None:
     core = suite("", ALICE, BOB)
     submit(core, "a", ALICE)
     core.jobs["a"] = restored(0.0, record(core.jobs["a"]), [])
@@ -84,7 +84,7 @@ def test_a_name_belongs_to_who_used_it_first_also_after_a_new_start() -> None:
         assert "another user has a job named a" in answer.reason
 
 
-def test_a_guest_commands_own_jobs_alone() -> None:
+def test_a_guest_can_command_only_their_own_jobs() -> None:
     core, guests = suite("", ALICE, BOB), Guests(100)
     submit(core, "a", ALICE)
     submit(core, "own", "")

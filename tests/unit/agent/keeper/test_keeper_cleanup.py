@@ -27,7 +27,7 @@ from seamarkd.agent.keeper.processes import Signal, kill_group, send_signals
 from seamarkd.agent.keeper.records import Record
 
 TERM, KILL, CONT = signal.SIGTERM, signal.SIGKILL, signal.SIGCONT
-DOOR = "ipc:///run/user/1/seamark/agent"
+AGENT_ADDRESS = "ipc:///run/user/1/seamark/agent"
 
 
 def record(slot: str, incarnation: str) -> Record:
@@ -44,7 +44,7 @@ def record(slot: str, incarnation: str) -> Record:
         port=None,
         pidfd=-1,
         page=-1,
-        mark=mark_of(DOOR, slot, incarnation),
+        mark=mark_of(AGENT_ADDRESS, slot, incarnation),
     )
 
 
@@ -52,11 +52,11 @@ OLD, NEW, OTHER = record("job/0", "old"), record("job/0", "new"), record("job/1"
 
 
 def test_a_mark_identifies_one_start_of_a_worker_and_its_slot() -> None:
-    again = mark_of(DOOR, "job/0", "old")
+    again = mark_of(AGENT_ADDRESS, "job/0", "old")
     others = [
-        mark_of(DOOR, "job/0", "new"),
-        mark_of(DOOR, "job/1", "old"),
-        mark_of(DOOR + "2", "job/0", "old"),
+        mark_of(AGENT_ADDRESS, "job/0", "new"),
+        mark_of(AGENT_ADDRESS, "job/1", "old"),
+        mark_of(AGENT_ADDRESS + "2", "job/0", "old"),
         mark_of("", "\udcff", ""),
     ]
     assert again == OLD.mark
@@ -148,7 +148,7 @@ def alive(
     return Alive(workers, stores, processes)
 
 
-def test_workers_get_one_sigterm_and_their_processes_later() -> None:
+def test_a_stop_sends_one_sigterm_to_each_worker_and_later_to_its_children() -> None:
     stop = Stop(10.0, True)
     assert stop.first_signals([7]) == [Signal(7, TERM), Signal(7, CONT, True)]
     family = {7: 7, 8: 7, 20: 20, 21: 20}
@@ -176,7 +176,7 @@ def test_a_store_ends_last_and_only_at_a_final_stop() -> None:
 
 
 @pytest.mark.parametrize(("final", "killed"), [(True, [5, 7, 8]), (False, [7, 8])])
-def test_after_the_grace_period_all_are_killed_until_they_are_given_up(final: bool, killed: list[int]) -> None:
+def test_after_the_grace_period_all_get_sigkill_until_the_stop_gives_up(final: bool, killed: list[int]) -> None:
     stop = Stop(10.0, final)
     there = alive({8: 7, 7: 7, 5: 5}, workers={7}, stores={5})
     assert stop.signals(10.0, there) == [Signal(pid, KILL) for pid in killed]

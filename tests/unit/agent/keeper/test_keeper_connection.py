@@ -89,7 +89,7 @@ def directory() -> Iterator[Path]:
         yield Path(path)
 
 
-def test_a_path_leads_to_the_socket_that_listens_there(directory: Path) -> None:
+def test_a_socket_path_is_in_use_only_while_its_keeper_listens(directory: Path) -> None:
     path = str(directory / "keeper")
     assert not leads_here(path)
     with listen(path):

@@ -50,7 +50,7 @@ READERS = {
         ("EXPERIMENT", "7", set(), set(), False),
     ],
 )
-def test_what_is_done_about_each_variable(
+def test_each_changed_variable_is_either_applied_or_reported_as_without_effect(
     name: str, value: str, parts: set[str], settings: set[str], *, no_effect: bool
 ) -> None:
     found = sort_changes({name: value}, READERS, SETTINGS)
@@ -83,5 +83,5 @@ def test_readers_of_a_variable_are_recorded_but_not_copies_of_the_environment(mo
         ({"OMP_NUM_THREADS": "many"}, 0),
     ],
 )
-def test_the_number_of_threads_that_the_environment_asks_for(environ: dict[str, str], count: int) -> None:
+def test_the_thread_count_is_read_from_omp_and_mkl_variables(environ: dict[str, str], count: int) -> None:
     assert threads_asked_for(environ) == count

@@ -81,7 +81,7 @@ def test_the_keeper_and_the_client_use_the_same_names_and_layout() -> None:
 
 
 def test_the_agent_reads_all_fields_that_the_keeper_sends_of_a_process() -> None:
-    sent = {one.name for one in dataclasses.fields(Record)} - {"pidfd", "page", "gate"}
+    sent = {field.name for field in dataclasses.fields(Record)} - {"pidfd", "page", "gate"}
     assert sent == set(ProcessInfo.__struct_fields__)
 
 
@@ -125,11 +125,11 @@ def test_seconds_must_be_a_finite_number(value: object) -> None:
     assert seconds({}, "grace") == 0
 
 
-def test_flags_and_ids() -> None:
+def test_a_flag_must_be_a_bool_and_a_request_id_an_int() -> None:
     assert flag({}, "final", True)
     with pytest.raises(Refused, match="true or false"):
         flag({"final": 1}, "final")
-    assert [request_id(one) for one in ({}, {"id": 3}, {"id": "3"})] == [None, 3, None]
+    assert [request_id(packet) for packet in ({}, {"id": 3}, {"id": "3"})] == [None, 3, None]
 
 
 @pytest.mark.parametrize("env", [None, [], {"A": 1}, {"": "x"}, {"A=B": "x"}, {"A": "a\0"}, {"A\0": ""}])

@@ -26,6 +26,6 @@ os._exit(0)
 
 
 @pytest.mark.parametrize(("libraries", "imports_all"), [("usual", False), ("refused", True)])
-def test_it_loads_only_what_the_store_needs_if_pytorch_allows_it(libraries: str, imports_all: bool) -> None:
+def test_the_store_process_loads_only_part_of_torch_if_that_is_possible(libraries: str, imports_all: bool) -> None:
     done = subprocess.run([sys.executable, "-c", SERVE, libraries], capture_output=True, text=True, timeout=60)
     assert done.stdout == f"value {imports_all}\n", done.stderr

@@ -69,7 +69,7 @@ def test_a_clock_that_is_set_changes_the_day_and_not_the_time() -> None:
     assert len({day.number for day in sheet.days}) == 3
 
 
-def test_unclear_time_is_decided_later_and_is_a_cost_only_then() -> None:
+def test_unclear_time_becomes_a_cost_only_once_it_is_classified() -> None:
     sheet = TimeSheet(0.0, NOON, {"unclear": 2, "waiting": 1})
     sheet.advance(5.0, NOON + 5)
     assert sheet.take_cost() == 0.0
@@ -78,7 +78,7 @@ def test_unclear_time_is_decided_later_and_is_a_cost_only_then() -> None:
     assert (sheet.take_cost(), sheet.take_cost()) == (10.0, 0.0)
 
 
-def test_steps_are_repeated_before_anything_new_is_computed() -> None:
+def test_time_counts_as_repeating_until_the_lost_work_is_made_up() -> None:
     sheet = TimeSheet(0.0, NOON, {"productive": 2}, to_repeat=6.0)
     sheet.advance(10.0, NOON + 10)
     assert (sheet.days[0].seconds, sheet.take_cost()) == ({"repeating": 6.0, "productive": 14.0}, 6.0)

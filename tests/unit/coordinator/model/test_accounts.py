@@ -93,7 +93,7 @@ class Ledger(Bench):
     def times(self) -> dict[str, float]:
         self.store()
         found = [from_json(value, JobTime) for key, value in self.stored.items() if "/t/" in key]
-        return {name: sum(getattr(one, name) for one in found) for name in ("queued", *CLASSES)}
+        return {name: sum(getattr(entry, name) for entry in found) for name in ("queued", *CLASSES)}
 
     def spent(self) -> dict[str, float]:
         """The classes with any time."""
@@ -111,15 +111,17 @@ class Ledger(Bench):
         self.core.accounts.boot = boot
         self.core.accounts.unix_offset = offset
         self.core.restore(self.now, [(kept, incidents)])
-        self.core.accounts.restore({key: one for key, one in self.stored.items() if key.startswith(OPEN)}, {"job"})
+        self.core.accounts.restore({key: text for key, text in self.stored.items() if key.startswith(OPEN)}, {"job"})
 
 
 @pytest.fixture(autouse=True)
 def no_error(request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture) -> Iterator[None]:
-    """The book logs its errors instead of raising them."""
+    """The accounting logs its errors instead of raising them."""
     yield
     if "wrong_account" not in request.fixturenames:
-        assert "seamark report may show wrong" not in "".join(one.getMessage() for one in caplog.get_records("call"))
+        assert "seamark report may show wrong" not in "".join(
+            logged.getMessage() for logged in caplog.get_records("call")
+        )
 
 
 @pytest.fixture
@@ -131,7 +133,9 @@ def wrong_account() -> Ledger:
     return bench
 
 
-def test_an_error_in_an_account_costs_no_effect(wrong_account: Ledger, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_accounting_error_is_logged_once_and_does_not_affect_the_job(
+    wrong_account: Ledger, caplog: pytest.LogCaptureFixture
+) -> None:
     bench = wrong_account
     assert bench.send(StopJob(1, "job", "enough")), "the job is stopped"
     bench.fail()
@@ -174,7 +178,7 @@ def test_a_plain_script_restarts_as_a_whole() -> None:
     spent = bench.spent()
     assert sum(spent.values()) == 24 * WORLD
     assert spent["recovering"] == 6 * WORLD, "until the first step is reported, a second later"
-    assert [(one.cause, one.rank_seconds) for one in bench.faults()] == [("exit code 3", 12.0)]
+    assert [(fault.cause, fault.rank_seconds) for fault in bench.faults()] == [("exit code 3", 12.0)]
 
 
 def test_a_script_without_steps_works_from_its_start() -> None:
@@ -195,7 +199,7 @@ def test_a_script_without_steps_works_from_its_start() -> None:
     assert not any(key.startswith(OPEN) for key in bench.stored), "the account of the job is closed"
 
 
-def test_before_a_hang_was_found_out_no_rank_computed() -> None:
+def test_the_time_before_a_hang_is_detected_counts_as_lost() -> None:
     bench = Ledger()
     bench.begin()
     bench.wait(10, steps=5)
@@ -204,7 +208,7 @@ def test_before_a_hang_was_found_out_no_rank_computed() -> None:
     bench.quorum()
     bench.first_step()
     assert bench.spent() == {"starting": 8.0, "productive": 20.0, "recovering": 120.0}
-    assert [(one.cause, one.rank_seconds) for one in bench.faults()] == [("hang", 120.0)]
+    assert [(fault.cause, fault.rank_seconds) for fault in bench.faults()] == [("hang", 120.0)]
 
 
 def test_a_job_in_the_queue_has_no_ranks() -> None:
@@ -241,10 +245,10 @@ def test_steps_since_the_latest_checkpoint_are_repeated() -> None:
     bench.quorum()
     bench.first_step()
     bench.wait(10, steps=5)
-    assert [(one.steps, round(one.rank_seconds, 6)) for one in bench.faults()] == [(20, 8.0)]
+    assert [(fault.steps, round(fault.rank_seconds, 6)) for fault in bench.faults()] == [(20, 8.0)]
 
 
-def test_a_cause_of_any_length_is_in_the_report_and_the_account_goes_on() -> None:
+def test_a_very_long_cause_is_reported_and_the_account_survives_a_restart() -> None:
     bench = Ledger()
     bench.begin()
     text = "torch.OutOfMemoryError: CUDA out of memory. " + "Of the allocated memory 70 GiB is allocated. " * 9
@@ -265,7 +269,7 @@ def test_a_cause_of_any_length_is_in_the_report_and_the_account_goes_on() -> Non
         ("injected", "lighthouse", True),
     ],
 )
-def test_what_is_planned_is_no_fault(kind: str, detector: str, listed: bool) -> None:
+def test_drains_and_joins_are_not_listed_as_faults(kind: str, detector: str, listed: bool) -> None:
     bench = Ledger()
     bench.begin()
     bench.fail(kind, 0, detector=detector)
@@ -322,7 +326,7 @@ def test_a_fault_just_before_the_coordinator_was_killed_is_not_lost(*, recovered
     bench.now += 5.0
     bench.restart_coordinator()
     bench.core.tick(bench.now)
-    assert [(one.cause, one.rank_seconds) for one in bench.faults()] == [("SIGKILL", 0.0 if recovered else 10.0)]
+    assert [(fault.cause, fault.rank_seconds) for fault in bench.faults()] == [("SIGKILL", 0.0 if recovered else 10.0)]
 
 
 def test_a_second_account_of_a_run_keeps_the_figures_of_the_first() -> None:
@@ -353,16 +357,16 @@ def test_an_account_without_its_run_is_deleted(name: str) -> None:
 
 
 @pytest.mark.parametrize(("submitter", "user"), [("ada", "ada"), ("", "login")])
-def test_the_user_is_the_one_in_the_status(submitter: str, user: str) -> None:
+def test_time_is_charged_to_the_submitter_or_else_to_the_login_name(submitter: str, user: str) -> None:
     bench = Ledger(env={"USER": "login"})
     bench.job.submitter = submitter
     bench.core.accounts._open_accounts.clear()
     bench.begin()
     bench.store()
-    assert {from_json(one, JobTime).user for key, one in bench.stored.items() if "/t/" in key} == {user}
+    assert {from_json(text, JobTime).user for key, text in bench.stored.items() if "/t/" in key} == {user}
 
 
-def test_a_job_that_fails_very_often_fills_no_table() -> None:
+def test_the_list_of_faults_is_bounded_and_keeps_their_total_count() -> None:
     bench = Ledger(max_restarts=1_000_000)
     bench.begin()
     for _ in range(SINGLE_FAULTS + 50):
@@ -371,11 +375,11 @@ def test_a_job_that_fails_very_often_fills_no_table() -> None:
         bench.first_step()
     found = bench.faults()
     assert len(found) <= SINGLE_FAULTS + 1
-    assert sum(one.count for one in found) == SINGLE_FAULTS + 50
+    assert sum(fault.count for fault in found) == SINGLE_FAULTS + 50
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_whatever_happens_the_classes_add_up(seed: int) -> None:
+def test_the_time_classes_add_up_for_any_history(seed: int) -> None:
     rng = random.Random(seed)
     bench = Ledger(max_restarts=1_000, policy=rng.choice(["replace", "min-healthy"]))
     bench.run(wrapped=rng.random() < 0.7)
@@ -408,6 +412,6 @@ def test_whatever_happens_the_classes_add_up(seed: int) -> None:
     assert min(spent.values()) >= 0
     assert sum(spent.values()) == pytest.approx(WORLD * bench.now, abs=1e-3)
     assert (
-        sum(one.rank_seconds for one in bench.faults())
+        sum(fault.rank_seconds for fault in bench.faults())
         <= spent["recovering"] + spent["repeating"] + spent["waiting"] + 1e-6
     )

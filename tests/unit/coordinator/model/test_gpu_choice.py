@@ -68,7 +68,7 @@ def test_a_job_gets_the_gpus_with_the_fewest_ranks(
         ({"HIP_VISIBLE_DEVICES": "2,3", CUDA_VARIABLE: "0"}, True, True),
     ],
 )
-def test_a_job_chooses_for_itself_with_another_list_than_the_node_has(
+def test_a_job_that_sets_a_different_gpu_list_than_its_node_chooses_its_own_gpus(
     env: dict[str, str], amd: bool, leaves: bool
 ) -> None:
     assert leaves_the_choice(env, NodeGpus(["2", "3"], list(AMD_VARIABLES) if amd else [CUDA_VARIABLE])) is leaves
@@ -79,7 +79,7 @@ class Suite:
 
     def __init__(self, *records: JobRecord) -> None:
         self.core = Coordinator(1)
-        self.core.restore(0.0, [(one, []) for one in records])
+        self.core.restore(0.0, [(stored, []) for stored in records])
 
     def node(self, name: str, gpus: str | None, *, user: str = "", software: str = "seamark", slots: int = 8) -> None:
         known = NodeGpus(list(gpus), [CUDA_VARIABLE]) if gpus is not None else None
@@ -91,7 +91,7 @@ class Suite:
         self.core.handle(0.0, b"person", SubmitJob(1, spec, name), user)
         job = self.core.jobs[name]
         effects = self.core.handle(0.0, b"", StoreReady(job.request, name, "h", 2, StoreAddress("h", 4, "s")))
-        (announced,) = [one.message for one in effects if isinstance(one, ToLighthouse)]
+        (announced,) = [effect.message for effect in effects if isinstance(effect, ToLighthouse)]
         assert announced == announced.for_first_release(), "a lighthouse of any release can read it"
         rosters = sent(self.core.from_lighthouse(0.0, Acknowledged(job.roster_request)), Roster)
         for slot in job.slots:
@@ -118,7 +118,7 @@ class Suite:
 def test_jobs_get_different_gpus_and_leave_them_to_the_next_one() -> None:
     suite = Suite()
     suite.node("a", "7531")
-    assert [one.gpus for one in suite.run("x", 1)] == [{"a": ["7"]}]
+    assert [roster.gpus for roster in suite.run("x", 1)] == [{"a": ["7"]}]
     suite.run("y", 2)
     suite.cancel("x")
     suite.run("z", 2)
@@ -141,7 +141,7 @@ def test_the_users_of_a_shared_suite_get_different_gpus_of_their_host() -> None:
 def test_gpus_that_a_job_has_named_itself_are_not_given_to_others() -> None:
     suite = Suite()
     suite.node("a", "0123")
-    assert [one.gpus for one in suite.run("x", 2, env={CUDA_VARIABLE: "2,0"})] == [{}]
+    assert [roster.gpus for roster in suite.run("x", 2, env={CUDA_VARIABLE: "2,0"})] == [{}]
     suite.run("none", 2, env={CUDA_VARIABLE: "-1"})
     suite.run("y", 2)
     assert [suite.gpus(name) for name in ("x", "none", "y")] == ["a2 a0", "", "a1 a3"]
@@ -212,7 +212,7 @@ def test_an_agent_of_the_first_release_gets_a_roster_that_it_can_read() -> None:
     suite = Suite()
     suite.node("a", "01")
     suite.node("b", None, software="")
-    assert [one.gpus for one in suite.run("x", 1, min_nodes=2, max_nodes=2)] == [{"a": ["0"]}, {}]
+    assert [roster.gpus for roster in suite.run("x", 1, min_nodes=2, max_nodes=2)] == [{"a": ["0"]}, {}]
     known = suite.core.status(0.0, 1).for_first_release()
     assert (known.gpus, known.nodes[0].gpus, known.nodes[0].free_gpus) == ([], [], [])
 

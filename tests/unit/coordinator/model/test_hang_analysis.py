@@ -1,4 +1,4 @@
-"""Of a job that hangs: who is waited for, and where that rank is in the user's code."""
+"""The analysis of a hung job: which rank the others wait for, and where it is in the user's code."""
 
 from __future__ import annotations
 
@@ -51,11 +51,13 @@ UNASKED = Whereabouts(1, ["train.py:7 in load"], seen="it runs native code")
         pytest.param([rank(0, "all_reduce", a=9), rank(1, a=4)], {1: MissedCollective("a", 5, "")}, id="far behind"),
     ],
 )
-def test_who_is_waited_for(ranks: list[Whereabouts], found: dict[int, MissedCollective | None]) -> None:
+def test_the_blocking_ranks_are_found_from_their_collective_counts(
+    ranks: list[Whereabouts], found: dict[int, MissedCollective | None]
+) -> None:
     assert blocking_ranks(ranks) == found
 
 
-def test_it_is_said_with_the_collective_and_the_place() -> None:
+def test_the_explanation_names_the_missed_collective_and_the_line_of_code() -> None:
     assert explain_hang({0: rank(0, "all_reduce", a=5), 1: UNASKED, 2: rank(2, "all_reduce", a=5)}) == [
         "rank 1 is waited for: it has not joined all_reduce (number 5 of process group a), and is at "
         "train.py:7 in load (it runs native code)",
@@ -64,7 +66,7 @@ def test_it_is_said_with_the_collective_and_the_place() -> None:
     ]
 
 
-def test_of_a_stopped_rank_it_is_said_what_was_seen() -> None:
+def test_the_explanation_says_that_a_rank_was_stopped_by_a_signal() -> None:
     stopped = Whereabouts(1, seen="stopped by a signal, 3 steps done")
     assert explain_hang({0: rank(0, "all_reduce", a=5), 1: stopped}) == [
         "rank 1 is waited for: it has not joined all_reduce (number 5 of process group a), and is stopped by a signal, "
@@ -105,7 +107,7 @@ def test_the_users_code_is_neither_torch_nor_the_standard_library() -> None:
     assert collective(CALLS[3:]) == ""
 
 
-def test_what_faulthandler_writes_is_read() -> None:
+def test_the_output_of_faulthandler_is_parsed() -> None:
     text = (
         'Thread 0x1 (most recent call first):\n  File "a b.py", line 3 in run\n\n'
         'Current thread 0x2 (most recent call first):\n  File "t.py", line 4 in f\n  File "t.py", line 9 in <module>\n'

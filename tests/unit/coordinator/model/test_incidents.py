@@ -38,8 +38,8 @@ def failure(rank: int, kind: str = "lost", *, at: float = 1.0, communication: bo
     return Failure(kind, f"j/{rank}", f"i{rank}", rank, "n", 0, cause, occurred, at, at + 0.001, "canary")
 
 
-def failed(log: IncidentLog, one: Failure, sequence: int = 1) -> None:
-    log.failed(FailureEvent("j", "ranks", 1, sequence, one))
+def failed(log: IncidentLog, reported: Failure, sequence: int = 1) -> None:
+    log.failed(FailureEvent("j", "ranks", 1, sequence, reported))
 
 
 def answered(log: IncidentLog, iteration: int = 1, at: float = 1.05) -> bool:
@@ -69,7 +69,7 @@ def test_the_root_cause_comes_first() -> None:
     failed(log, failure(0, "faulted", at=1.0, communication=True))
     failed(log, failure(1, "faulted", at=1.1))
     failed(log, failure(2, at=1.2))
-    assert [one.rank for one in log.incidents[0].failures] == [2, 1, 0]
+    assert [reported.rank for reported in log.incidents[0].failures] == [2, 1, 0]
 
 
 def test_one_quorum_ends_one_incident() -> None:
@@ -79,13 +79,13 @@ def test_one_quorum_ends_one_incident() -> None:
     assert answered(log)
     failed(log, failure(2))
     assert answered(log, iteration=2)
-    assert [(one.number, one.next_iteration) for one in log.incidents] == [(1, 1), (2, 2)]
+    assert [(incident.number, incident.next_iteration) for incident in log.incidents] == [(1, 1), (2, 2)]
 
 
-def test_what_changed_is_handed_out_once() -> None:
+def test_a_changed_incident_is_returned_once() -> None:
     log = IncidentLog()
     failed(log, failure(1))
-    assert [one.number for one in log.take_changed()] == [1]
+    assert [incident.number for incident in log.take_changed()] == [1]
     assert log.take_changed() == ()
     log.started(WorkerStarted(0, "j", 0, "j/1", "new", 5, 1.01, "i1"))
     (changed,) = log.take_changed()
@@ -93,8 +93,8 @@ def test_what_changed_is_handed_out_once() -> None:
 
 
 def alone(log: IncidentLog, *failures: Failure) -> None:
-    for sequence, one in enumerate(failures, log.count + 1):
-        log.failed(FailureEvent("j", "ranks", 1, sequence, one), alone=True)
+    for sequence, reported in enumerate(failures, log.count + 1):
+        log.failed(FailureEvent("j", "ranks", 1, sequence, reported), alone=True)
 
 
 def replaced(rank: int, at: float) -> WorkerStarted:
@@ -102,7 +102,7 @@ def replaced(rank: int, at: float) -> WorkerStarted:
 
 
 @pytest.mark.parametrize("early", [False, True])
-def test_of_ranks_that_are_started_anew_alone_each_has_an_incident_with_its_cost(early: bool) -> None:
+def test_each_rank_that_is_restarted_alone_has_its_own_incident_and_cost(early: bool) -> None:
     """Its replacement is reported by its agent, its failure by the lighthouse: either may be heard first."""
     log = IncidentLog()
     if early:
@@ -110,7 +110,9 @@ def test_of_ranks_that_are_started_anew_alone_each_has_an_incident_with_its_cost
     alone(log, failure(0, at=1.0), failure(1, at=1.2))
     if not early:
         log.started(replaced(1, 1.25))
-    assert [(one.number, [each.rank for each in one.failures], one.started) for one in log.incidents] == [
+    assert [
+        (incident.number, [each.rank for each in incident.failures], incident.started) for incident in log.incidents
+    ] == [
         (1, [0], {}),
         (2, [1], {"j/1": 1.25}),
     ]
@@ -128,7 +130,7 @@ def test_ranks_that_go_with_their_node_have_one_incident() -> None:
     gone = Cause(kind="node", text="its node is lost")
     alone(log, *(msgspec.structs.replace(failure(rank), cause=gone) for rank in range(2)))
     alone(log, msgspec.structs.replace(failure(2), cause=gone, node="another"))
-    assert [[one.rank for one in incident.failures] for incident in log.incidents] == [[0, 1], [2]]
+    assert [[reported.rank for reported in incident.failures] for incident in log.incidents] == [[0, 1], [2]]
 
 
 def test_an_incident_that_a_restart_of_all_has_ended_is_not_opened_by_a_restart_of_the_coordinator() -> None:
@@ -197,7 +199,7 @@ MOMENT = st.one_of(st.just(-1.0), st.floats(1.0, 2.0))
     st.sampled_from([failure(1), failure(1, "faulted")]),
 )
 def test_segments_follow_each_other_and_add_up_to_the_total(stamps: list[Stamps], culprit: Failure) -> None:
-    by_member = {f"j/{rank}": one for rank, one in enumerate(stamps)}
+    by_member = {f"j/{rank}": times for rank, times in enumerate(stamps)}
     rows = segments(Incident(1, "ranks", 0, [culprit], [], 1, 1.05, MEMBERS, by_member, {}, []))
     observed = [row for row in rows if row.duration is not None]
     assert all(row.duration >= 0 for row in observed if row.duration is not None)

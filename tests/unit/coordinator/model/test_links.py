@@ -48,16 +48,16 @@ def links(text: str) -> set[tuple[str, str]]:
         ("abcde", "ad ae bd be cd ce", "de"),
     ],
 )
-def test_the_smallest_set_of_nodes_leaves(nodes: str, broken: str, expected: str) -> None:
+def test_the_smallest_set_of_nodes_is_removed_to_avoid_broken_links(nodes: str, broken: str, expected: str) -> None:
     assert leaving(nodes, links(broken)) == set(expected)
 
 
 def test_many_broken_links_leave_nodes_that_reach_each_other() -> None:
     nodes = [f"n{number:02}" for number in range(1_000)]
-    broken = {link(one, other) for one in nodes[:20] for other in nodes[20:]}
+    broken = {link(node, other) for node in nodes[:20] for other in nodes[20:]}
     stay = set(nodes) - leaving(nodes, broken)
     assert stay
-    assert not any(one in stay and other in stay for one, other in broken)
+    assert not any(node in stay and other in stay for node, other in broken)
 
 
 @pytest.mark.parametrize("count", [1, 2, ALL_PAIRS])
@@ -93,7 +93,7 @@ def test_in_a_large_job_few_links_are_probed_from_both_ends_and_all_of_the_suspe
         (Cause("joined"), False),
     ],
 )
-def test_which_failures_may_come_from_a_broken_link(cause: Cause, expected: bool) -> None:
+def test_only_some_failure_causes_point_to_a_broken_link(cause: Cause, expected: bool) -> None:
     assert may_be_a_link(cause) is expected
 
 

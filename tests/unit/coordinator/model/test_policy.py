@@ -1,4 +1,4 @@
-"""The three restart policies as a table: every happening in every standing."""
+"""The three restart policies as a table: the verdict for each event in each state of a job."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ TABLE: dict[tuple[str, str], list[str]] = {
 }
 
 
-def test_the_table_is_whole() -> None:
+def test_the_table_covers_all_policies_events_and_verdicts() -> None:
     assert set(TABLE) == set(itertools.product(get_args(Policy), get_args(PolicyEvent)))
     assert {verdict for row in TABLE.values() for verdict in row} == set(get_args(Verdict))
 
@@ -61,12 +61,14 @@ def test_the_table_is_whole() -> None:
         for name, verdict in zip(STANDINGS, row, strict=True)
     ],
 )
-def test_every_happening_in_every_standing(policy: Policy, happening: PolicyEvent, name: str, verdict: Verdict) -> None:
+def test_each_event_in_each_job_state_gives_the_verdict_of_the_table(
+    policy: Policy, happening: PolicyEvent, name: str, verdict: Verdict
+) -> None:
     assert decide(happening, job_health(policy, slots_missing=1, **STANDINGS[name])) == verdict
 
 
 @pytest.mark.parametrize("name", STANDINGS)
-def test_without_a_wrapper_nobody_can_be_taken_in_by_survivors(name: str) -> None:
+def test_without_a_wrapper_a_lost_node_restarts_the_job_and_a_new_node_is_not_used(name: str) -> None:
     assert decide("node-lost", job_health("replace", wrapped=False, slots_missing=1, **STANDINGS[name])) == "restart"
     assert decide("node-new", job_health("replace", wrapped=False, slots_missing=1, **STANDINGS[name])) == "go-on"
 

@@ -46,7 +46,7 @@ def half(step: int, part: int, attempt: str = "a", error: str = "") -> SaveRepor
         ([SaveReport("/a", 1), SaveReport("/b", 2), SaveReport("/b", 3, "full")], 2, "step 2 in /b, step 1 in /a"),
     ],
 )
-def test_the_newest_step_on_the_disk(reports: list[SaveReport], checkpoint: int, ending: str) -> None:
+def test_the_status_names_the_newest_step_on_the_disk(reports: list[SaveReport], checkpoint: int, ending: str) -> None:
     assert newest_saved(after(*reports)[0], checkpoint).endswith(ending)
 
 

@@ -1,4 +1,4 @@
-"""A script that raises the same at each start is told from processes that fail for other reasons."""
+"""A script that raises the same error at each start is distinguished from processes that fail for other reasons."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ OTHER = [*RAISED[:2], "ConnectionError: port 1234"]
         ((5.0, 1, []), (5.0, 1, []), False),
     ],
 )
-def test_the_second_start(
+def test_the_same_early_error_at_the_second_start_ends_the_job(
     first: tuple[float, int, list[str]], second: tuple[float, int, list[str]], hopeless: bool
 ) -> None:
     beginning = StartupFailures()
@@ -48,7 +48,9 @@ def test_the_second_start(
         ([("job/0", 3600.0, RAISED), ("job/0", 5.0, RAISED), ("job/0", 5.0, RAISED)], True),
     ],
 )
-def test_ranks_that_are_started_anew_alone(lives: list[tuple[str, float, list[str]]], hopeless: bool) -> None:
+def test_the_same_early_error_in_the_replacement_of_a_rank_ends_the_job(
+    lives: list[tuple[str, float, list[str]]], hopeless: bool
+) -> None:
     beginning = StartupFailures()
     now = 100.0
     beginning.begin(now, 0)

@@ -87,7 +87,9 @@ ROWS: list[tuple[dict[str, Any], str, str]] = [
 
 @pytest.mark.parametrize(("known", "kind", "word"), ROWS, ids=[str(row[0])[1:70] for row in ROWS])
 @pytest.mark.parametrize("reported", ["", *KINDS])
-def test_every_row(known: dict[str, Any], kind: str, word: str, reported: str) -> None:
+def test_each_row_of_evidence_gives_its_kind_unless_the_worker_reports_one(
+    known: dict[str, Any], kind: str, word: str, reported: str
+) -> None:
     verdict = classify(Evidence(**known, reported=reported))
     if reported:
         # The worker's own report is stronger than anything else.
@@ -98,11 +100,11 @@ def test_every_row(known: dict[str, Any], kind: str, word: str, reported: str) -
         assert word in verdict.evidence
 
 
-def test_no_default_of_the_table_is_missing() -> None:
+def test_the_rows_cover_every_kind_except_poison_input() -> None:
     assert {kind for row in ROWS for kind in row[1:2]} == set(KINDS) - {"poison_input"}
 
 
-def test_a_report_of_no_kind_counts_as_none() -> None:
+def test_a_report_with_an_invalid_kind_is_ignored() -> None:
     assert classify(Evidence(reported="OOM", status=-9)).kind == "transient"
 
 
@@ -254,7 +256,7 @@ def test_of_several_mistakes_each_is_named_with_the_number_of_its_pattern() -> N
         r"\bcorrupt record\b",
     ],
 )
-def test_an_ordinary_pattern_is_taken(regex: str) -> None:
+def test_an_ordinary_pattern_is_accepted(regex: str) -> None:
     assert job_patterns([(regex, "hardware")])[0].regex.pattern == regex
 
 
@@ -279,7 +281,7 @@ def test_only_both_ends_of_a_text_and_the_beginnings_of_lines_are_examined() -> 
 # Each takes its time on one of these texts; none may take for ever.
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("regex", ["a.*a.*x", "[a=]*.*?x", "a?" * 12 + "b", "(a{1,3}){3}a{1,99}a{1,20}b"])
-def test_the_slowest_patterns_that_are_taken_come_to_an_end(regex: str) -> None:
+def test_the_slowest_accepted_patterns_finish_in_time(regex: str) -> None:
     (own, *_) = job_patterns([(regex, "oom")])
     for line in ("a" * LINE_EXAMINED, "=" * LINE_EXAMINED, "a" * 1_000_000):
         assert classify(Evidence(status=3, text=f"{line}\n" * 50, reported_text=line * 9), [own]).kind == UNKNOWN
@@ -311,5 +313,5 @@ def test_there_is_always_a_verdict_with_a_sentence(evidence: Evidence) -> None:
 
 
 @given(evidences)
-def test_poison_is_believed_of_the_worker_alone(evidence: Evidence) -> None:
+def test_only_a_report_of_the_worker_classifies_a_failure_as_poison_input(evidence: Evidence) -> None:
     assert (classify(evidence).kind == "poison_input") == (evidence.reported == "poison_input")

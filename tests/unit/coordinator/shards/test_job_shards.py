@@ -1,4 +1,4 @@
-"""The shards of a job: who is given what, what failures do to it, and what a new start of the coordinator knows."""
+"""The shards of a job: leases, the effect of failures, and what a restarted coordinator knows."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ class Bench:
         return ShardState(row.state).name
 
     def actions(self) -> list[tuple[str, str]]:
-        return [(one.kind, one.action) for one in self.shards.decisions]
+        return [(decision.kind, decision.action) for decision in self.shards.decisions]
 
     def restart(self) -> None:
         """Another coordinator, which knows what was made durable."""
@@ -128,7 +128,7 @@ def kinds(answers: list[ShardAnswer]) -> list[str]:
 # --- who is given what -----------------------------------------------------------------------------------------
 
 
-def test_each_shard_goes_to_one_and_the_end_is_told_when_all_are_terminal() -> None:
+def test_each_shard_has_one_holder_and_done_is_sent_when_all_are_terminal() -> None:
     made = bench()
     first, second = made.lease(0), made.lease(1)
     assert (first.shard, second.shard) == (0, 1)
@@ -136,12 +136,12 @@ def test_each_shard_goes_to_one_and_the_end_is_told_when_all_are_terminal() -> N
     assert kinds(made.say(CompleteShard, first, 0)) == ["recorded"]
     assert kinds(made.ask(LeaseShard, 0)) == ["wait"], "the other shard may come back"
     answers = made.say(CompleteShard, second, 1, more=True)
-    assert [(one.consumer, one.kind) for one in answers] == [("i1#set/0", "done"), ("i0#set/0", "done")]
+    assert [(answer.consumer, answer.kind) for answer in answers] == [("i1#set/0", "done"), ("i0#set/0", "done")]
     assert made.shards.complete
     assert kinds(made.ask(LeaseShard, 0)) == ["done"]
 
 
-def test_with_more_the_answer_brings_the_next_shard() -> None:
+def test_a_completion_that_asks_for_more_is_answered_with_the_next_shard() -> None:
     made = bench()
     (answer,) = made.say(CompleteShard, made.lease(), more=True)
     assert answer.kind == "leased"
@@ -154,16 +154,16 @@ def test_several_shards_are_completed_and_leased_by_one_message() -> None:
     (answer,) = made.ask(LeaseShard, 0, most=3)
     first, second, third = [answer.lease, *answer.further]
     made.say(ReleaseShard, second)
-    done = [CompletedShard(one.shard, one.lease_id) for one in (second, third)]
+    done = [CompletedShard(lease.shard, lease.lease_id) for lease in (second, third)]
     (answer,) = made.say(CompleteShard, first, others=done, more=True, most=2)
     assert (answer.kind, answer.heard, answer.ended) == ("leased", 2, [second.lease_id])
-    assert [answer.lease.shard, *(one.shard for one in answer.further)] == [1, 3], "what came back goes first"
+    assert [answer.lease.shard, *(lease.shard for lease in answer.further)] == [1, 3], "what came back goes first"
     assert [made.state(shard) for shard in range(4)] == ["DONE", "LEASED", "DONE", "LEASED"]
     made.restart()
     assert made.send(made.last) == [answer], "the same message has the same answer, also after a restart"
 
 
-def test_who_waits_is_served_lowest_rank_first() -> None:
+def test_waiting_ranks_are_served_lowest_rank_first() -> None:
     made = bench(ranks=0)
     made.where |= {"job/2": "n2"}
     for rank in (10, 2, 1, 0):
@@ -172,15 +172,15 @@ def test_who_waits_is_served_lowest_rank_first() -> None:
     for rank in (10, 2, 1):
         assert kinds(made.ask(LeaseShard, rank)) == ["wait"]
     served = [made.say(ReleaseShard, lease, 0)[1:] for lease in held]
-    assert [[one.consumer for one in answers] for answers in served] == [["i1#set/0"], ["i2#set/0"]]
+    assert [[answer.consumer for answer in answers] for answers in served] == [["i1#set/0"], ["i2#set/0"]]
 
 
-def test_who_asks_again_without_naming_its_lease_has_it_again() -> None:
+def test_a_request_that_does_not_name_the_last_lease_gets_it_again() -> None:
     made = bench()
     assert made.lease() == made.lease()
 
 
-def test_who_reads_ahead_names_its_latest_lease_and_gets_another() -> None:
+def test_a_consumer_that_reads_ahead_gets_more_leases_up_to_a_limit() -> None:
     made = bench(Dataset("set", 1_000, 1))
     taken = [made.lease()]
     while len(taken) < MAX_HELD:
@@ -198,20 +198,20 @@ def test_who_reads_ahead_names_its_latest_lease_and_gets_another() -> None:
 
 
 @pytest.mark.parametrize(("afresh", "back"), [("", []), ("consumer", [0, 1]), ("process", [0, 1, 2])])
-def test_who_opens_afresh_gives_back_what_was_in_hand(afresh: str, back: list[int]) -> None:
+def test_opening_afresh_releases_the_leases_of_the_consumer_or_process(afresh: str, back: list[int]) -> None:
     made = bench(Dataset("set", 12, 4))
     first = made.lease()
     second = made.lease(after=first.lease_id)
     third = made.lease(name="other")
     assert kinds(made.ask(LeaseShard, 1)) == ["wait"]
     answers = made.ask(OpenShards, spec=made.spec, afresh=afresh)
-    assert [one.kind for one in answers] == ["opened", *["leased"] * bool(back)]
-    live = [made.say(CheckpointShard, one, progress=1)[0].kind for one in (first, second, third)]
-    assert live == ["stale" if one.shard in back else "recorded" for one in (first, second, third)]
+    assert [answer.kind for answer in answers] == ["opened", *["leased"] * bool(back)]
+    live = [made.say(CheckpointShard, lease, progress=1)[0].kind for lease in (first, second, third)]
+    assert live == ["stale" if lease.shard in back else "recorded" for lease in (first, second, third)]
     assert not made.shards.decisions, "nothing has failed"
 
 
-def test_a_request_to_open_afresh_that_comes_twice_gives_back_once() -> None:
+def test_a_repeated_request_to_open_afresh_releases_only_once() -> None:
     made = bench()
     opened = made.ask(OpenShards, spec=made.spec, afresh="process", name="trainer")
     request = made.last
@@ -220,7 +220,7 @@ def test_a_request_to_open_afresh_that_comes_twice_gives_back_once() -> None:
     assert kinds(made.say(CheckpointShard, lease, progress=1)) == ["recorded"]
 
 
-def test_a_host_that_goes_away_gets_nothing_more() -> None:
+def test_a_draining_host_gets_no_more_shards() -> None:
     made = bench()
     made.lease(0), made.lease(0, name="other")
     assert kinds(made.ask(LeaseShard, 1)) == ["wait"]
@@ -231,7 +231,7 @@ def test_a_host_that_goes_away_gets_nothing_more() -> None:
     assert kinds(made.ask(LeaseShard, 1)) == ["drain"]
 
 
-def test_nothing_is_given_out_while_the_disk_is_full_and_what_is_done_is_taken() -> None:
+def test_a_full_disk_stops_new_leases_but_completions_are_recorded() -> None:
     made = bench()
     lease = made.lease()
     made.hold = "the disk is full"
@@ -251,7 +251,7 @@ def test_nothing_is_given_out_while_the_disk_is_full_and_what_is_done_is_taken()
         (Dataset("other", 8, 4), "the request names data set set and describes other"),
     ],
 )
-def test_a_data_set_that_is_described_otherwise_is_refused(spec: Dataset, why: str) -> None:
+def test_a_conflicting_description_of_a_data_set_is_refused(spec: Dataset, why: str) -> None:
     made = bench()
     (answer,) = made.ask(OpenShards, 1, spec=spec)
     assert answer.kind == "refused"
@@ -268,7 +268,7 @@ def test_too_many_shards_and_data_sets_are_refused() -> None:
     assert made.open().reason.startswith("this job has 1000 data sets, and more are not kept")
 
 
-def test_of_a_data_set_that_nobody_has_opened_nothing_is_given() -> None:
+def test_a_data_set_that_was_never_opened_gives_no_lease() -> None:
     (answer,) = Bench().ask(LeaseShard)
     assert (answer.kind, answer.reason) == ("refused", "this job has no data set set: open it first")
 
@@ -282,7 +282,7 @@ def test_a_data_set_without_samples_is_done() -> None:
 # --- requests that are repeated, late, or about another's lease -------------------------------------------------
 
 
-def test_a_repeated_request_has_its_answer_again_and_a_late_one_none() -> None:
+def test_a_repeated_request_gets_the_same_answer_and_an_older_one_none() -> None:
     made = bench()
     first = made.ask(LeaseShard)
     asked = made.last
@@ -305,7 +305,7 @@ def test_a_request_that_was_overtaken_does_not_end_the_wait() -> None:
 
 
 @pytest.mark.parametrize("kind", [CompleteShard, CheckpointShard, FailShard, ReleaseShard])
-def test_under_a_lease_that_was_lost_nothing_is_taken(kind: type[ShardRequest]) -> None:
+def test_requests_under_a_lost_lease_are_answered_as_stale(kind: type[ShardRequest]) -> None:
     made = bench(ranks=3)
     lease = made.lease(0)
     more = {"progress": 1} if kind is CheckpointShard else {}
@@ -322,7 +322,7 @@ def test_under_a_lease_that_was_lost_nothing_is_taken(kind: type[ShardRequest]) 
     assert answer.kind == "stale"
 
 
-def test_a_completion_that_is_said_twice_is_taken_once_and_true_both_times() -> None:
+def test_a_repeated_completion_is_recorded_once_and_confirmed_both_times() -> None:
     made = bench()
     lease = made.lease()
     assert kinds(made.say(CompleteShard, lease, digest="a")) == ["recorded"]
@@ -333,7 +333,7 @@ def test_a_completion_that_is_said_twice_is_taken_once_and_true_both_times() -> 
 # --- what is lost ------------------------------------------------------------------------------------------------
 
 
-def test_what_a_lost_process_had_goes_on_behind_its_last_checkpoint() -> None:
+def test_the_shard_of_a_lost_process_resumes_after_its_last_checkpoint() -> None:
     made = bench()
     lease = made.lease(0)
     assert kinds(made.say(CheckpointShard, lease, 0, progress=2)) == ["recorded"]
@@ -355,7 +355,9 @@ def test_what_a_lost_process_had_goes_on_behind_its_last_checkpoint() -> None:
         (Evidence(oom_kill=True, status=-9), "oom", "Retry"),
     ],
 )
-def test_how_a_holder_was_lost_decides_what_it_costs(evidence: Evidence, kind: str, action: str) -> None:
+def test_the_cause_of_a_lost_holder_decides_the_failure_kind_of_its_shard(
+    evidence: Evidence, kind: str, action: str
+) -> None:
     made = bench()
     made.lease(0)
     made.lost(evidence, "i0")
@@ -371,28 +373,30 @@ def test_a_restart_of_all_is_charged_to_no_shard() -> None:
     assert made.actions() == []
 
 
-def test_of_what_was_read_ahead_nothing_is_charged() -> None:
+def test_shards_that_were_only_read_ahead_are_not_charged_for_a_loss() -> None:
     made = bench(Dataset("set", 16, 4), transient_retries=0)
     ahead = [made.lease(name="a")]
     ahead.append(made.lease(name="a", after=ahead[0].lease_id))
     ahead.append(made.lease(name="b"))
     made.lost(KILLED, "i0")
-    assert sorted(one.shard for one in made.shards.decisions) == [0, 2], "each consumer's oldest"
+    assert sorted(decision.shard for decision in made.shards.decisions) == [0, 2], "each consumer's oldest"
     assert [made.state(shard) for shard in range(3)] == ["FAILED", "PENDING", "FAILED"]
 
 
-def test_a_report_names_the_lease_that_is_charged() -> None:
+def test_a_failure_is_charged_to_the_lease_that_its_report_names() -> None:
     made = bench(Dataset("set", 16, 4))
     first = made.lease(name="a")
     second = made.lease(name="a", after=first.lease_id)
     made.lease(name="b")
     made.shards.failure_reported(ReportFailure("job", "job/0", "i0", "poison_input", 1, "bad", second.lease_id))
     made.took(made.shards.failed(0.0, "i0", Evidence(text="x")))
-    assert [(one.shard, one.batch, one.kind) for one in made.shards.decisions] == [(second.shard, 1, "poison_input")]
+    assert [(decision.shard, decision.batch, decision.kind) for decision in made.shards.decisions] == [
+        (second.shard, 1, "poison_input")
+    ]
     assert kinds(made.ask(LeaseShard, name="a")) == ["leased"], "it lives, and may ask again"
 
 
-def test_what_the_script_itself_reported_is_not_forgotten_over_an_exception_that_says_nothing() -> None:
+def test_a_kind_that_the_script_reported_survives_a_later_report_without_one() -> None:
     made = bench()
     made.lease(0)
     made.shards.failure_reported(ReportFailure("job", "job/0", "i0", "hardware", -1, "the card is broken"))
@@ -401,24 +405,24 @@ def test_what_the_script_itself_reported_is_not_forgotten_over_an_exception_that
     assert made.actions() == [("hardware", "Retry")]
 
 
-def test_an_attempt_that_takes_too_long_is_given_up_and_one_that_was_not_begun_is_not() -> None:
+def test_a_running_attempt_times_out_but_one_that_has_not_begun_does_not() -> None:
     made = bench(Dataset("set", 12, 4), attempt_timeout=10.0)
     first = made.lease(0)
     second = made.lease(0, after=first.lease_id)
     made.serve(10.0)
     assert made.actions() == []
     made.serve(10.5)
-    assert [(one.shard, one.kind) for one in made.shards.decisions] == [(first.shard, "timeout")]
+    assert [(decision.shard, decision.kind) for decision in made.shards.decisions] == [(first.shard, "timeout")]
     made.serve(20.0)
     assert made.actions() == [("timeout", "Retry")], "the second has been worked on since the first was given up"
     made.serve(21.0)
-    assert [one.shard for one in made.shards.decisions] == [first.shard, second.shard]
+    assert [decision.shard for decision in made.shards.decisions] == [first.shard, second.shard]
 
 
 # --- decisions -----------------------------------------------------------------------------------------------------
 
 
-def test_fifty_preemptions_cost_a_transient_failure_nothing() -> None:
+def test_fifty_preemptions_use_no_transient_retries() -> None:
     made = bench(Dataset("set", 4, 4), transient_retries=1)
     for turn in range(50):
         made.lease(0, process=f"p{turn}")
@@ -434,7 +438,7 @@ def test_fifty_preemptions_cost_a_transient_failure_nothing() -> None:
     assert made.state(0) == "FAILED"
 
 
-def test_a_checkpoint_since_the_last_failure_clears_the_account() -> None:
+def test_a_checkpoint_since_the_last_failure_resets_the_retry_counts() -> None:
     made = bench(Dataset("set", 4, 4), transient_retries=1)
     for progress in (1, 2):
         lease = made.lease(0)
@@ -446,7 +450,7 @@ def test_a_checkpoint_since_the_last_failure_clears_the_account() -> None:
     assert made.actions()[2:] == [("transient", "GiveUp")], "the checkpoint was before the failure before"
 
 
-def test_a_back_off_is_waited_out_and_whoever_waits_is_served_then() -> None:
+def test_a_waiting_rank_gets_the_shard_when_its_back_off_ends() -> None:
     made = bench(Dataset("set", 4, 4))
     lease = made.lease(0)
     made.ask(LeaseShard, 1)
@@ -472,7 +476,7 @@ def test_a_shard_is_not_done_again_on_the_node_that_failed_unless_there_is_no_ot
     assert made.lease(0).shard == 0
 
 
-def test_without_redistribution_a_shard_that_was_begun_is_its_member_s() -> None:
+def test_without_redistribution_a_started_shard_stays_with_its_member() -> None:
     made = bench(elastic_redistribution=False)
     begun = made.lease(0)
     made.lost(PREEMPTED, "i0")
@@ -507,7 +511,7 @@ def test_without_redistribution_a_request_does_not_go_through_the_shards_of_othe
     assert looked == [0, 1, 0]
 
 
-def test_a_batch_that_fails_twice_wherever_is_left_out_and_the_shard_is_done_without_it() -> None:
+def test_a_batch_that_fails_twice_on_any_ranks_is_skipped_and_the_shard_completes() -> None:
     made = bench(Dataset("set", 4, 4))
     assert made.say(FailShard, made.lease(0), 0, kind="poison_input", batch=2)[0].kind == "recorded"
     made.now = 2.0
@@ -533,7 +537,7 @@ def crashed(made: Bench, process: str, start: int, stop: int) -> None:
     made.now += 100.0
 
 
-def test_samples_at_which_two_processes_crash_are_left_out_by_their_places() -> None:
+def test_samples_that_crash_two_processes_are_skipped_by_position() -> None:
     made = bench(Dataset("set", 20, 10, shuffle_seed=3), ranks=1)
     for process in ("p0", "p1"):
         crashed(made, process, 4, 8)
@@ -555,7 +559,7 @@ def test_a_shard_of_which_every_sample_is_bad_is_not_done() -> None:
     assert not made.shards.complete
 
 
-def test_what_a_worker_said_itself_counts_more_than_what_it_had_in_hand() -> None:
+def test_the_report_of_a_worker_takes_precedence_over_the_report_of_its_agent() -> None:
     made = bench(Dataset("set", 8, 8), ranks=1)
     lease = made.lease(0)
     said = ReportFailure("job", "job/0", "i0", "", 1, "ValueError: bad", lease.lease_id, start=4, stop=8)
@@ -595,7 +599,7 @@ def test_a_node_where_processes_crash_again_is_the_one_that_is_charged() -> None
 # --- another start of the coordinator -------------------------------------------------------------------------------
 
 
-def test_another_start_knows_leases_states_and_the_last_answers() -> None:
+def test_a_restarted_coordinator_knows_leases_states_and_the_last_answers() -> None:
     made = bench(Dataset("set", 16, 4))
     done, kept, failed = made.lease(0), made.lease(1), made.lease(0, name="other")
     made.say(CompleteShard, done, 0)
@@ -606,7 +610,7 @@ def test_another_start_knows_leases_states_and_the_last_answers() -> None:
     made.restart()
     assert made.shards.status() == before
     assert made.send(completed) == answer
-    assert [one.kind for one in made.shards.decisions] == ["hardware"]
+    assert [decision.kind for decision in made.shards.decisions] == ["hardware"]
     again = made.lease(1)
     assert (again.lease_id, again.progress) == (kept.lease_id, 1)
     other = made.lease(0)
@@ -615,25 +619,25 @@ def test_another_start_knows_leases_states_and_the_last_answers() -> None:
     assert kinds(made.say(CompleteShard, kept, 1)) == ["recorded"]
 
 
-def test_after_a_new_start_who_is_not_heard_of_in_time_has_lost_its_lease() -> None:
+def test_after_a_restart_the_lease_of_a_silent_holder_expires() -> None:
     made = bench()
     heard, unheard = made.lease(0), made.lease(1)
     made.restart()
     made.took(made.shards.worker_alive(1.0, "job/0", "i0"))
     made.took(made.shards.end_unconfirmed(10.0))
-    assert [(one.shard, one.kind) for one in made.shards.decisions] == [(unheard.shard, "hardware")]
+    assert [(decision.shard, decision.kind) for decision in made.shards.decisions] == [(unheard.shard, "hardware")]
     assert kinds(made.say(CompleteShard, heard, 0)) == ["recorded"]
     assert kinds(made.say(CompleteShard, unheard, 1)) == ["stale"]
     assert made.took(made.shards.end_unconfirmed(11.0)) == []
     assert len(made.shards.decisions) == 1
 
 
-def test_after_a_new_start_another_process_in_its_place_ends_a_lease() -> None:
+def test_after_a_restart_a_new_process_of_the_same_member_ends_the_old_lease() -> None:
     made = bench()
     lease = made.lease(0)
     made.restart()
     made.took(made.shards.worker_alive(1.0, "job/0", "successor"))
-    assert [one.shard for one in made.shards.decisions] == [lease.shard]
+    assert [decision.shard for decision in made.shards.decisions] == [lease.shard]
 
 
 def test_on_a_host_that_was_started_anew_no_back_off_lasts_longer_than_the_longest() -> None:
@@ -647,7 +651,7 @@ def test_on_a_host_that_was_started_anew_no_back_off_lasts_longer_than_the_longe
     assert kinds(made.serve(60.0)) == ["leased"]
 
 
-def test_what_is_written_of_a_shard_is_what_is_known_of_it() -> None:
+def test_the_stored_row_of_a_shard_has_its_state_lease_and_progress() -> None:
     made = bench()
     lease = made.lease(0)
     made.say(CheckpointShard, lease, 0, progress=3)
@@ -657,7 +661,7 @@ def test_what_is_written_of_a_shard_is_what_is_known_of_it() -> None:
     assert isinstance(row, ShardRow)
 
 
-def test_while_nothing_may_be_given_out_nothing_is_and_the_time_is_nobody_s() -> None:
+def test_a_pause_grants_no_leases_and_does_not_count_towards_the_attempt_timeout() -> None:
     shards = JobShards(
         "job", RuntimeConfig(attempt_timeout=100.0), IdGenerator(1), random.Random(0), lambda: frozenset({"n0", "n1"})
     )
@@ -666,9 +670,9 @@ def test_while_nothing_may_be_given_out_nothing_is_and_the_time_is_nobody_s() ->
         message = kind(request, "job", f"job/{rank}", f"i{rank}#set/0", "set", **fields)  # type: ignore[arg-type]
         return shards.handle(0.0, message, f"n{rank}", "")[0].message
 
-    one = Dataset("set", 4, 4)
+    dataset = Dataset("set", 4, 4)
     for rank in range(2):
-        ask(OpenShards, rank, 1, spec=one)
+        ask(OpenShards, rank, 1, spec=dataset)
     held = ask(LeaseShard, 0, 2).lease
     assert held is not None
     assert ask(LeaseShard, 1, 2).kind == "wait"

@@ -81,16 +81,18 @@ def earlier(state: str, inputs: str = "") -> PreviousRun:
         ("SUCCEEDED", "v1", "never", True, False),
     ],
 )
-def test_what_is_taken_over(state: str, inputs: str, resume: Resume, independent: bool, resumes_all: bool) -> None:
+def test_the_state_and_options_of_the_previous_run_decide_whether_it_is_resumed(
+    state: str, inputs: str, resume: Resume, independent: bool, resumes_all: bool
+) -> None:
     taken = resumed_datasets(earlier(state, inputs), resume, independent=independent)
-    assert [one.spec.name for one in taken] == ["set"] * resumes_all
+    assert [dataset.spec.name for dataset in taken] == ["set"] * resumes_all
 
 
-def test_what_is_done_stays_and_all_others_get_a_new_chance_behind_their_checkpoints() -> None:
+def test_done_shards_stay_done_and_the_others_resume_with_fresh_retry_budgets() -> None:
     now = reopened(SAVED)
     assert now.done == SAVED.done
     assert now.rows[0] == SAVED.rows[0], "with the lease under which it was done"
-    assert [(one.state, one.consumer) for one in now.rows[1:]] == [(ShardState.PENDING, "")] * 3
+    assert [(shard.state, shard.consumer) for shard in now.rows[1:]] == [(ShardState.PENDING, "")] * 3
     account = msgspec.json.decode(now.rows[2].account, type=Account)
     assert (account.progress, account.samples, account.checkpointed_under, account.skip) == (1, 2, 5, [0])
     assert (account.budgets, account.excluded, account.not_before) == (Budgets(batch_size_scale=0.5), [], -1.0)
@@ -100,7 +102,7 @@ def test_what_is_done_stays_and_all_others_get_a_new_chance_behind_their_checkpo
     ("state", "processes", "stays_out"),
     [(ShardState.FAILED, (), True), (ShardState.FAILED, ("i0", "i1"), False), (ShardState.QUARANTINED, (), False)],
 )
-def test_a_script_that_was_mended_gets_the_batches_that_it_had_not_called_bad(
+def test_a_resumed_run_retries_skipped_batches_unless_the_script_marked_them_bad(
     state: ShardState, processes: tuple[str, ...], stays_out: bool
 ) -> None:
     tried = (FailedBatch(1, () if processes else ("job/0", "job/1"), True, (1, 2), processes),)
@@ -125,7 +127,7 @@ def test_a_script_that_was_mended_gets_the_batches_that_it_had_not_called_bad(
         ),
     ],
 )
-def test_what_has_changed_is_named(spec: Dataset, inputs: str, changed: str) -> None:
+def test_a_change_of_the_data_set_is_named(spec: Dataset, inputs: str, changed: str) -> None:
     assert difference(SPEC, "v1", spec, inputs) == changed
 
 
@@ -133,14 +135,14 @@ def test_what_has_changed_is_named(spec: Dataset, inputs: str, changed: str) -> 
     ("state", "resume", "done", "anew"),
     [("FAILED", "", 2, False), ("FAILED", "", 0, True), ("SUCCEEDED", "", 2, True), ("SUCCEEDED", "always", 2, False)],
 )
-def test_where_nothing_half_done_is_lost_a_data_set_may_change(
+def test_a_data_set_may_change_only_if_no_partial_progress_is_lost(
     state: str, resume: Resume, done: int, anew: bool
 ) -> None:
     saved = SAVED if done else replace(SAVED, done=[], rows=SAVED.rows[1:])
     assert may_change(saved, state, resume) == anew
 
 
-def test_people_are_told_what_a_run_goes_on_with() -> None:
+def test_the_notice_says_what_a_run_resumes() -> None:
     assert notice(earlier("FAILED"), [SAVED], []) == (
         "goes on with the previous run of this name (failed): 2 of 6 shards of data set set are done; --no-resume "
         "begins with nothing done"
@@ -151,7 +153,7 @@ def test_people_are_told_what_a_run_goes_on_with() -> None:
     assert "of data set set: if nothing has changed, nothing is left to do" in told
 
 
-def test_people_are_told_what_is_forgotten_and_what_there_never_was() -> None:
+def test_the_notice_says_why_nothing_is_resumed() -> None:
     assert "is forgotten, with its incidents" in not_resumed(earlier("FAILED"), "", independent=False)
     assert "is forgotten, with its incidents" in not_resumed(earlier("SUCCEEDED"), "", independent=True)
     empty = PreviousRun("FAILED", [], {}, [])
@@ -172,7 +174,7 @@ class Run:
         return self.shards.handle(0.0, message, "n0", "")[0].message
 
 
-def test_only_what_was_not_done_is_leased_again() -> None:
+def test_only_unfinished_shards_are_leased_again() -> None:
     run = Run()
     assert run.ask(OpenShards, spec=SPEC, inputs="v1").kind == "opened"
     leased = []
@@ -184,7 +186,7 @@ def test_only_what_was_not_done_is_leased_again() -> None:
     assert run.shards.previous.unopened == {}
 
 
-def test_a_coordinator_that_is_started_anew_knows_what_no_rank_has_opened_yet() -> None:
+def test_a_restarted_coordinator_keeps_resumed_data_sets_that_no_rank_has_opened_yet() -> None:
     run = Run()
     run.shards.restore(0.0, SavedShards([reopened(SAVED)], [], []))
     assert run.shards.status() == [], "it is the run before's until then"
@@ -192,7 +194,7 @@ def test_a_coordinator_that_is_started_anew_knows_what_no_rank_has_opened_yet() 
     assert run.shards.status()[0].done == 2
 
 
-def test_a_half_done_data_set_that_was_described_otherwise_ends_the_run_and_keeps_its_books() -> None:
+def test_a_changed_half_done_data_set_is_refused_and_its_ledger_is_kept() -> None:
     run = Run()
     answer = run.ask(OpenShards, spec=replace(SPEC, shard_size=3))
     assert (answer.kind, answer.reason) == ("refused", run.shards.previous.refusal)
@@ -201,7 +203,7 @@ def test_a_half_done_data_set_that_was_described_otherwise_ends_the_run_and_keep
     assert run.shards.take_changes() is None
 
 
-def test_after_a_run_that_has_succeeded_a_data_set_may_be_another() -> None:
+def test_after_a_successful_run_a_changed_data_set_starts_from_scratch() -> None:
     run = Run(succeeded=True)
     assert run.ask(OpenShards, spec=SPEC, inputs="v2").kind == "opened"
     assert run.shards.previous.notice == (
@@ -213,7 +215,7 @@ def test_after_a_run_that_has_succeeded_a_data_set_may_be_another() -> None:
     assert run.shards.status()[0].done == 0
 
 
-def test_ids_go_on_above_those_of_another_coordinator_that_may_still_give_some() -> None:
+def test_new_ids_skip_past_the_range_of_another_coordinator() -> None:
     numbers = IdGenerator(1, 5)
     numbers.skip_past(3, 99)
     assert numbers() == (1 << 32) + 6
