@@ -87,7 +87,7 @@ def test_a_roster_starts_this_node_s_slots_and_announces_them() -> None:
     assert [message.member for message in to_lighthouse(effects, MemberStarted)] == ["job/0", "job/1"]
 
 
-def test_the_same_roster_again_starts_nobody() -> None:
+def test_a_repeated_roster_starts_no_worker() -> None:
     bench = Bench()
     assert started(bench.agent.from_coordinator(NOW, roster())) == []
 
@@ -443,7 +443,7 @@ def test_a_restarted_agent_starts_a_worker_whose_start_was_pending() -> None:
     assert started(Agent("here", lambda: "new").adopt(NOW, remembered(bench), known("i0"))) == ["job/1"]
 
 
-def test_a_loss_that_nobody_acknowledged_is_reported_again() -> None:
+def test_an_unacknowledged_loss_is_reported_again() -> None:
     bench = Bench()
     bench.die("i0")
     agent = Agent("here", lambda: "new")

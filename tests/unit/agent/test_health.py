@@ -103,7 +103,7 @@ def test_the_disk_and_shared_memory_checks_pass_on_this_host() -> None:
     assert check_shm() == "" or psutil.disk_usage("/dev/shm").free < LEAST_SHM
 
 
-def test_a_directory_that_can_t_be_written_is_named(tmp_path: Path) -> None:
+def test_an_unwritable_directory_is_named(tmp_path: Path) -> None:
     assert check_disk([tmp_path, tmp_path / "gone"]) == f"{tmp_path}/gone can't be written: No such file or directory"
     assert check_shm(tmp_path / "gone") == f"{tmp_path}/gone can't be written: No such file or directory"
     (tmp_path / "file").touch()
@@ -204,7 +204,7 @@ def test_a_program_passes_or_reports_a_problem(tmp_path: Path, name: str) -> Non
         time.sleep(0.01)
 
 
-def test_a_program_that_can_t_be_run_is_a_problem(tmp_path: Path) -> None:
+def test_a_program_that_cannot_be_run_is_a_problem(tmp_path: Path) -> None:
     (tmp_path / "text").write_text("not executable")
     checks = [str(tmp_path / "gone"), str(tmp_path / "text")]
     assert asyncio.run(probe(checks, [], 5.0)) == [

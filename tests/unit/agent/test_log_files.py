@@ -151,7 +151,7 @@ def test_fast_output_stays_below_the_limit_and_loses_no_new_line(tmp_path: Path)
     assert all(later == earlier + 1 for earlier, later in itertools.pairwise(numbers)), "no line is lost or torn"
 
 
-def test_a_path_that_can_t_be_shortened_is_logged_once_and_the_others_are_shortened(
+def test_a_path_that_cannot_be_shortened_is_logged_once_and_the_others_are_shortened(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     good = create_log(tmp_path / "good")

@@ -1005,7 +1005,7 @@ def test_a_node_that_comes_back_too_late_is_told_to_end_what_it_has() -> None:
     assert places(bench)[3] == "n2"
 
 
-def test_a_job_without_a_wrapper_is_started_anew_where_there_is_room() -> None:
+def test_a_job_without_a_wrapper_is_restarted_on_nodes_with_room() -> None:
     bench = wide(2, wrapped=False)
     bench.hello("n2")
     lose_node(bench, "n1")
@@ -1081,7 +1081,7 @@ def test_a_node_that_comes_while_a_job_starts_is_taken_once_it_runs(wrapped: boo
     assert (len(bench.job.slots) == 4) if wrapped else (bench.job.state == "RESTARTING")
 
 
-def test_what_is_left_on_a_node_that_was_away_at_the_end_is_ended_when_it_is_back() -> None:
+def test_leftovers_of_an_ended_job_are_stopped_when_their_node_returns() -> None:
     bench = wide(2, policy="min-healthy")
     lose_node(bench, "n1")
     bench.send(StopJob(7, "job", "enough"), b"operator")
@@ -1281,7 +1281,7 @@ def test_no_job_is_placed_on_an_unhealthy_node_until_its_checks_pass() -> None:
     assert bench.job.state == "STARTING"
 
 
-def test_what_runs_on_a_node_that_becomes_unhealthy_goes_on_and_a_restart_of_all_goes_elsewhere() -> None:
+def test_workers_continue_on_an_unhealthy_node_until_a_full_restart_moves_them() -> None:
     bench = wide(2, wrapped=False, policy="any-failed")
     bench.hello("n2")
     unhealthy(bench, "n1")
@@ -1294,7 +1294,7 @@ def test_what_runs_on_a_node_that_becomes_unhealthy_goes_on_and_a_restart_of_all
 
 
 @pytest.mark.parametrize("first", ["exit", "event"])
-def test_a_restart_for_a_node_that_drains_is_charged_to_nobody(first: str) -> None:
+def test_a_restart_for_a_draining_node_is_not_charged(first: str) -> None:
     bench = wide(2, wrapped=False, policy="any-failed")
     drains(bench, "n1")
     if first == "exit":
@@ -1470,7 +1470,7 @@ def test_a_node_speaks_for_no_worker_of_another_node_of_its_job() -> None:
     assert bench.job.processes["job/0"].alive, "its place is on another node"
 
 
-def test_what_agents_refused_is_in_the_status_until_they_come_back() -> None:
+def test_the_status_counts_the_messages_that_agents_refused_until_they_reconnect() -> None:
     bench = Bench()
     bench.send(NodeRefusals("n0", {"not_allowed": 3}))
     bench.send(NodeRefusals("unknown", {"not_allowed": 1}))

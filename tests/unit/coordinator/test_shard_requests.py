@@ -311,6 +311,6 @@ def test_a_failure_is_dealt_with_at_once_while_another_job_s_shard_waits_out_its
         ({"failure_patterns": [FailurePattern("(", "oom")]}, "is no regular expression"),
     ],
 )
-def test_operational_parameters_that_can_t_be_used_are_named(changes: dict[str, object], why: str) -> None:
+def test_invalid_operational_parameters_are_named(changes: dict[str, object], why: str) -> None:
     assert why in invalid_options(job_spec(**changes))
     assert bool(why) == bool(invalid_options(job_spec(**changes)))

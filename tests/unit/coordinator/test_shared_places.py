@@ -63,7 +63,7 @@ def test_a_job_that_could_never_run_is_refused_with_the_cure() -> None:
         assert cure in answer.reason
 
 
-def test_a_job_whose_users_agent_is_away_says_who_starts_it() -> None:
+def test_a_job_whose_user_has_no_agent_says_how_to_start_one() -> None:
     core = suite("", ALICE, BOB)
     submit(core, "large", BOB, nproc_per_node=4)
     submit(core, "a", ALICE, nproc_per_node=4)

@@ -92,7 +92,7 @@ def _every_drain_is_a_rush(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("_every_drain_is_a_rush")
-def test_what_has_arrived_can_be_read_during_a_pause() -> None:
+def test_catch_up_reads_waiting_messages_during_batched_reading() -> None:
     async def scenario(echo: Echo) -> None:
         count = 0
         while echo.channel._gathering is None:

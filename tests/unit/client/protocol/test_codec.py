@@ -136,7 +136,7 @@ def test_the_decoders_for_small_and_large_bodies_agree(data: st.DataObject) -> N
     assert found[0] == found[1] or found[0] != found[0]
 
 
-def test_text_that_is_not_utf8_survives_where_it_names_files_and_has_a_question_mark_where_people_read_it() -> None:
+def test_invalid_utf8_is_kept_in_file_names_and_replaced_in_text_for_display() -> None:
     text = b"\xff/bin".decode(errors="surrogateescape")
     spec = JobSpec("job", ["train.py", text], False, "python", text, {"PATH": text}, 1, 1, 1, "replace", 0, "", text)
     submitted = SubmitJob(request=1, spec=spec, submission="s")

@@ -373,7 +373,7 @@ def test_where_no_shard_is_ready_there_is_an_empty_batch(shard_server: ShardServ
         assert [batch for batch in batches if batch] == []
 
 
-def test_a_batch_that_can_t_be_read_fails_its_shard_and_the_next_is_read(
+def test_a_batch_that_cannot_be_read_fails_its_shard_and_the_next_is_read(
     shard_server: ShardServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     def load(indices: np.ndarray[tuple[int], np.dtype[np.int64]]) -> list[int]:

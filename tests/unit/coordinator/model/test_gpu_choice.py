@@ -188,7 +188,7 @@ def test_a_job_that_grows_or_moves_gets_free_gpus_there_and_keeps_the_others() -
     assert ["".join(node.free_gpus) for node in suite.core.status(0.0, 1).nodes] == ["03", "4567", ""]
 
 
-def test_the_next_coordinator_knows_who_has_which_gpu() -> None:
+def test_gpu_assignments_survive_a_coordinator_restart() -> None:
     before = Suite()
     before.node("a", "4567")
     before.run("x", 2)

@@ -227,7 +227,7 @@ def test_the_first_pattern_decides_wherever_it_is_found_and_the_last_line_of_it_
     ],
     ids=lambda value: value[:20],
 )
-def test_a_pattern_that_can_t_be_used_is_refused_in_one_sentence(regex: str, kind: str, why: str) -> None:
+def test_an_invalid_pattern_is_refused_in_one_sentence(regex: str, kind: str, why: str) -> None:
     with pytest.raises(ValueError, match=r"^failure_patterns\[1\]\.(regex|kind): ") as raised:
         job_patterns([("fine", "oom"), (regex, kind)])
     assert why in str(raised.value)

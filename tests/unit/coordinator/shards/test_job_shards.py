@@ -640,7 +640,7 @@ def test_after_a_restart_a_new_process_of_the_same_member_ends_the_old_lease() -
     assert [decision.shard for decision in made.shards.decisions] == [lease.shard]
 
 
-def test_on_a_host_that_was_started_anew_no_back_off_lasts_longer_than_the_longest() -> None:
+def test_after_a_reboot_no_back_off_lasts_longer_than_the_maximum() -> None:
     made = bench(Dataset("set", 4, 4), max_delay=60.0)
     made.now = 1e6
     made.say(FailShard, made.lease(0), 0, kind="transient")
