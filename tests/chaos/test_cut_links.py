@@ -95,7 +95,6 @@ def job(
         hosts.wait("the end", lambda: "all 2 ranks completed" in output.read_text())
 
 
-@pytest.mark.proof
 def test_ranks_leave_a_host_that_cannot_reach_another_one(job: Hosts) -> None:
     for both_ways in (False, True):
         before = said(job)
@@ -117,7 +116,6 @@ def test_ranks_leave_a_host_that_cannot_reach_another_one(job: Hosts) -> None:
         assert f"on {left} lost: node {left} can't reach {stayed}" in " ".join(job.command("why", "job").split())
 
 
-@pytest.mark.proof
 def test_the_store_leaves_a_host_that_reaches_no_other_one(job: Hosts) -> None:
     """The first rank's host has the TCPStore."""
     first, second = (line["node"] for line in said(job))
@@ -128,7 +126,6 @@ def test_the_store_leaves_a_host_that_reaches_no_other_one(job: Hosts) -> None:
     assert {line["node"] for line in said(job)} == {second, spare}
 
 
-@pytest.mark.proof
 @pytest.mark.parametrize("job", ["plain"], indirect=True)
 def test_a_plain_job_starts_again_on_a_spare_host(job: Hosts) -> None:
     first, second = (line["node"] for line in said(job))

@@ -10,7 +10,7 @@ import pytest
 from harness.hosts import Hosts
 from support.training_hosts import hosts_of
 
-pytestmark = [pytest.mark.chaos, pytest.mark.proof]
+pytestmark = pytest.mark.chaos
 
 
 def states(hosts: Hosts) -> dict[str, str]:

@@ -1,14 +1,12 @@
 """The leading head is destroyed or cut off while jobs run: the standby leads, and the jobs notice only a pause.
 
-``SEAMARK_HEAD_LOSSES`` is the number of losses, at random moments that ``SEAMARK_SEED`` chooses. The tests print what
-happened at each loss and cut, and how long it took until the standby answered. In each normal test run,
-``test_standby_head.py`` freezes a head.
+``SEAMARK_SEED`` chooses the moments. The tests print what happened at each loss and cut, and how long it took until the
+standby answered.
 """
 
 from __future__ import annotations
 
 import json
-import os
 import random
 import statistics
 import time
@@ -23,11 +21,11 @@ from harness.network import Network, NoNamespaces
 from support.heads import HOSTS, Heads, Job, Watch, heads
 from support.machines import can_have_machines, wait
 from support.postgres_server import MISSING, programs
+from support.proofs import SEED, size
 
 pytestmark = [pytest.mark.chaos, pytest.mark.proof]
 
-LOSSES = int(os.environ.get("SEAMARK_HEAD_LOSSES", "50"))
-SEED = int(os.environ.get("SEAMARK_SEED", "0"))
+LOSSES = size(1, 50)
 MEDIAN = 3.0
 """Seconds until the standby answers."""
 MOMENTS = ("calm", "fault", "submission", "completion")
@@ -211,8 +209,9 @@ def test_heads_are_lost_at_random_moments(work: Work) -> None:
 
 @pytest.mark.timeout(900)
 def test_heads_are_cut_off(work: Work) -> None:
-    times = [cut_a_head(work, peer, way) for peer in ("database", "nodes") for way in WAYS]
-    for way in WAYS:
+    ways = size(["both ways"], list(WAYS))
+    times = [cut_a_head(work, peer, way) for peer in ("database", "nodes") for way in ways]
+    for way in ways:
         cut_a_node(work, way)
     work.end()
     median = statistics.median(times)

@@ -15,16 +15,14 @@ from pathlib import Path
 import psutil
 import pytest
 
+from support.proofs import size
 from support.standalone import descendants_of, wait_for
 
 pytestmark = pytest.mark.chaos
 
 SCRIPTS = Path(__file__).parents[2] / "scripts"
 NAMES = ("d-01", "d-02")
-NETWORKS = {"IPv4": "10.77.0.{}"}
-"""With IPv6 alone: ``SEAMARK_IPV6=1 scripts/test.sh -k own_names``."""
-if "SEAMARK_IPV6" in os.environ:
-    NETWORKS["IPv6"] = "fd77::{}"
+NETWORKS = {"IPv4": "10.77.0.{}", "IPv6": "fd77::{}"}
 HOST = """
 mount --bind '{home}/{name}.hosts' /etc/hosts
 mount -t sysfs sysfs /sys
@@ -103,7 +101,7 @@ def killed(home: Path) -> bool:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-@pytest.mark.parametrize("network", NETWORKS)
+@pytest.mark.parametrize("network", size(["IPv4"], list(NETWORKS)))
 @pytest.mark.proof
 def test_hosts_that_know_their_own_names_as_loopback_train_together(
     tmp_path_factory: pytest.TempPathFactory, network: str

@@ -1,12 +1,11 @@
 """Hosts lose their power in the middle of a job; after ``seamark up`` it ends with the result of an undisturbed run.
 
-``SEAMARK_POWER_CUTS=20 scripts/test.sh -s`` says what happened at each of them. Its jobs are
-of several kinds, and its hosts, moments and pauses are drawn from ``SEAMARK_SEED``.
+The test prints what happened at each cut. Its jobs are of several kinds, and its hosts, moments and pauses are drawn
+from ``SEAMARK_SEED``.
 """
 
 from __future__ import annotations
 
-import os
 import random
 import re
 import time
@@ -17,19 +16,19 @@ from harness.network import Network, NoNamespaces
 from seamark.sharded.result_files import records
 from support.checkout import PROGRAMS, ROOT
 from support.machines import Machine, Machines, can_have_machines, wait
+from support.proofs import SEED, size
 from support.standalone import TORCH
 
 pytestmark = pytest.mark.chaos
 
-CUTS = int(os.environ.get("SEAMARK_POWER_CUTS", "1"))
-SEED = int(os.environ.get("SEAMARK_SEED", "0"))
+CUTS = size(1, 20)
 EXAMPLES = ROOT / "examples"
 RECOVERY = 60.0
 """Seconds from the boot until the job goes on, beside the time that all of it takes."""
 WRAPPED = (str(EXAMPLES / "train_bytes.py"), "--steps", "30", "--checkpoint-every", "5")
 SHARDS = (str(EXAMPLES / "infer_shards.py"), "--limit", "200", "--pause", "0.02")
 KINDS: dict[str, tuple[str, ...]] = {
-    # What the first power cut hits, the only one in CI.
+    # What the first power cut hits, the only one of the short form.
     "small": (*TORCH, str(PROGRAMS / "train_plain.py"), "100", "wrapped"),
     "replace": WRAPPED,
     "any-failed": (*TORCH, "--restart-policy", "any-failed", str(PROGRAMS / "train_plain.py"), "100"),

@@ -5,24 +5,25 @@ The tests share their hosts and the job on them: the one in which a host is lost
 
 from __future__ import annotations
 
-import os
 import signal
 import time
 
 import pytest
 
 from harness.hosts import Hosts
+from support.proofs import size
 
-pytestmark = [pytest.mark.chaos, pytest.mark.alone]
+pytestmark = pytest.mark.chaos
 
 GRACE = 10.0
 """Seconds that an agent has to come back on a host that lives; one that is cut off is told before."""
 QUIET = 1.0
 CUTS = 2
 LOSS = 0.01
-LOSS_SECONDS = float(os.environ.get("SEAMARK_LOSS_SECONDS", "5"))
+LOSS_SECONDS = size(5.0, 3600.0)
 
 
+@pytest.mark.proof
 @pytest.mark.timeout(LOSS_SECONDS + 180.0)
 def test_lost_packets_and_dead_agents_are_nobody_s_death(hosts: Hosts) -> None:
     hosts.network.loss = LOSS
@@ -41,6 +42,7 @@ def test_lost_packets_and_dead_agents_are_nobody_s_death(hosts: Hosts) -> None:
     print(f"{kills} kills of an agent in {LOSS_SECONDS:g} s at {LOSS:.0%} loss: nobody was declared lost")
 
 
+@pytest.mark.alone
 def test_a_lighthouse_without_a_network_kills_nobody(hosts: Hosts) -> None:
     hosts.network.cut(hosts.head)
     hosts.wait("the sentence", lambda: "no node is declared lost" in str(hosts.status()["problems"]))
@@ -50,6 +52,7 @@ def test_a_lighthouse_without_a_network_kills_nobody(hosts: Hosts) -> None:
     assert hosts.listen(0.0) is None, hosts.losses
 
 
+@pytest.mark.alone
 def test_a_host_that_is_cut_off_is_told_and_found_again_when_it_is_back(hosts: Hosts) -> None:
     for cut in range(CUTS):
         if cut > 0:

@@ -14,6 +14,7 @@ from support.framework_examples import (
     trained,
     unported_accelerate,
 )
+from support.proofs import size
 
 pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(400)]
 
@@ -44,10 +45,11 @@ def test_a_fault_in_each_example_changes_no_parameter(home: Path) -> None:
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("options", [(), ANY_FAILED], ids=["in-place", "any-failed"])
-@pytest.mark.parametrize("fault", ["kill", "raise"])
-@pytest.mark.parametrize("name", EXAMPLES)
-def test_each_fault_changes_no_parameter(home: Path, name: str, fault: str, options: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("policy", size(["any-failed"], ["in-place", "any-failed"]))
+@pytest.mark.parametrize("fault", size(["kill"], ["kill", "raise"]))
+@pytest.mark.parametrize("name", size(["Accelerate"], list(EXAMPLES)))
+def test_each_fault_changes_no_parameter(home: Path, name: str, fault: str, policy: str) -> None:
+    options = ANY_FAILED if policy == "any-failed" else ()
     assert_no_parameter_changes(home, f"{name}:{fault}", options=options)
 
 

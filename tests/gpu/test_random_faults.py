@@ -13,10 +13,10 @@ import pytest
 import torch
 
 from support.checkout import PROGRAMS
+from support.proofs import SEED, size
 from support.standalone import Run, standalone, wait_for
 
-FAULTS = int(os.environ.get("SEAMARK_FAULTS", "12"))
-SEED = int(os.environ.get("SEAMARK_SEED", "0"))
+FAULTS = size(12, 200)
 RANKS = min(4, torch.cuda.device_count())
 SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGKILL, signal.SIGABRT, signal.SIGSTOP)
 """An exception, a hang, and three ends of the process."""
@@ -25,7 +25,7 @@ OPTIONS = ("--nproc-per-node", str(RANKS), "--max-restarts", "1000", *SAME_SUMS)
 OVER_NCCL = ("--device", "cuda", "--backend", "nccl")
 PATIENCE = 180.0 + 15.0 * FAULTS
 
-pytestmark = pytest.mark.timeout(2 * PATIENCE)
+pytestmark = [pytest.mark.proof, pytest.mark.timeout(2 * PATIENCE)]
 
 
 @pytest.mark.gpus(2)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -12,12 +11,14 @@ import torch.distributed as dist
 
 from seamark.replicas.gpu import finish_kernels
 from seamark.torchft import ProcessGroupNCCL
+from support.proofs import size
 from support.replica_training import train_through_kills
 from support.standalone import wait_for
 
-KILLS = int(os.environ.get("SEAMARK_REPLICA_KILLS", "1"))
+KILLS = size(1, 50)
 
 
+@pytest.mark.proof
 @pytest.mark.gpus(3)
 @pytest.mark.timeout(180 + 60 * KILLS)
 def test_replica_groups_outlive_kills_with_equal_parameters(home: Path) -> None:

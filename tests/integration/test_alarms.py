@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from support.proofs import size
 from support.standalone import DEADLINE, TORCH, standalone
 
 pytestmark = pytest.mark.inprocess
@@ -214,45 +215,29 @@ CAUSES = [
 ]
 
 
-def test_a_healthy_job_raises_no_alarm(tmp_path: Path) -> None:
-    healthy(tmp_path, 2.75, {"idle_timeout": 2.0, "hard_timeout": 3.0})
-
-
 @pytest.mark.proof
-def test_by_default_a_healthy_job_raises_no_alarm(tmp_path: Path) -> None:
-    healthy(tmp_path, 75.0, {})
-
-
-def healthy(home: Path, seconds: float, options: dict[str, float]) -> None:
-    """Runs a job whose ranks evaluate, save and the like, each for so long."""
-    path = home / "script.py"
+def test_a_healthy_job_raises_no_alarm(tmp_path: Path) -> None:
+    """Its ranks evaluate, save and the like, each for longer than the timeouts. The long form has the default ones."""
+    seconds, options = size((2.75, {"idle_timeout": 2.0, "hard_timeout": 3.0}), (75.0, {}))
+    path = tmp_path / "script.py"
     path.write_text(HEALTHY)
     arguments = (json.dumps([seconds, options]),)
-    with standalone(home, *TWO, script=path, arguments=arguments) as run:
+    with standalone(tmp_path, *TWO, script=path, arguments=arguments) as run:
         assert run.finish(DEADLINE + 10 * seconds) == 0, run.text() + run.logs()
         assert run.incidents() == []
 
 
-def test_hangs_are_found_and_explained(tmp_path: Path) -> None:
-    hanging(tmp_path, QUICK, CAUSES)
-
-
 @pytest.mark.proof
-def test_by_default_hangs_are_found_within_90_seconds(tmp_path: Path) -> None:
-    begun = hanging(tmp_path, {}, CAUSES[:-1])
-    print("seconds from each hang until its news:", ", ".join(f"{seconds:.1f}" for seconds in begun))
-    assert max(begun) < 90
-
-
-def hanging(home: Path, options: dict[str, float], expected: list[tuple[str, ...]]) -> list[float]:
-    """Runs a job that hangs again and again; how long each time until that was published."""
-    path = home / "script.py"
+def test_hangs_are_found_within_90_seconds_and_explained(tmp_path: Path) -> None:
+    """The long form has the default timeouts, with which a rank may compute for an hour."""
+    options, expected = size((QUICK, CAUSES), ({}, CAUSES[:-1]))
+    path = tmp_path / "script.py"
     path.write_text(HANGS)
     arguments = (json.dumps([0.0, options]),)
-    with standalone(home, *TWO, "--max-restarts", "20", script=path, arguments=arguments) as run:
+    with standalone(tmp_path, *TWO, "--max-restarts", "20", script=path, arguments=arguments) as run:
         assert run.finish(DEADLINE + 100 * len(expected)) == 0, run.text() + run.logs()
         incidents = run.incidents()
-    logs = "".join(path.read_text() for path in home.glob("state/seamark/*/job/logs/rank_*.log"))
+    logs = "".join(path.read_text() for path in tmp_path.glob("state/seamark/*/job/logs/rank_*.log"))
     causes = [one["failures"][0]["cause"]["text"] for one in incidents]
     assert len(causes) == len(expected), causes
     for texts, cause in zip(expected, causes, strict=True):
@@ -260,7 +245,9 @@ def hanging(home: Path, options: dict[str, float], expected: list[tuple[str, ...
         assert texts[-1] in logs, "the whole stack is in the rank's log"
     entered = sorted(map(float, re.findall(r"^AT (\S+)", logs, re.MULTILINE)))[1::2]
     published = [min(failure["published_at"] for failure in one["failures"]) for one in incidents]
-    return [news - began for began, news in zip(entered, published, strict=False)]
+    delays = [event - began for began, event in zip(entered, published, strict=False)]
+    print("seconds from each hang until its event:", ", ".join(f"{seconds:.1f}" for seconds in delays))
+    assert max(delays) < 90
 
 
 def test_a_rank_that_can_not_be_interrupted_is_replaced_only_if_none_of_its_threads_works(tmp_path: Path) -> None:

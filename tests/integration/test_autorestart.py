@@ -348,7 +348,6 @@ def test_a_child_meets_nothing_that_an_earlier_one_left_and_the_last_may_leave_s
         background.kill()
 
 
-@pytest.mark.proof
 def test_ranks_of_several_agents_hang_only_together(tmp_path: Path) -> None:
     with launched(tmp_path, TRAIN + EVALUATES_THEN_SLEEPS, ranks=2) as job:
         assert job.finish() == [0, 0], job.text()

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from support.proofs import size
 from support.standalone import SEAMARK, TORCH, Standalone, standalone, wait_for
 
 pytestmark = pytest.mark.integration
@@ -124,7 +125,8 @@ print("finished", dist.get_world_size())
 """
 
 
-@pytest.mark.parametrize("policy", ["replace", pytest.param("any-failed", marks=pytest.mark.proof)])
+@pytest.mark.proof
+@pytest.mark.parametrize("policy", size(["replace"], ["replace", "any-failed"]))
 def test_a_script_that_never_calls_the_wrapper_is_restarted_whole(tmp_path: Path, policy: str) -> None:
     options = (*TORCH, "--nproc-per-node", "2", "--restart-policy", policy)
     with standalone(tmp_path, *options, script=script(tmp_path, PLAIN)) as run:
@@ -181,9 +183,8 @@ def wait_for_collectives(tmp_path: Path) -> list[int]:
     return [int(path.read_text()) for path in paths]
 
 
-@pytest.mark.parametrize(
-    ("signum", "code"), [pytest.param(signal.SIGINT, 130, marks=pytest.mark.proof), (signal.SIGTERM, 143)]
-)
+@pytest.mark.proof
+@pytest.mark.parametrize(("signum", "code"), [(signal.SIGTERM, 143), *size([], [(signal.SIGINT, 130)])])
 def test_stopping_leaves_nothing_behind(tmp_path: Path, signum: int, code: int) -> None:
     with standalone(tmp_path, *TORCH, "--nproc-per-node", "2", script=script(tmp_path, ENDLESS)) as run:
         wait_for_collectives(tmp_path)

@@ -11,6 +11,7 @@ import pytest
 import torch
 
 from seamark import checkpoints
+from support.proofs import size
 from support.standalone import TORCH, Standalone, standalone, wait_for
 
 pytestmark = pytest.mark.integration
@@ -83,7 +84,8 @@ def prepared(home: Path, *steps: int) -> Path:
     return home / "ckpt"
 
 
-@pytest.mark.parametrize("how", ["forked", pytest.param("exec'ed", marks=pytest.mark.proof)])
+@pytest.mark.proof
+@pytest.mark.parametrize("how", size(["forked"], ["forked", "exec'ed"]))
 def test_disorder_is_named_in_the_log_and_costs_no_retry(tmp_path: Path, how: str) -> None:
     home = tmp_path / "home"
     directory = prepared(home, 10, 20, 30)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import random
 import time
 from collections import Counter
@@ -21,14 +20,13 @@ from seamarkd.coordinator.shards.ledger import ShardRow, ShardState
 from seamarkd.coordinator.storage.postgres.database import PostgresDatabase
 from seamarkd.coordinator.storage.reader import DatabaseReader, open_read_only
 from support.checkout import PROGRAMS
+from support.proofs import SEED, size
 from support.standalone import Run, wait_for
 from support.suite import Suite, suite
 
 pytestmark = pytest.mark.suite
 
-KILLS = int(os.environ.get("SEAMARK_LEDGER_KILLS", "20"))
-"""The proof is 100: ``SEAMARK_LEDGER_KILLS=100 scripts/test.sh --timeout 3600 -k acknowledged_completion``."""
-SEED = int(os.environ.get("SEAMARK_SEED", "0"))
+KILLS = size(8, 100)
 PER_KILL = 20
 SCRIPT = PROGRAMS / "lease_many.py"
 RANKS = 4

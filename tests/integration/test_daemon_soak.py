@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import json
 import os
 import platform
 import random
@@ -22,16 +23,13 @@ import pytest
 from harness import results
 from seamarkd.common.worker_exits import NOT_STARTED, UNKNOWN_STATUS
 from support.census import Census, lives, no_rank_twice
+from support.proofs import SEED, size
 from support.standalone import DEADLINE, Run, standalone, wait_for
 from support.suite import Suite, suite, watches
 
 pytestmark = pytest.mark.suite
 
-LONG = "SEAMARK_SOAK" in os.environ
-SECONDS = float(os.environ.get("SEAMARK_SOAK", "6"))
-"""The proof is two minutes: ``SEAMARK_SOAK=120 SEAMARK_SEED=1 pytest tests/integration/test_daemon_soak.py``."""
-SEED = int(os.environ.get("SEAMARK_SEED", "0"))
-RESULT = Path(__file__).parents[2] / "benchmarks" / "results" / "daemon_soak.json"
+SECONDS = size(6.0, 120.0)
 PAUSE = (0.3, 2.5)
 SETTLED = 60.0
 KINDS = ("agent", "agent", "keeper", "keeper", "supervisord", "rank", "rank", "rank", "files", "files")
@@ -161,8 +159,6 @@ def test_daemons_keepers_and_ranks_killed_at_random_moments(tmp_path: Path) -> N
     no_rank_twice(census, slots)
     unknown = _every_exit_code(faults, incidents)
     print(f"{Counter(faults.done)}, {faults.ends}, {unknown} unknown, seed {SEED}")
-    if not LONG:
-        return
     with standalone(tmp_path / "u", "--nproc-per-node", "4", arguments=("--steps", str(steps), "--every", "1000")) as u:
         assert u.finish(DEADLINE + 2 * SECONDS) == 0, u.text()
         assert u.digests() == digests
@@ -176,8 +172,9 @@ def test_daemons_keepers_and_ranks_killed_at_random_moments(tmp_path: Path) -> N
         "looks_for_doubled_ranks": census.looks,
         "most_ranks_at_once": max(map(len, census.found)),
     }
-    command = f"SEAMARK_SOAK={SECONDS:g} SEAMARK_SEED={SEED} pytest tests/integration/test_daemon_soak.py"
-    results.write(RESULT, {**facts, "command": command, **results.closing(True), **record})
+    command = f"SEAMARK_SEED={SEED} scripts/test.sh --long tests/integration/test_daemon_soak.py"
+    # This is what benchmarks/results/daemon_soak.json holds.
+    print(json.dumps({**facts, "command": command, **results.closing(True), **record}, indent=1))
 
 
 def _every_exit_code(faults: Faults, incidents: list[dict]) -> int:

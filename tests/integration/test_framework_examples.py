@@ -17,6 +17,7 @@ from support.framework_examples import (
     trained,
     unported_accelerate,
 )
+from support.proofs import size
 
 pytestmark = pytest.mark.inprocess
 
@@ -45,7 +46,6 @@ def test_accelerate_trains_the_bits_of_the_unported_script(tmp_path: Path) -> No
     assert trained(tmp_path, "Accelerate:kill", changes=NO_CHANCE)["Accelerate"] == {digest}
 
 
-@pytest.mark.proof
 def test_accelerate_adds_up_gradients_as_the_unported_script_does(tmp_path: Path) -> None:
     """An epoch has 8 batches, so its last step has only two."""
     plain, adding = re.findall(r"^ *for step in live.steps.*?live.commit.*?\n", PAGE.read_text(), re.M | re.S)
@@ -62,10 +62,11 @@ def test_a_schedule_in_the_accelerate_loop_of_release_0_2_0_is_named_on_the_term
 
 @pytest.mark.proof
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("options", [(), ANY_FAILED], ids=["in-place", "any-failed"])
-@pytest.mark.parametrize("fault", ["kill", "raise"])
-@pytest.mark.parametrize("name", EXAMPLES)
+@pytest.mark.parametrize("policy", size(["any-failed"], ["in-place", "any-failed"]))
+@pytest.mark.parametrize("fault", size(["kill"], ["kill", "raise"]))
+@pytest.mark.parametrize("name", size(["Accelerate"], list(EXAMPLES)))
 def test_each_fault_changes_no_parameter(
-    tmp_path: Path, calm: dict[str, set[str]], name: str, fault: str, options: tuple[str, ...]
+    tmp_path: Path, calm: dict[str, set[str]], name: str, fault: str, policy: str
 ) -> None:
+    options = ANY_FAILED if policy == "any-failed" else ()
     assert trained(tmp_path, f"{name}:{fault}", options=options)[name] == calm[name]

@@ -16,6 +16,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from support.proofs import size
 from support.standalone import TORCH, descendants_of, wait_for
 
 pytestmark = pytest.mark.suite
@@ -47,9 +48,8 @@ def killed(marker: str) -> list[psutil.Process]:
     return found
 
 
-@pytest.mark.parametrize(
-    "keyed", [pytest.param(False, marks=pytest.mark.proof, id="in the clear"), pytest.param(True, id="with keys")]
-)
+@pytest.mark.proof
+@pytest.mark.parametrize("keyed", size([True], [True, False]), ids="keyed={}".format)
 def test_two_hosts_up_a_job_across_both_and_down(tmp_path_factory: pytest.TempPathFactory, keyed: bool) -> None:
     home = tmp_path_factory.mktemp("h")
     # The daemons' ports are the usual ones, so the addresses have to be nobody else's.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import collections
 import itertools
 import json
-import os
 import signal
 import time
 from pathlib import Path
@@ -14,19 +13,20 @@ from typing import Any
 import pytest
 
 from programs import train_faults
+from support.proofs import SEED, size
 from support.standalone import standalone
 
 pytestmark = [pytest.mark.inprocess, pytest.mark.proof]
 
-FAULTS = int(os.environ.get("SEAMARK_FAULTS", "500"))
-SEED = int(os.environ.get("SEAMARK_SEED", "0"))
+FAULTS = size(6, 500)
 RANKS = 3
 EACH = 20.0
 """Seconds that a fault may cost on a busy machine."""
-PAUSE_EVERY, PAUSE = 30.0, 2.5
+PAUSE_EVERY, PAUSE = size(10.0, 30.0), 2.5
 """Seconds: now and then the launcher stands still, with the agent and the lighthouse in it."""
 
 
+@pytest.mark.timeout(180 + EACH * FAULTS)
 def test_only_who_has_to_be_ended_is_ended_and_the_record_says_why(tmp_path: Path) -> None:
     arguments = (str(tmp_path), str(FAULTS), str(SEED))
     script = Path(train_faults.__file__)

@@ -12,6 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from support.proofs import size
 from support.standalone import standalone, wait_for
 
 pytestmark = pytest.mark.integration
@@ -37,7 +38,7 @@ time.sleep(float(sys.argv[1]))
 (here / f"saved-{rank}").touch()
 sys.exit(143)
 """
-SAVING = os.environ.get("SEAMARK_SAVE_SECONDS", "0.5")
+SAVING = size("0.5", "26")
 """Seconds that it takes each rank to save; 26 is as long as it may."""
 PLAIN = ("--preload", "none", "--restart-policy", "any-failed")
 
@@ -103,6 +104,7 @@ def test_a_job_outlives_the_output_of_its_launcher(
         assert run.finish(30.0) == 0, run.logs()
 
 
+@pytest.mark.proof
 def test_sigterm_leaves_the_ranks_time_to_save_and_ends_with_the_last(tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(SAVES)

@@ -258,8 +258,8 @@ helper.kill()
     [
         (WRAPPED, (*TORCH, "--restart-policy", "replace")),
         (PLAIN, ("--restart-policy", "any-failed", "--preload", "none")),
-        pytest.param(PLAIN, ("--restart-policy", "min-healthy", "--preload", "none"), marks=pytest.mark.proof),
-        pytest.param(PLAIN, ("--independent", "--preload", "none"), marks=pytest.mark.proof),
+        (PLAIN, ("--restart-policy", "min-healthy", "--preload", "none")),
+        (PLAIN, ("--independent", "--preload", "none")),
     ],
     ids=["replace", "any-failed", "min-healthy", "independent"],
 )

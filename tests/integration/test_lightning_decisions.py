@@ -22,6 +22,7 @@ import seamark
 from seamark import preemption
 from seamark.integrations.lightning import fit
 from seamark.notices import tell_user
+from support.proofs import size
 
 pytestmark = pytest.mark.inprocess
 
@@ -112,9 +113,8 @@ def quiet() -> None:
     logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
 
 
-@pytest.mark.parametrize(
-    ("kind", "every"), [("raise", 1), pytest.param("raise", 3, marks=pytest.mark.proof), ("term", 100)]
-)
+@pytest.mark.proof
+@pytest.mark.parametrize(("kind", "every"), [("raise", 1), ("term", 100), *size([], [("raise", 3)])])
 @pytest.mark.parametrize(
     ("monitor", "interval", "options"),
     [

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import signal
 from pathlib import Path
@@ -13,12 +12,13 @@ import pytest
 
 from seamark.checkpointing.files import names_in, steps
 from support.checkout import PROGRAMS
+from support.proofs import size
 from support.standalone import Run, standalone, wait_for
 from support.suite import Suite, suite
 
 pytestmark = pytest.mark.inprocess
 
-FAULTS = int(os.environ.get("SEAMARK_FAULTS", "18"))
+FAULTS = size(18, 320)
 """In each of two trainings. 18 kill more than 30 processes in both."""
 STEPS = max(60, 3 * FAULTS)
 EVERY = 10
@@ -33,6 +33,7 @@ def trained(home: Path, *arguments: str) -> tuple[set[str], list[int]]:
         return run.digests(), [one["step"] for one in run.reports(0) if one["event"] == "step"]
 
 
+@pytest.mark.proof
 @pytest.mark.timeout(300 + 20 * FAULTS)
 def test_no_step_is_lost_and_the_result_is_the_same(tmp_path: Path) -> None:
     undisturbed, _ = trained(tmp_path / "a")
@@ -44,6 +45,7 @@ def test_no_step_is_lost_and_the_result_is_the_same(tmp_path: Path) -> None:
     assert done == sorted(set(done)), "a committed step was repeated"
 
 
+@pytest.mark.proof
 @pytest.mark.timeout(300 + 20 * FAULTS)
 def test_a_sharded_model_outlives_even_the_loss_of_all_ranks(tmp_path: Path) -> None:
     loss = STEPS // 2 + 5

@@ -44,7 +44,6 @@ def test_another_name_and_a_lost_state_have_other_leases(tmp_path: Path) -> None
     assert len(leases) == len(set(leases)) == 6, "two shards of each run"
 
 
-@pytest.mark.proof
 def test_a_run_that_was_killed_with_all_processes_goes_on_with_its_results(tmp_path: Path) -> None:
     out, command = tmp_path / "results", ("--independent", "--preload", "none")
     given = {"script": EXAMPLE, "arguments": ("--out", str(out), "--limit", "80", "--pause", "0.1")}

@@ -119,7 +119,6 @@ def test_min_healthy_with_restarts_in_process_node_by_node(start: Callable[..., 
     assert "all 4 ranks completed" in job.finish()
 
 
-@pytest.mark.proof
 def test_min_healthy_with_one_rank_for_each_agent(start: Callable[..., Job]) -> None:
     job = start("wrapped", "--nnodes", "3:4", "--restart-policy", "min-healthy")
     before = job.wait_world(4, 4, iteration=0)
@@ -132,7 +131,6 @@ def test_min_healthy_with_one_rank_for_each_agent(start: Callable[..., Job]) -> 
     assert "all 4 ranks completed" in job.finish()
 
 
-@pytest.mark.proof
 def test_min_healthy_by_ranks_goes_on_with_a_rank_of_each_node(start: Callable[..., Job]) -> None:
     group = ("--restart-policy", "min-healthy", "--worker-group", "rank")
     job = start("wrapped", "--nnodes", "1:2", "--nproc-per-node", "2", *group)

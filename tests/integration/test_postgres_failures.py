@@ -28,10 +28,10 @@ from support.coordinator_stores import lead
 from support.cut_connections import Cut, Proxy, proxy_to
 from support.job_specs import job_spec
 from support.postgres_server import PostgresServer, postgres_server
+from support.proofs import size
 
-KILLS = int(os.environ.get("SEAMARK_DATABASE_KILLS", "3"))
-"""The proof is 100: ``SEAMARK_DATABASE_KILLS=100 scripts/test.sh --timeout 3600 -k server_is_killed``."""
-FREEZES = int(os.environ.get("SEAMARK_FREEZES", "2"))
+KILLS = size(3, 100)
+FREEZES = size(2, 10)
 DATASET = ShardChanges("job", {7: Dataset("d", 10_000_000, 1)})
 
 
@@ -137,6 +137,7 @@ for number in range(10_000):
 """
 
 
+@pytest.mark.proof
 def test_a_frozen_coordinator_does_not_block_the_next(postgres_url: str) -> None:
     """Its last commit is larger than the buffers of a connection, so it is often cut in the middle."""
     chance = random.Random(0)
@@ -160,6 +161,7 @@ def test_a_frozen_coordinator_does_not_block_the_next(postgres_url: str) -> None
                 old.kill()
 
 
+@pytest.mark.proof
 def test_what_was_acknowledged_is_there_after_the_server_is_killed() -> None:
     """Commits go on as soon as the server runs again. ``kill`` leaves what the kernel has, so no fsync is needed."""
     chance = random.Random(0)

@@ -17,6 +17,7 @@ from seamarkd.remote.client import DaemonClient
 from support.job_specs import job_spec
 from support.many_nodes import mock_nodes
 from support.prometheus_server import Prometheus, program, prometheus
+from support.proofs import size
 from support.standalone import wait_for
 from support.suite import Suite, free_ports, suite
 
@@ -31,7 +32,7 @@ FIGURES = (
     "scrape_duration_seconds",
     "scrape_samples_scraped",
 )
-"""What the long test prints: the worst of each."""
+"""What the test of a large suite prints: the worst of each."""
 
 
 def configuration(home: Path, ports: list[int], pause: str) -> Path:
@@ -65,7 +66,6 @@ def value(server: Prometheus, query: str) -> float:
     return float(found["result"][0]["value"][1]) if found and found["result"] else -1.0
 
 
-@pytest.mark.proof
 def test_a_lost_host_fires_an_alert(tmp_path: Path) -> None:
     patience = {"SEAMARK_LIGHTHOUSE_BEAT_INTERVAL": "0.5", "SEAMARK_LIGHTHOUSE_AGENT_GRACE": "3"}
     with watched_suite(tmp_path, **patience) as (made, server):
@@ -88,20 +88,21 @@ def test_a_lost_host_fires_an_alert(tmp_path: Path) -> None:
 
 
 @pytest.mark.proof
+@pytest.mark.alone
 def test_metrics_cost_a_large_suite_no_heartbeat(tmp_path: Path) -> None:
-    """1,000 nodes with 8 ranks each and 100 jobs, whose metrics are read every second.
+    """Many nodes with 8 ranks each and many jobs, whose metrics are read every second.
 
     All nodes are one process, which may be late itself. So they beat every 2 s, and the lighthouse has to be on time.
     """
-    nodes, jobs, seconds = 1_000, 100, 20
+    nodes, jobs, seconds = size((40, 4, 5), (1_000, 100, 20))
     with (
         watched_suite(tmp_path, pause="1s", SEAMARK_LIGHTHOUSE_BEAT_INTERVAL="2") as (made, server),
         mock_nodes(made, nodes),
         DaemonClient(made.env["SEAMARK_COORDINATOR_ADDRESS"]) as operator,
     ):
         for number in range(jobs):
-            size = nodes // jobs
-            spec = job_spec(f"job-{number}", min_nodes=size, max_nodes=size, nproc_per_node=8, max_restarts=0)
+            each = nodes // jobs
+            spec = job_spec(f"job-{number}", min_nodes=each, max_nodes=each, nproc_per_node=8, max_restarts=0)
             operator.ask(lambda n, spec=spec: SubmitJob(n, spec, spec.name), JobStatus, 30.0)  # type: ignore[misc]
         wait_for("the jobs to run", lambda: value(server, "sum(seamark_running_ranks)") == 8 * nodes, 60.0)
         time.sleep(seconds)

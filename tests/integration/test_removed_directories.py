@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import random
 import shutil
 from collections.abc import Iterator
@@ -12,14 +11,13 @@ from pathlib import Path
 import pytest
 
 from support.census import Census, lives, no_rank_twice
+from support.proofs import SEED, size
 from support.standalone import EVERY, STEPS, Run, wait_for
 from support.suite import Suite, suite
 
 pytestmark = pytest.mark.suite
 
-ROUNDS = int(os.environ.get("SEAMARK_REMOVALS", "1"))
-"""The proof is 20: ``SEAMARK_REMOVALS=20 scripts/test.sh --timeout 3600 -s -k any_order``."""
-SEED = int(os.environ.get("SEAMARK_SEED", "0"))
+ROUNDS = size(1, 20)
 SLOWLY = ("--steps", str(STEPS), "--every", str(EVERY), "--pause", "0.1" if ROUNDS > 1 else "0.05")
 TWO_BY_TWO = ("--nnodes", "2", "--nproc-per-node", "2")
 
@@ -63,7 +61,6 @@ def test_run_directory_agent_and_rank_are_lost_in_any_order(cluster: Suite, tmp_
             print(f"seed {seed}: {', '.join(order)}; {len(run.incidents())} incidents, {census.looks} looks")
 
 
-@pytest.mark.proof
 def test_ranks_without_any_record_are_ended_before_others_start(
     cluster: Suite, tmp_path: Path, undisturbed: str
 ) -> None:

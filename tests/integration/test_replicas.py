@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import _thread
-import os
 import signal
 import threading
 import time
@@ -22,6 +21,7 @@ import seamarkd.lighthouse
 from seamark.manager import Manager, Quorum, QuorumTimeout
 from seamark.protocol.codec import decode, encode
 from seamark.protocol.messages import REPLICAS, Acknowledged, InjectFailure, LighthouseStatus, Message, StatusRequest
+from support.proofs import size
 from support.replica_training import train_through_kills
 from support.standalone import wait_for
 
@@ -31,8 +31,7 @@ HEARTBEAT_TIMEOUT = 2.0
 FAILURE_TICK = 0.1
 SLOW_MACHINE = 10.0
 """Seconds a process group may take to be made; a caller's own time is 60."""
-KILLS = int(os.environ.get("SEAMARK_REPLICA_KILLS", "1"))
-"""The proof is 50: ``SEAMARK_REPLICA_KILLS=50 scripts/test.sh --timeout 3600 -k replicas_outlive``."""
+KILLS = size(1, 50)
 
 
 @contextmanager

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from seamarkd.views.accounts import CLASSES
+from support.proofs import size
 from support.standalone import Run, wait_for
 from support.suite import Suite, suite
 
@@ -25,13 +26,13 @@ FAULTS = [
     (signal.SIGTERM, "SIGTERM"),
 ]
 """What each fault is, and its cause in the report."""
-NUMBER = 20
+NUMBER = size(4, 20)
 OPTIONS = ("--nnodes", "2", "--nproc-per-node", "2", "--max-restarts", "100")
 RANKS = 4
 
 
 @pytest.mark.proof
-def test_twenty_faults_have_their_cause_and_host_and_all_seconds_add_up(tmp_path: Path) -> None:
+def test_known_faults_have_their_cause_and_host_and_all_seconds_add_up(tmp_path: Path) -> None:
     end = tmp_path / "end"
     arguments = ("--steps", "100000", "--every", "5", "--pause", "0.01", "--until", str(end))
     with suite(tmp_path / "s", agents=2, slots=2) as cluster:
@@ -56,7 +57,7 @@ def test_twenty_faults_have_their_cause_and_host_and_all_seconds_add_up(tmp_path
 
 
 def _fail(cluster: Suite, run: Run, number: int) -> tuple[str, str, int]:
-    """One fault; returns its cause, host and rank. The coordinator is killed after the tenth."""
+    """One fault; returns its cause, host and rank. The coordinator is killed after half of them."""
     number_of_signal, cause = FAULTS[number % len(FAULTS)]
     rank = number * 3 % RANKS
     resumed = run.wait_entered(rank, number, "resumed")["step"]

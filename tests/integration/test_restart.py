@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import os
 import random
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from support.proofs import size
 from support.standalone import EVERY, PACE, STEPS, TORCH, Standalone, standalone, wait_for
 
 pytestmark = pytest.mark.integration
 
 FOUR = ("--nproc-per-node", "4")
-KILLS = int(os.environ.get("SEAMARK_KILLS", "5"))
-"""The proof is 100: ``SEAMARK_KILLS=100 scripts/test.sh -k many_kills``."""
+KILLS = size(5, 100)
 RESTARTS = max(20, KILLS // 2)
 """After exceptions, without a new process."""
 

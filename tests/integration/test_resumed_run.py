@@ -13,6 +13,7 @@ import psutil
 import pytest
 
 from seamarkd.coordinator.storage.reader import open_read_only
+from support.proofs import size
 from support.standalone import Run, Standalone, standalone, wait_for
 
 pytestmark = pytest.mark.integration
@@ -100,13 +101,10 @@ def killed_and_started_again(work: Work, kills: int, seed: int) -> None:
     work.check()
 
 
-def test_a_run_that_was_killed_goes_on_when_it_is_started_again(tmp_path: Path) -> None:
-    killed_and_started_again(Work(tmp_path, 40, 0.01), 1, 0)
-
-
 @pytest.mark.proof
-def test_ten_kills_change_nothing_in_the_output(tmp_path: Path) -> None:
-    killed_and_started_again(Work(tmp_path, 400, 0.01), 10, 1)
+def test_a_run_that_was_killed_goes_on_when_it_is_started_again(tmp_path: Path) -> None:
+    shards, kills, seed = size((40, 1, 0), (400, 10, 1))
+    killed_and_started_again(Work(tmp_path, shards, 0.01), kills, seed)
 
 
 def test_another_host_goes_on_from_the_copy_of_the_books(tmp_path: Path) -> None:

@@ -73,7 +73,6 @@ def cluster(tmp_path: Path) -> Iterator[Suite]:
         yield made
 
 
-@pytest.mark.proof
 def test_secrets_of_a_job_and_of_the_suite_are_nowhere_else(cluster: Suite, tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)

@@ -19,6 +19,7 @@ import pytest
 from seamark.protocol.messages import CoordinatorStatus, MemberStatus
 from seamark.sharded.result_files import records
 from seamarkd.remote.client import ask_one
+from support.proofs import seeds
 from support.standalone import TORCH, Run, wait_for
 from support.suite import Suite, suite
 
@@ -203,7 +204,7 @@ def test_a_coordinator_whose_host_goes_away_leaves_the_rest_for_its_next_start(
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("seed", range(50))
+@pytest.mark.parametrize("seed", seeds(1, 50))
 def test_random_kills_change_nothing_in_the_output(
     two: Suite, inputs: Path, undisturbed: dict[str, Any], tmp_path: Path, seed: int
 ) -> None:

@@ -1,14 +1,12 @@
-"""What people have many of: checkpoints, jobs, nodes, incidents. In CI a tenth of what is promised.
+"""What people have many of: checkpoints, jobs, nodes, incidents.
 
-``SEAMARK_SIZES=10 scripts/test.sh -s --timeout 3600 -k test_sizes`` takes the promised sizes and prints how long each
-took; 100 takes ten times as many.
+The short forms have a tenth of the promised sizes. The tests print how long each part took.
 """
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
-import os
 import re
 import resource
 import subprocess
@@ -30,12 +28,13 @@ from seamarkd.coordinator.storage.sqlite import Database
 from seamarkd.remote.client import DaemonClient
 from support.job_specs import job_spec
 from support.many_nodes import mock_nodes
+from support.proofs import size
 from support.standalone import wait_for
 from support.suite import Suite
 
 pytestmark = pytest.mark.integration
 
-TIMES = int(os.environ.get("SEAMARK_SIZES", "1"))
+TIMES = size(1, 10)
 MEMORY = 1 << 30
 """Bytes that no process of the suite may ever have had."""
 
@@ -47,7 +46,8 @@ def timed(what: str) -> Iterator[None]:
     print(f"{what}: {time.perf_counter() - began:.2f} s")
 
 
-def test_a_thousand_checkpoints_need_few_open_files(tmp_path: Path) -> None:
+@pytest.mark.proof
+def test_many_checkpoints_need_few_open_files(tmp_path: Path) -> None:
     count = 1_000 * TIMES + 100
     content = b"x"
     digest = hashlib.sha256(content).hexdigest()
@@ -71,15 +71,16 @@ def test_a_thousand_checkpoints_need_few_open_files(tmp_path: Path) -> None:
     assert len(list(tmp_path.glob("step_*"))) == 4
 
 
+@pytest.mark.proof
 def test_jobs_that_ended_with_long_errors_cost_little(tmp_path: Path) -> None:
-    """A coordinator starts with their books, and tells of them."""
+    """A coordinator starts with their records, and reports them."""
     count = min(100 * TIMES, ENDED_KEPT)
     made = Suite(tmp_path / "s", agents=1)
     made.state.mkdir(parents=True)
     error = "RuntimeError: " + "long " * 3_000
-    with contextlib.closing(Database(made.state / "coordinator.db")) as books:
+    with contextlib.closing(Database(made.state / "coordinator.db")) as database:
         for number in range(count):
-            books.commit([Persist(ended(f"job-{number}", error), (incident(error),))])
+            database.commit([Persist(ended(f"job-{number}", error), (incident(error),))])
     try:
         with timed(f"seamark up with {count} jobs that have ended"):
             made.up()
@@ -115,7 +116,7 @@ def peak_memory(pid: int) -> int:
 @pytest.mark.proof
 def test_many_nodes_and_jobs_are_served(tmp_path: Path) -> None:
     """2,000 and 100 are promised; more than a hundred is enough for each list to be too long."""
-    count, jobs = (2_000, 100) if TIMES >= 10 else (120, 6)
+    count, jobs = size((120, 6), (2_000, 100))
     made = Suite(tmp_path / "s")
     made.env["SEAMARK_LIGHTHOUSE_BEAT_INTERVAL"] = "2"
     try:

@@ -1,4 +1,4 @@
-"""Under a real Slurm: its daemons are started here, on loopback, with two nodes (``slurm.py``)."""
+"""Under a real Slurm: its daemons are started here, on loopback, with two nodes (``support/slurm.py``)."""
 
 from __future__ import annotations
 
@@ -19,10 +19,15 @@ from typing import Any
 import pytest
 
 from support.checkout import PROGRAMS, ROOT
+from support.proofs import size
 from support.slurm import KILL_WAIT, Cluster, cluster, why_no_cgroups, why_not
 from support.standalone import wait_for
 
-pytestmark = [pytest.mark.inprocess, pytest.mark.skipif(bool(why_not()), reason=f"no Slurm: {why_not()}")]
+pytestmark = [
+    pytest.mark.inprocess,
+    pytest.mark.proof,
+    pytest.mark.skipif(bool(why_not()), reason=f"no Slurm: {why_not()}"),
+]
 
 FLAGS = ("--nodes=2", "--ntasks=4", "--kill-on-bad-exit=0", "--wait=0")
 """As docs/slurm.md has them."""
@@ -210,7 +215,7 @@ ALONE = ("--ntasks-per-node=1", "slurm.sbatch")
 SUITE = ("--nodes=2", "slurm_suite.sbatch")
 
 
-KINDS = pytest.mark.parametrize("kind", ["slurm", "slurm_with_cgroups"], ids=["parents", "cgroups"])
+KINDS = pytest.mark.parametrize("kind", size(["slurm"], ["slurm", "slurm_with_cgroups"]))
 """How Slurm follows the processes of a step, which decides whom it signals."""
 
 
@@ -258,7 +263,7 @@ until [ -e finish ]; do sleep 0.1; done
 """
 
 
-@pytest.mark.parametrize("cancelled", [False, True])
+@pytest.mark.parametrize("cancelled", size([True], [False, True]))
 def test_what_the_batch_script_is_told_reaches_the_ranks(slurm: Cluster, tmp_path: Path, *, cancelled: bool) -> None:
     """And srun is waited for, however long they take to save."""
     (tmp_path / "hears.sh").write_text(HEARS)
@@ -366,7 +371,7 @@ def test_seamark_run_in_an_allocation(slurm: Cluster, tmp_path: Path) -> None:
 CANCELLED = ("CANCELLED", "143:0")
 
 
-@pytest.mark.parametrize(("end", "result"), [("cancelled", CANCELLED), ("killed", ("FAILED", "0:9"))])
+@pytest.mark.parametrize(("end", "result"), [("cancelled", CANCELLED), *size([], [("killed", ("FAILED", "0:9"))])])
 @KINDS
 def test_nothing_stays_on_the_nodes(
     request: pytest.FixtureRequest, tmp_path: Path, kind: str, end: str, result: tuple[str, str]

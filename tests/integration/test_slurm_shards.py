@@ -12,7 +12,11 @@ from support.slurm import cluster, why_not
 from support.standalone import wait_for
 from support.suite import free_ports
 
-pytestmark = [pytest.mark.inprocess, pytest.mark.skipif(bool(why_not()), reason=f"no Slurm: {why_not()}")]
+pytestmark = [
+    pytest.mark.inprocess,
+    pytest.mark.proof,
+    pytest.mark.skipif(bool(why_not()), reason=f"no Slurm: {why_not()}"),
+]
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "slurm_suite.sbatch"
 SHARDS = 40

@@ -13,13 +13,12 @@ from pathlib import Path
 
 import pytest
 
+from support.proofs import SEED, size
 from support.standalone import DEADLINE, Standalone, standalone, wait_for
 
 pytestmark = pytest.mark.inprocess
 
-SECONDS = float(os.environ.get("SEAMARK_SOAK_SECONDS", "5"))
-"""The proof is five minutes: ``SEAMARK_SOAK_SECONDS=300 scripts/test.sh --timeout 3600 -k soak``."""
-SEED = int(os.environ.get("SEAMARK_SEED", "0"))
+SECONDS = size(5.0, 300.0)
 PAUSE = (1.0, 3.0)
 QUIET = 10.0
 """Seconds that a rank may be without a step or a new iteration."""
@@ -38,7 +37,7 @@ FOUR = ("--nproc-per-node", "4", "--max-restarts", "10000")
 
 
 @pytest.mark.proof
-def test_soak(tmp_path: Path) -> None:
+def test_random_faults_change_no_parameter(tmp_path: Path) -> None:
     chance = random.Random(SEED)
     until = tmp_path / "until"
     arguments = ("--ddp", "--steps", "100000000", "--every", "10", "--pause", "0.005", "--until", str(until), *TIMEOUTS)

@@ -135,7 +135,6 @@ def beats(cluster: Suite) -> Iterator[list[LighthouseStatus]]:
         follower.join()
 
 
-@pytest.mark.proof
 def test_workers_that_behave_badly_harm_nobody_else(tmp_path_factory: pytest.TempPathFactory, undisturbed: str) -> None:
     home = tmp_path_factory.mktemp("s")
     small = home / "small"

@@ -16,16 +16,15 @@ from typing import Any
 import psutil
 import pytest
 
+from support.proofs import size
 from support.standalone import DEADLINE, EVERY, TORCH, Run, standalone, wait_for
 from support.suite import Suite, suite
 
 pytestmark = pytest.mark.suite
 
 TWO_BY_TWO = ("--nnodes", "2", "--nproc-per-node", "2")
-ROUNDS = int(os.environ.get("SEAMARK_DAEMON_KILLS", "1"))
-"""The proof is 20: ``SEAMARK_DAEMON_KILLS=20 scripts/test.sh --timeout 3600 -k outlives_its_daemons``."""
-COORDINATOR_KILLS = int(os.environ.get("SEAMARK_COORDINATOR_KILLS", "5"))
-"""The proof is 100: ``SEAMARK_COORDINATOR_KILLS=100 scripts/test.sh -k random_moments``."""
+ROUNDS = size(1, 20)
+COORDINATOR_KILLS = size(5, 100)
 
 
 @pytest.fixture(scope="module")
@@ -59,7 +58,7 @@ AWAY = (
 """Daemons, and what ``seamark status`` says while they are away."""
 
 
-@pytest.mark.timeout(600)  # two minutes where others use the processors, too
+@pytest.mark.timeout(300 + 300 * ROUNDS)
 @pytest.mark.proof
 def test_training_outlives_its_daemons_and_ends_the_same(
     cluster: Suite, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
@@ -193,6 +192,7 @@ def _out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cluster: Suite) -> Non
     cluster.env["OUT"] = str(tmp_path)
 
 
+@pytest.mark.proof
 def test_the_coordinator_is_killed_at_random_moments(cluster: Suite, tmp_path: Path) -> None:
     """Every job that was submitted runs, and none runs twice."""
     chance = random.Random(COORDINATOR_KILLS)
@@ -217,7 +217,8 @@ def test_the_coordinator_is_killed_at_random_moments(cluster: Suite, tmp_path: P
     assert [(tmp_path / f"ran-{run.name}").read_text() for run in runs] == ["x"] * COORDINATOR_KILLS
 
 
-@pytest.mark.parametrize("killed", [0, pytest.param(1, marks=pytest.mark.proof)])
+@pytest.mark.proof
+@pytest.mark.parametrize("killed", size([0], [0, 1]))
 def test_agents_killed_while_their_keepers_import_torch(cluster: Suite, tmp_path: Path, killed: int) -> None:
     """One keeper goes with its agent; the job starts all the same, and once."""
     name = f"early-{secrets.token_hex(2)}"

@@ -9,10 +9,10 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
 
 import pytest
 
+from support.proofs import size
 from support.standalone import SEAMARK, wait_for
 from support.suite import Suite, free_ports, suite
 from support.torchrun_commands import COMMANDS, Command
@@ -49,11 +49,10 @@ def scripts(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def param(command: Command) -> Any:
-    return pytest.param(command, marks=() if command.often else pytest.mark.proof, id=command.line)
-
-
-@pytest.mark.parametrize("command", [param(command) for command in COMMANDS])
+@pytest.mark.proof
+@pytest.mark.parametrize(
+    "command", size([command for command in COMMANDS if command.often], COMMANDS), ids=lambda command: command.line
+)
 def test_a_command_for_torchrun_runs(two: Suite, scripts: Path, command: Command) -> None:
     hosts = 2 if command.job else 1
     (port,) = free_ports(1)

@@ -12,7 +12,7 @@ import pytest
 
 from support.suite import suite
 
-pytestmark = [pytest.mark.suite, pytest.mark.proof]
+pytestmark = pytest.mark.suite
 
 SCRIPT = """
 from seamark.autorestart import fork_and_monitor

@@ -1,12 +1,11 @@
 """``seamark-web`` in a real browser: a killed rank is on the page within a second.
 
-``SEAMARK_SCREENSHOTS=docs scripts/test.sh -k web_page`` also takes the pictures of docs/web.md.
+The tests leave the pictures of docs/web.md (``*.webp``) in pytest's temporary directory, which ``--basetemp`` chooses.
 """
 
 from __future__ import annotations
 
 import http.client
-import os
 import re
 import statistics
 import subprocess
@@ -26,6 +25,7 @@ from seamarkd.web.live import MOST
 from support.browser import CHROMIUM, Browser, browser
 from support.job_specs import job_spec
 from support.many_nodes import mock_nodes
+from support.proofs import size
 from support.standalone import wait_for
 from support.suite import Suite, free_ports, suite
 
@@ -71,7 +71,7 @@ def chromium(tmp_path: Path) -> Iterator[Browser]:
 def picture(made: Browser, name: str, home: Path) -> None:
     """A picture for the documentation, if it was asked for."""
     made.wait("document.getAnimations().length == 0")
-    made.screenshot(Path(os.environ.get("SEAMARK_SCREENSHOTS", home)) / f"{name}.webp")
+    made.screenshot(home / f"{name}.webp")
 
 
 @pytest.mark.alone
@@ -211,8 +211,8 @@ def test_the_suite_starts_without_its_page(tmp_path: Path, port: int, shown: Sui
 
 @pytest.mark.proof
 @pytest.mark.alone
-def test_a_thousand_nodes_and_a_hundred_jobs_load_within_a_second(tmp_path: Path, chromium: Browser) -> None:
-    count, jobs = 1_000, 100
+def test_the_pages_of_a_large_suite_load_within_a_second(tmp_path: Path, chromium: Browser) -> None:
+    count, jobs = size((80, 8), (1_000, 100))
     made = Suite(tmp_path / "s")
     port = free_ports(4)[3]  # the suite has chosen the first three
     made.env |= page_of(port)
@@ -228,7 +228,7 @@ def test_a_thousand_nodes_and_a_hundred_jobs_load_within_a_second(tmp_path: Path
                 return [job["state"] for job in known] == ["RUNNING"] * jobs
 
             wait_for("the jobs to run", all_run, 60.0)
-            for path, expected in (("/", "job-99"), ("/nodes", node_name(0)), ("/jobs/job-7", "job-7")):
+            for path, expected in (("/", f"job-{jobs - 1}"), ("/nodes", node_name(0)), ("/jobs/job-7", "job-7")):
                 took = []
                 for _ in range(5):
                     chromium.open(f"http://127.0.0.1:{port}{path}")

@@ -201,7 +201,6 @@ train()
 """
 
 
-@pytest.mark.proof
 def test_a_rank_that_the_assignment_drops_is_nobodys_failure(tmp_path: Path) -> None:
     with suite(tmp_path / "s") as two:
         run: Run = two.run(

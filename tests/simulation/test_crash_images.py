@@ -31,12 +31,12 @@ from seamarkd.coordinator.storage import backups
 from seamarkd.coordinator.storage.sqlite import Database
 from seamarkd.errors import StateError
 from support.job_specs import job_spec
+from support.proofs import SEED, size
 
 pytestmark = pytest.mark.skipif(library() is None, reason="the functions of this Python's SQLite can't be reached")
 
-IMAGES = int(os.environ.get("SEAMARK_CRASH_IMAGES", "100"))
-"""Of each of the two recordings; ``SEAMARK_CRASH_IMAGES=5000 scripts/test.sh --timeout 3600 -k crash_images``."""
-SEED = int(os.environ.get("SEAMARK_SEED", "0"))
+IMAGES = size(100, 5000)
+"""Of each of the two recordings."""
 PLANTED_IMAGES = 150
 """So many at most until a planted defect has to be found."""
 NAME = "m.db"
@@ -216,6 +216,7 @@ def recordings(tmp_path_factory: pytest.TempPathFactory) -> list[Recording]:
     return record(tmp_path_factory.mktemp("recorded"))
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize("which", [0, 1], ids=["from nothing", "after a cut"])
 def test_crash_images_hold_what_was_acknowledged(recordings: list[Recording], which: int) -> None:
     check(recordings[which], IMAGES)

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import ast
-import os
 from collections import Counter
 from pathlib import Path
 
 import pytest
 from worlds.loop_world import LoopWorld, printed
 
-SEEDS = int(os.environ.get("SEAMARK_SEEDS", "100"))
-FIRST = int(os.environ.get("SEAMARK_SEED", "0"))
+from support.proofs import seeds
+
+SEEDS = seeds(100, 10_000)
 BATCHES = printed("README.md", "for batch in seamark.batches(")
 MERGED = printed("docs/shards.md", "for batch in seamark.batches(")
 SHARDS = printed("docs/shards.md", "for shard in seamark.shards(")
@@ -41,11 +41,12 @@ def test_both_pages_collect_results_by_the_same_loop() -> None:
     assert ast.dump(BATCHES.body[0]) == ast.dump(MERGED.body[0])
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize("code", LOOPS.values(), ids=LOOPS)
 def test_every_sample_counts_once_or_is_reported_as_left_out(code: ast.Module, tmp_path: Path) -> None:
-    """One seed: ``SEAMARK_SEED=17 SEAMARK_SEEDS=1``; ten thousand: ``SEAMARK_SEEDS=10000``."""
+    """``SEAMARK_SEED=17`` runs only that seed."""
     happened: Counter[str] = Counter()
-    for seed in range(FIRST, FIRST + SEEDS):
+    for seed in SEEDS:
         with pytest.MonkeyPatch.context() as patch:
             world = LoopWorld(seed, code, patch, tmp_path / str(seed))
             try:
@@ -53,5 +54,5 @@ def test_every_sample_counts_once_or_is_reported_as_left_out(code: ast.Module, t
             except AssertionError as error:
                 raise AssertionError(f"seed {seed}: {error}") from error
             happened += world.happened
-    if SEEDS >= 100:
+    if len(SEEDS) >= 100:
         assert happened.keys() == {"killed", "stalled", "out of memory", "bad sample", "came too late", "left out"}

@@ -6,7 +6,6 @@ also between two effects of one message. A failing seed is run again, with its s
 
 from __future__ import annotations
 
-import os
 import random
 
 import pytest
@@ -15,10 +14,9 @@ from worlds.cluster import JOB, Cluster
 from seamark.protocol.messages import Complete, Join
 from seamarkd.common.effects import Effect
 from seamarkd.lighthouse.group import Group
+from support.proofs import seeds
 
-SEEDS = int(os.environ.get("SEAMARK_SEEDS", "30"))
-"""Of each kind. The proof is 10,000: ``SEAMARK_SEEDS=10000 scripts/test.sh --timeout 3600 tests/simulation``."""
-FIRST = int(os.environ.get("SEAMARK_SEED", "0"))
+SEEDS = seeds(30, 10_000)
 WORLD = 4
 
 
@@ -86,12 +84,9 @@ def told(cluster: Cluster, seed: int, what: str) -> str:
     return f"seed {seed}: {what}\n" + "\n".join(cluster.story[-200:])
 
 
-def schedules() -> range:
-    return range(FIRST, FIRST + (1 if "SEAMARK_SEED" in os.environ else SEEDS))
-
-
+@pytest.mark.proof
 def test_ranks_and_daemons_are_killed_and_all_go_on_together() -> None:
-    for seed in schedules():
+    for seed in SEEDS:
         cluster = started(seed)
         times = [0.1]
         for _ in range(cluster.chance.randrange(3)):
@@ -113,9 +108,10 @@ def test_ranks_and_daemons_are_killed_and_all_go_on_together() -> None:
         assert counted == len(ended), told(cluster, seed, f"{counted} restarts of processes are counted for {ended}")
 
 
+@pytest.mark.proof
 def test_hosts_are_lost_and_come_back_and_the_world_is_whole_again() -> None:
     """Three hosts, a job on two: one after the other is cut off, loses its power, or is drained, for a while."""
-    for seed in schedules():
+    for seed in SEEDS:
         cluster = Cluster(seed, hosts=3)
         cluster.run(1.0)
         cluster.submit(min_nodes=1)
@@ -143,9 +139,10 @@ def test_hosts_are_lost_and_come_back_and_the_world_is_whole_again() -> None:
         assert all(worker.inside for worker in living), told(cluster, seed, str(where))
 
 
+@pytest.mark.proof
 def test_power_is_lost_and_the_job_goes_on() -> None:
     """Of the head, of all hosts or of another one, once or twice, also while the job starts."""
-    for seed in schedules():
+    for seed in SEEDS:
         cluster = Cluster(seed)
         chance = cluster.chance
         cluster.run(1.0)
@@ -174,9 +171,10 @@ def test_power_is_lost_and_the_job_goes_on() -> None:
         assert all(cluster.has_store(worker) for worker in living), told(cluster, seed, "their store is not there")
 
 
+@pytest.mark.proof
 def test_a_host_loses_its_power_for_good_while_the_daemons_are_away() -> None:
     """No daemon has seen it go; the others go on without it."""
-    for seed in schedules():
+    for seed in SEEDS:
         cluster = Cluster(seed)
         cluster.run(1.0)
         cluster.submit(min_nodes=1)
@@ -203,8 +201,9 @@ def test_a_host_loses_its_power_for_good_while_the_daemons_are_away() -> None:
         assert all(cluster.has_store(worker) for worker in living), told(cluster, seed, "their store is not there")
 
 
+@pytest.mark.proof
 def test_a_job_completes_whatever_is_killed_while_it_does() -> None:
-    for seed in schedules():
+    for seed in SEEDS:
         cluster = started(seed)
         chance = cluster.chance
 
@@ -223,8 +222,9 @@ def test_a_job_completes_whatever_is_killed_while_it_does() -> None:
         assert record.state == "SUCCEEDED", told(cluster, seed, f"{record.state} {record.result}")
 
 
+@pytest.mark.proof
 def test_a_job_completes_although_power_is_lost_at_its_end() -> None:
-    for seed in schedules():
+    for seed in SEEDS:
         cluster = started(seed)
         chance = cluster.chance
         cluster.run(3.0)

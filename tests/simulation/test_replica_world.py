@@ -5,7 +5,6 @@ Each seed is a schedule of its own. A failing seed is run again, with its story,
 
 from __future__ import annotations
 
-import os
 from typing import Any
 
 import pytest
@@ -20,16 +19,12 @@ from seamarkd.lighthouse.events import EventLog
 from seamarkd.lighthouse.quorum import next_quorum_id
 from seamarkd.lighthouse.replica_requests import ReplicaRequests
 from seamarkd.lighthouse.replicas import ReplicaGroup
+from support.proofs import seeds
 
-SEEDS = int(os.environ.get("SEAMARK_SEEDS", "100"))
-FIRST = int(os.environ.get("SEAMARK_SEED", "0"))
+SEEDS = seeds(100, 10_000)
 MANY = range(1_000)
 """Schedules to look for a planted defect in: the first that shows it is the last."""
 SLACK = 5.0
-
-
-def schedules() -> range:
-    return range(FIRST, FIRST + (1 if "SEAMARK_SEED" in os.environ else SEEDS))
 
 
 def told(world: Replicas, seed: int, what: str) -> str:
@@ -105,8 +100,9 @@ def check_all(seeds: range) -> None:
         check(Replicas(seed), seed)
 
 
+@pytest.mark.proof
 def test_whatever_happens_who_lives_trains_on_in_one_quorum() -> None:
-    check_all(schedules())
+    check_all(SEEDS)
 
 
 def test_the_model_finds_a_caller_that_gave_up_and_stays(monkeypatch: pytest.MonkeyPatch) -> None:

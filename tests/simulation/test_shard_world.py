@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import os
-
 import pytest
 from worlds.shard_world import World
 
-SEEDS = int(os.environ.get("SEAMARK_SEEDS", "100"))
-FIRST = int(os.environ.get("SEAMARK_SEED", "0"))
+from support.proofs import seeds
+
+SEEDS = seeds(100, 10_000)
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize("block", range(10))
 def test_every_shard_is_terminal_exactly_once(block: int) -> None:
-    """One seed: ``SEAMARK_SEED=17 SEAMARK_SEEDS=1``; ten thousand: ``SEAMARK_SEEDS=10000``."""
-    for seed in range(FIRST + block, FIRST + SEEDS, 10):
+    """``SEAMARK_SEED=17`` runs only that seed."""
+    for seed in SEEDS[block::10]:
         try:
             World(seed).run()
         except AssertionError as error:

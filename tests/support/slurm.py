@@ -69,8 +69,6 @@ def why_no_cgroups() -> str:
 
 def why_not() -> str:
     """Why a cluster can't be had here; empty if it can."""
-    if not os.environ.get("SEAMARK_SLURM"):
-        return "they take a quarter of an hour, and run where SEAMARK_SLURM=1 asks for them"
     lacking = [name for name in PROGRAMS if shutil.which(name, path=SBIN) is None]
     if lacking:
         return f"{', '.join(lacking)} not installed"

@@ -18,7 +18,7 @@ class Command(NamedTuple):
         job: the job that the commands of several hosts have in common; empty if each command has its own.
         notes: options that are not needed.
         ranks: the ranks on two nodes with eight places each.
-        often: it runs with the other tests, not only with the long proofs.
+        often: it is in the short form of the proof, too.
     """
 
     line: str

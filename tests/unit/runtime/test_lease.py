@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import random
 from dataclasses import dataclass, field
 
 import pytest
 
 from seamarkd.runtime.lease import FIRST_LOOK, LENGTH, LOOK, OWN_LENGTH, RENEWAL, Lease, Renewals, may_take
+from support.proofs import seeds
 
-SEEDS = int(os.environ.get("SEAMARK_SEEDS", "50"))
+SEEDS = seeds(50, 500)
 
 
 @pytest.mark.parametrize(
@@ -120,7 +120,8 @@ class Head:
             self.answer = (now + delay, self.clock(now), granted)
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.proof
+@pytest.mark.parametrize("seed", SEEDS)
 def test_two_heads_never_lead_at_the_same_time_and_each_leadership_has_a_higher_epoch(seed: int) -> None:
     rng = random.Random(seed)
     table = Table()

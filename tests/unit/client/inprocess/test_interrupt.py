@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import random
 import signal
 import sys
@@ -14,9 +13,9 @@ import pytest
 
 from seamark.inprocess.exceptions import RestartError, RestartInterrupt
 from seamark.inprocess.interrupt import DEFAULT_SIGNAL, REPEAT_INTERVAL, Interrupter
+from support.proofs import size
 
-SHOTS = int(os.environ.get("SEAMARK_SHOTS", "300"))
-"""The proof is 10,000: ``SEAMARK_SHOTS=10000 scripts/test.sh tests/unit/client/inprocess/test_interrupt.py``."""
+SHOTS = size(300, 10_000)
 LONGEST_RUN = 5e-4
 
 
@@ -60,6 +59,7 @@ class Shooter:
         self._thread.join()
 
 
+@pytest.mark.proof
 def test_shots_at_random_moments_arrive_inside_and_none_is_lost(interrupter: Interrupter) -> None:
     shooter = Shooter(interrupter, seed=7)
     chance = random.Random(8)
@@ -89,6 +89,7 @@ def test_shots_at_random_moments_arrive_inside_and_none_is_lost(interrupter: Int
     assert 0 < interrupted < SHOTS
 
 
+@pytest.mark.proof
 def test_no_lock_that_the_function_takes_stays_locked(interrupter: Interrupter) -> None:
     """A Condition and a logging handler take their locks in Python code, where a signal can arrive."""
     condition = threading.Condition(threading.Lock())

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import os
 import random
 
 import pytest
 
 from seamark.live.plan import Phase, Report, decide, parts_of
 from seamark.live.saved import copies
+from support.proofs import size
 
 EMPTY, TORN, READY, WHOLE = Phase
-HISTORIES = int(os.environ.get("SEAMARK_SEEDS", "10000"))
+HISTORIES = size(10_000, 300_000)
 
 
 @pytest.mark.parametrize(
@@ -131,6 +131,7 @@ class World:
         return True
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize("certain", [True, False], ids=["certain", "uncertain"])
 def test_no_committed_step_is_lost_whatever_dies_when(certain: bool) -> None:
     recovered = 0
