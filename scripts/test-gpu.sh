@@ -4,6 +4,7 @@
 #
 #   scripts/test-gpu.sh                              all tests
 #   scripts/test-gpu.sh -k live_state                some of them
+#   scripts/test-gpu.sh --long                       the proofs, at their long sizes
 #   TORCH_DIST_USE_NCCL2=1 scripts/test-gpu.sh       only with ProcessGroupNCCL2; 0 is only ProcessGroupNCCL
 set -euo pipefail
 cd "$(dirname "$0")/.."

@@ -1,65 +1,144 @@
 #!/usr/bin/env bash
-# Runs the checks: style, types and tests. Further arguments go to pytest.
-#
-#   scripts/test.sh                                style, types, and all tests but those of test-gpu.sh
-#   scripts/test.sh -m suite                       the tests of one part: integration, inprocess, suite, replicas
-#   scripts/test.sh --repeat 10 -m integration     the same tests ten times, with the number of failures
+# Checks style, types and imports, and runs the tests.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
+usage() {
+    cat <<'USAGE'
+Usage: scripts/test.sh [--quick | --long] [--repeat N] [ARGUMENTS OF PYTEST]
+
+  scripts/test.sh --quick    style, types, imports, and the tests that start no training: for each commit
+  scripts/test.sh            the same, and all other tests but those of test-gpu.sh: CI runs this
+  scripts/test.sh --long     only the proofs, at their long sizes, also those on GPUs: many hours
+
+Examples:
+  scripts/test.sh tests/unit/cli -k status              some tests
+  scripts/test.sh -m suite                              one marker: integration, inprocess, suite, replicas, chaos
+  scripts/test.sh --repeat 10 -m integration            ten times, with the number of failures
+  scripts/test.sh --long --collect-only                 lists the proofs
+  scripts/test.sh --long tests/chaos tests/gpu          some of them
+  scripts/test.sh --long -k many_kills -n 0 -s          one of them, with its output while it runs
+  SEAMARK_SEED=17 scripts/test.sh tests/simulation      repeats a random run
+USAGE
+}
+
+way=all
 repeat=1
-# --all changes nothing; scripts may still give it.
-if [[ ${1:-} == --all ]]; then
+marker=
+paths=()
+gpu_paths=()
+options=()
+lists=no
+while (($#)); do
+    case $1 in
+        -h | --help) usage && exit ;;
+        --quick | --long)
+            if [[ $way != all ]]; then
+                echo "test.sh: give only one of --quick and --long" >&2
+                exit 64
+            fi
+            way=${1#--}
+            ;;
+        --all) ;; # It changes nothing, but scripts may still give it.
+        --repeat)
+            if [[ ! ${2:-} =~ ^[1-9][0-9]*$ ]]; then
+                echo "test.sh: --repeat needs a number, such as --repeat 10" >&2
+                exit 64
+            fi
+            repeat=$2
+            shift
+            ;;
+        -m) marker=${2?-m needs a marker} && shift ;;
+        --ignore | --deselect | -k) options+=("$1" "${2?$1 needs a value}") && shift ;;
+        --collect-only | --co) lists=yes ;;
+        tests/gpu* | ./tests/gpu* | "$PWD"/tests/gpu*) gpu_paths+=("$1") ;;
+        tests | tests/* | ./tests/* | "$PWD"/tests/*) paths+=("$1") ;;
+        *) options+=("$1") ;;
+    esac
     shift
-fi
-if [[ ${1:-} == --repeat ]]; then
-    repeat=${2:?--repeat needs a number}
-    shift 2
-fi
+done
+
 scripts/install.sh dev
 PATH=$PWD/.venv/bin:$PATH
 # Otherwise each of the many processes compiles the same modules again.
 unset PYTHONDONTWRITEBYTECODE
 
-ruff check .
-ruff format --check .
+folders=(tests)
+case $way in
+    quick) folders=(tests/simulation tests/conformance tests/unit) ;;
+    # pytest names each proof when it begins and ends, and shows at the end what it has printed.
+    long) options=(--long --verbose -raP "${options[@]}") ;;
+esac
 
-# mypy needs one processor for a while, beside the first tests.
-mypy &
-mypy=$!
-typed=
-wait_for_mypy() {
-    [[ -n $typed ]] || { wait "$mypy" && typed=yes || typed=no; }
-}
+if [[ $lists == yes ]]; then
+    [[ $way != long ]] || { folders+=(tests/gpu/test_*.py) && options+=(--quiet); }
+    exec pytest --collect-only --quiet --override-ini "testpaths=${folders[*]}" -m "$marker" \
+        "${options[@]}" "${paths[@]}" "${gpu_paths[@]}"
+fi
 
-# Without arguments or with one marker, four tests run at a time, because many of them wait most of the time. They run in
-# the order of their folders, so that the long tests come first and all processes end at about the same time.
-tests() {
-    local marker=
-    if (($# == 2)) && [[ $1 == -m && $2 != proof ]]; then
-        marker=" and ($2)"
-    elif (($#)); then
-        pytest "$@"
-        return
+mypy=
+if [[ $way != long ]]; then
+    ruff check .
+    ruff format --check .
+    if command -v lint-imports >/dev/null; then
+        lint-imports
     fi
-    local code=0 alone
-    # The names of the files spare pytest the loading of all others.
-    mapfile -t alone < <(grep -rl --include='test_*.py' --exclude-dir=gpu 'mark\.alone' tests)
-    selected -m "not alone$marker" --numprocesses 4 --dist loadfile --no-loadscope-reorder || code=$?
-    wait_for_mypy
-    selected -m "alone$marker" "${alone[@]}" || code=$?
-    return $code
+    # mypy needs one processor for a while, beside the first tests.
+    mypy &
+    mypy=$!
+fi
+typed=yes
+wait_for_mypy() {
+    [[ -z $mypy ]] || wait "$mypy" || typed=no
+    mypy=
 }
 
-# pytest ends with 5 if a marker selects nothing.
-selected() {
-    pytest "$@" || (($? == 5))
+# Runs a part of the tests. pytest ends with 5 if the arguments select nothing, which is fine if another part has tests.
+part() {
+    local code=0
+    "$@" || code=$?
+    case $code in
+        0) passed=$((passed + 1)) ;;
+        5) ;;
+        2) exit 2 ;; # pytest was interrupted, or could not load the tests.
+        *) broken=$((broken + 1)) ;;
+    esac
+}
+
+# Four files run at a time, because many tests wait most of the time. They run in the order of their folders, so that the
+# long ones come first and all processes end at about the same time. The tests with the marker "alone" follow.
+on_processors() {
+    local alone chosen=${marker:+ and ($marker)}
+    part pytest --override-ini "testpaths=${folders[*]}" -m "not alone$chosen" \
+        --numprocesses 4 --dist loadfile --no-loadscope-reorder "${options[@]}" "${paths[@]}"
+    wait_for_mypy
+    # The names of the files spare pytest the loading of all others.
+    mapfile -t alone < <(grep -rl --include='test_*.py' --exclude-dir=gpu 'mark\.alone' "${folders[@]}")
+    if ((${#alone[@]})); then
+        part pytest --override-ini "testpaths=${alone[*]}" -m "alone$chosen" "${options[@]}" --numprocesses 0 "${paths[@]}"
+    fi
+}
+
+on_gpus() {
+    local code=0 arguments=(-m "$marker" "${options[@]}" "${gpu_paths[@]}")
+    # test-gpu.sh would build the simulated GPUs even if nothing is selected.
+    pytest --collect-only --override-ini testpaths=tests/gpu "${arguments[@]}" >/dev/null || code=$?
+    ((code == 5)) || part scripts/test-gpu.sh "${arguments[@]}"
 }
 
 failed=0
 for ((round = 1; round <= repeat; round++)); do
-    began=$SECONDS
-    if ! tests "$@"; then
+    began=$SECONDS passed=0 broken=0
+    if [[ $way == all ]] && ((${#options[@]} + ${#paths[@]} + ${#gpu_paths[@]})); then
+        part pytest -m "$marker" "${options[@]}" "${paths[@]}" "${gpu_paths[@]}"
+    else
+        ((${#gpu_paths[@]} && !${#paths[@]})) || on_processors
+        if ((${#gpu_paths[@]})) || [[ $way == long && ${#paths[@]} == 0 ]]; then
+            on_gpus
+        fi
+    fi
+    ((passed + broken)) || echo "test.sh: the arguments select no test; --collect-only lists the tests" >&2
+    if ((broken || !passed)); then
         failed=$((failed + 1))
     fi
     if ((repeat > 1)); then
