@@ -57,9 +57,16 @@ SlurmdSpoolDir={home}/spool-%n
 SlurmdPidFile={home}/%n.pid
 SlurmdLogFile={home}/%n.log
 MailProg={true}
+{plugins}
 {nodes}
 PartitionName=all Nodes=ALL Default=YES State=UP MaxTime=INFINITE
 """
+
+
+def plugin_setting() -> str:
+    """The line that names the plugins of Debian's packages, which .ci/run unpacks instead of installing them."""
+    prefix = Path(str(shutil.which("slurmd", path=SBIN))).parents[1]
+    return "".join(f"PluginDir={path}\n" for path in prefix.glob("lib/*/slurm-wlm"))
 
 
 def why_no_cgroups() -> str:
@@ -97,6 +104,7 @@ class Cluster:
             for node, port in zip(NODES, ports, strict=True)
         )
         fields = {"home": home, "user": getpass.getuser(), "true": shutil.which("true"), "nodes": nodes, "host": host}
+        fields["plugins"] = plugin_setting()
         proctrack = "cgroup" if cgroups else "linuxproc"
         self.conf.write_text(CONF.format(controller=controller, proctrack=proctrack, kill_wait=KILL_WAIT, **fields))
         (home / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\nCgroupMountpoint=/sys/fs/cgroup\n")
@@ -130,9 +138,9 @@ class Cluster:
 
     def start_node(self, node: str) -> None:
         """A slurmd, in namespaces where its host has that name, and knows the others'."""
-        slurmd = str(shutil.which("slurmd", path=SBIN))
+        slurmd, slurmstepd = (str(shutil.which(name, path=SBIN)) for name in ("slurmd", "slurmstepd"))
         as_host = ("--uts", "--mount", "sh", "-ec", AS_HOST, "sh", node, str(self.hosts))
-        self._start("unshare", *as_host, slurmd, "-D", "-f", str(self.conf), called=node)
+        self._start("unshare", *as_host, slurmd, "-D", "-d", slurmstepd, "-f", str(self.conf), called=node)
 
     def lose_node(self, node: str) -> None:
         """Kills all that is in the node's namespace, at once: nobody there has time to say or end anything."""
