@@ -121,6 +121,10 @@ def test_min_healthy_never_grows_and_uses_all_hosts_when_it_restarts(home: Path)
         job.wait("the survivor alone", lambda first, second: first["world"] == 1)
         hosts.network.mend()
         hosts.wait("the host back", lambda: hosts.hears(lost))
+        # The coordinator, which places the ranks, learns it later than the lighthouse.
+        hosts.wait(
+            "two nodes", lambda: [node["state"] for node in hosts.status()["coordinator"]["nodes"]] == ["up"] * 2
+        )
         survivor = job.said(0)
         assert [line["world"] for line in survivor] == [2, 1]
         # Not by a file, which a rank that is started anew would see, too.

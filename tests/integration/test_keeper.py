@@ -1052,9 +1052,11 @@ def test_a_keeper_leaves_the_socket_of_another_alone(directory: Path) -> None:
             with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as other:
                 other.bind(str(directory / "keeper"))
                 other.listen()
+                inode = (directory / "keeper").stat().st_ino
                 os.kill(session.client.ready.pid, signal.SIGHUP)
                 log = directory / "keeper.log"
                 await until(lambda: "another keeper answers" in log.read_text(), "a sentence of the keeper")
+                assert (directory / "keeper").stat().st_ino == inode, "the other's socket was replaced"
             (directory / "keeper").unlink()
             ready = session.client.ready
             await session.connect(2, process=ProcessId(ready.pid, ready.start_time))

@@ -141,7 +141,7 @@ def test_many_nodes_and_jobs_are_served(tmp_path: Path) -> None:
             with timed("seamark status"):
                 said = made.command("status", code=1, COLUMNS="400")
             assert re.search(rf"waits for {count + 1} nodes with 8 free slots each; free now: \d on gpu-", said)
-            assert "more, 0 of them red: --verbose shows all" in said
+            assert "more, 0 of them in red: --verbose shows all" in said
             with timed("seamark events"):
                 made.command("events")
             for daemon in ("lighthouse", "coordinator"):

@@ -123,9 +123,11 @@ def test_a_job_of_a_suite_ends_with_the_error(tmp_path: Path, bugs: Bugs, daemon
 def test_a_running_job_and_the_timers_of_the_daemons_survive_errors(tmp_path: Path, bugs: Bugs, daemons: Suite) -> None:
     endless = ("--steps", "99999", "--pause", "0.01")
     with contextlib.closing(daemons.run(tmp_path, "--nproc-per-node", "2", arguments=endless)) as run:
-        run.wait_step(1, 1, iteration=0)
+        pids = [run.wait_step(rank, 1, iteration=0)["pid"] for rank in range(2)]
         for timer in TIMERS:
             with bugs.at(timer):
                 wait_for("the timer to run after its error", lambda timer=timer: bugs.count(timer) >= 2, PATIENCE)
+        assert [run.pid(rank) for rank in range(2)] == pids, "the errors have cost a process"
         run.kill(1)
-        run.wait_step(1, 1, iteration=1)
+        assert run.wait_step(1, 1, iteration=1)["pid"] != pids[1]
+        assert run.wait_step(0, 1, iteration=1)["pid"] == pids[0]
