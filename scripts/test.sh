@@ -17,6 +17,7 @@ Examples:
   scripts/test.sh --repeat 10 -m integration            ten times, with the number of failures
   scripts/test.sh --long --collect-only                 lists the proofs
   scripts/test.sh --long tests/chaos tests/gpu          some of them
+  scripts/test.sh --long -m waits                       those that mostly wait, beside each other: an hour
   scripts/test.sh --long -k many_kills -n 0 -s          one of them, with its output while it runs
   SEAMARK_SEED=17 scripts/test.sh tests/simulation      repeats a random run
 USAGE
@@ -80,9 +81,7 @@ mypy=
 if [[ $way != long ]]; then
     ruff check .
     ruff format --check .
-    if command -v lint-imports >/dev/null; then
-        lint-imports
-    fi
+    lint-imports
     # mypy needs one processor for a while, beside the first tests.
     mypy &
     mypy=$!
@@ -105,8 +104,8 @@ part() {
     esac
 }
 
-# Four files run at a time, because many tests wait most of the time. They run in the order of their folders, so that the
-# long ones come first and all processes end at about the same time. The tests with the marker "alone" follow.
+# Four files run at a time, because many tests wait most of the time. They keep the order of tests/conftest.py, so that
+# the long ones come first and all processes end at about the same time. The tests with the marker "alone" follow.
 on_processors() {
     local alone chosen=${marker:+ and ($marker)}
     part pytest --override-ini "testpaths=${folders[*]}" -m "not alone$chosen" \
@@ -115,7 +114,8 @@ on_processors() {
     # The names of the files spare pytest the loading of all others.
     mapfile -t alone < <(grep -rl --include='test_*.py' --exclude-dir=gpu 'mark\.alone' "${folders[@]}")
     if ((${#alone[@]})); then
-        part pytest --override-ini "testpaths=${alone[*]}" -m "alone$chosen" "${options[@]}" --numprocesses 0 "${paths[@]}"
+        part pytest --override-ini "testpaths=${alone[*]}" -m "alone$chosen" \
+            "${options[@]}" --numprocesses 0 "${paths[@]}"
     fi
 }
 

@@ -75,7 +75,8 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """``--long`` selects the proofs."""
+    """The files that mostly wait come first, and ``--long`` selects the proofs."""
+    items.sort(key=lambda item: not item.get_closest_marker("waits"))
     if not proofs.is_long:
         return
     config.hook.pytest_deselected(items=[item for item in items if not item.get_closest_marker("proof")])

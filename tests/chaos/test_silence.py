@@ -13,7 +13,7 @@ import pytest
 from harness.hosts import Hosts
 from support.proofs import size
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.chaos, pytest.mark.waits]
 
 GRACE = 10.0
 """Seconds that an agent has to come back on a host that lives; one that is cut off is told before."""

@@ -26,6 +26,8 @@ FP16 = {
     "(cpu=True)": '(mixed_precision="fp16", kwargs_handlers=[GradScalerKwargs(growth_interval=3)])',
 }
 """The scale grows so fast that the gradients overflow again and again."""
+ONE_IN_EACH = ["transformers:kill", "Lightning:raise", "Accelerate:raise"]
+EACH_ALONE = [[f"{name}:{fault}"] for name in EXAMPLES for fault in ("kill", "raise")]
 
 
 @pytest.fixture(autouse=True)
@@ -33,24 +35,15 @@ def _deterministic_cublas(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
 
 
-def assert_no_parameter_changes(home: Path, *faults: str, options: tuple[str, ...] = ()) -> None:
+@pytest.mark.proof
+@pytest.mark.parametrize("policy", size(["in-place"], ["in-place", "any-failed"]))
+@pytest.mark.parametrize("faults", size([ONE_IN_EACH], EACH_ALONE), ids=" ".join)
+def test_a_fault_in_an_example_changes_no_parameter(home: Path, faults: list[str], policy: str) -> None:
+    options = ANY_FAILED if policy == "any-failed" else ()
     names = [fault.partition(":")[0] for fault in faults]
     calm = trained(home / "calm", *names, changes=ON_GPUS | DETERMINISTIC)
     assert all(len(calm[name]) == 1 for name in names), calm
     assert trained(home / "faults", *faults, options=options, changes=ON_GPUS | DETERMINISTIC) == calm
-
-
-def test_a_fault_in_each_example_changes_no_parameter(home: Path) -> None:
-    assert_no_parameter_changes(home, "transformers:kill", "Lightning:raise", "Accelerate:raise")
-
-
-@pytest.mark.proof
-@pytest.mark.parametrize("policy", size(["any-failed"], ["in-place", "any-failed"]))
-@pytest.mark.parametrize("fault", size(["kill"], ["kill", "raise"]))
-@pytest.mark.parametrize("name", size(["Accelerate"], list(EXAMPLES)))
-def test_each_fault_changes_no_parameter(home: Path, name: str, fault: str, policy: str) -> None:
-    options = ANY_FAILED if policy == "any-failed" else ()
-    assert_no_parameter_changes(home, f"{name}:{fault}", options=options)
 
 
 def test_accelerate_with_fp16_trains_the_bits_of_the_unported_script(home: Path) -> None:

@@ -11,7 +11,7 @@ import pytest
 from support.proofs import size
 from support.standalone import DEADLINE, TORCH, standalone
 
-pytestmark = pytest.mark.inprocess
+pytestmark = [pytest.mark.inprocess, pytest.mark.waits]
 
 COMMON = """
 import ctypes, json, os, re, signal, subprocess, sys, threading, time

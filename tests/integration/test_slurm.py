@@ -26,6 +26,7 @@ from support.standalone import wait_for
 pytestmark = [
     pytest.mark.inprocess,
     pytest.mark.proof,
+    pytest.mark.waits,
     pytest.mark.skipif(bool(why_not()), reason=f"no Slurm: {why_not()}"),
 ]
 

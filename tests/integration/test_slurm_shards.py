@@ -15,6 +15,7 @@ from support.suite import free_ports
 pytestmark = [
     pytest.mark.inprocess,
     pytest.mark.proof,
+    pytest.mark.waits,
     pytest.mark.skipif(bool(why_not()), reason=f"no Slurm: {why_not()}"),
 ]
 

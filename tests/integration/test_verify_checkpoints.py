@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from support.proofs import cases
 from support.standalone import FRAMEWORKS
 from support.verifying import check
 
@@ -23,7 +24,8 @@ OWN = {
 WITH_FRAMEWORKS = ["trainer", "with_lightning", "lightning_plateau", "lightning_model_parallel", "accelerate", "metric"]
 
 
-@pytest.mark.parametrize("name", OWN)
+@pytest.mark.proof
+@pytest.mark.parametrize("name", cases(OWN))
 def test_own_checkpoints(tmp_path: Path, name: str) -> None:
     options = ("--checkpoint-dir", str(tmp_path / "ckpt"))
     check(tmp_path, "with_checkpoints.py", name, 0, "EQUAL bit by bit", *OWN[name], options=options)
@@ -33,6 +35,7 @@ def test_a_script_that_is_not_deterministic_gets_a_tolerance(tmp_path: Path) -> 
     check(tmp_path, "with_checkpoints.py", "not_deterministic", 0, "EQUAL within the tolerance", "3 steps repeated")
 
 
-@pytest.mark.parametrize("name", WITH_FRAMEWORKS)
+@pytest.mark.proof
+@pytest.mark.parametrize("name", cases(WITH_FRAMEWORKS))
 def test_frameworks(tmp_path: Path, name: str) -> None:
     check(tmp_path, "with_frameworks.py", name, 0, "EQUAL bit by bit", options=FRAMEWORKS)

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from support.proofs import cases
 from support.verifying import check
 
 pytestmark = pytest.mark.inprocess
@@ -42,11 +43,13 @@ REFUSED = {
 }
 
 
-@pytest.mark.parametrize("name", EQUAL)
+@pytest.mark.proof
+@pytest.mark.parametrize("name", cases(EQUAL))
 def test_equal(tmp_path: Path, name: str) -> None:
     check(tmp_path, "with_live.py", name, 0, "all ranks killed", "EQUAL bit by bit", *EQUAL[name])
 
 
-@pytest.mark.parametrize("name", REFUSED)
+@pytest.mark.proof
+@pytest.mark.parametrize("name", cases(REFUSED))
 def test_refused(tmp_path: Path, name: str) -> None:
     check(tmp_path, "with_live.py", name, *REFUSED[name], "FAILED without any kill")

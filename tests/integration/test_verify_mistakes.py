@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from support.proofs import cases
 from support.verifying import check
 
 pytestmark = pytest.mark.inprocess
@@ -34,11 +35,13 @@ WITH_LIVE = {
 }
 
 
-@pytest.mark.parametrize("name", WITH_CHECKPOINTS)
+@pytest.mark.proof
+@pytest.mark.parametrize("name", cases(WITH_CHECKPOINTS))
 def test_with_checkpoints(tmp_path: Path, name: str) -> None:
     check(tmp_path, "with_checkpoints.py", name, 1, WITH_CHECKPOINTS[name])
 
 
-@pytest.mark.parametrize("name", WITH_LIVE)
+@pytest.mark.proof
+@pytest.mark.parametrize("name", cases(WITH_LIVE))
 def test_with_live(tmp_path: Path, name: str) -> None:
     check(tmp_path, "with_live.py", name, 1, WITH_LIVE[name])

@@ -6,6 +6,7 @@ Each run of the tests has its short form. ``scripts/test.sh --long`` runs the sa
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -19,6 +20,11 @@ is_long = False
 def size(short: T, long: T) -> T:
     """The value for this run: a count, a time, or a list of parameters."""
     return long if is_long else short
+
+
+def cases(names: Iterable[str]) -> list[str]:
+    """All these parameters in the long form, and every fourth in the short one."""
+    return list(names)[:: size(4, 1)]
 
 
 def seeds(short: int, long: int) -> range:
