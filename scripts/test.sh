@@ -71,10 +71,18 @@ case $way in
     long) options=(--long --verbose -raP "${options[@]}") ;;
 esac
 
+# Without paths, --long has both parts. They can't share a run of pytest.
+has_processor_part() { ((${#paths[@]} || !${#gpu_paths[@]})); }
+has_gpu_part() { ((${#gpu_paths[@]})) || [[ $way == long && ${#paths[@]} == 0 ]]; }
+
+# Lists the tests in these folders, or in the paths that follow.
+list() {
+    pytest --collect-only --override-ini "testpaths=$1" -m "$marker" "${options[@]}" --verbosity=-1 "${@:2}"
+}
 if [[ $lists == yes ]]; then
-    [[ $way != long ]] || { folders+=(tests/gpu/test_*.py) && options+=(--quiet); }
-    exec pytest --collect-only --quiet --override-ini "testpaths=${folders[*]}" -m "$marker" \
-        "${options[@]}" "${paths[@]}" "${gpu_paths[@]}"
+    ! has_processor_part || list "${folders[*]}" "${paths[@]}" || (($? == 5))
+    ! has_gpu_part || list tests/gpu "${gpu_paths[@]}" || (($? == 5))
+    exit
 fi
 
 mypy=
@@ -120,10 +128,10 @@ on_processors() {
 }
 
 on_gpus() {
-    local code=0 arguments=(-m "$marker" "${options[@]}" "${gpu_paths[@]}")
+    local code=0
     # test-gpu.sh would build the simulated GPUs even if nothing is selected.
-    pytest --collect-only --override-ini testpaths=tests/gpu "${arguments[@]}" >/dev/null || code=$?
-    ((code == 5)) || part scripts/test-gpu.sh "${arguments[@]}"
+    list tests/gpu "${gpu_paths[@]}" >/dev/null || code=$?
+    ((code == 5)) || part scripts/test-gpu.sh -m "$marker" "${options[@]}" "${gpu_paths[@]}"
 }
 
 failed=0
@@ -132,10 +140,8 @@ for ((round = 1; round <= repeat; round++)); do
     if [[ $way == all ]] && ((${#options[@]} + ${#paths[@]} + ${#gpu_paths[@]})); then
         part pytest -m "$marker" "${options[@]}" "${paths[@]}" "${gpu_paths[@]}"
     else
-        ((${#gpu_paths[@]} && !${#paths[@]})) || on_processors
-        if ((${#gpu_paths[@]})) || [[ $way == long && ${#paths[@]} == 0 ]]; then
-            on_gpus
-        fi
+        ! has_processor_part || on_processors
+        ! has_gpu_part || on_gpus
     fi
     ((passed + broken)) || echo "test.sh: the arguments select no test; --collect-only lists the tests" >&2
     if ((broken || !passed)); then
