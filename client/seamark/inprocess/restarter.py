@@ -30,7 +30,7 @@ from seamark.hangs.frames import main_frame
 from seamark.hangs.signs_of_life import Signs, interval
 from seamark.hangs.stacks import StacksOnSignal, explain, in_collective
 from seamark.hangs.stillness import GPU_STUCK_AFTER, STUCK_AFTER, Stillness
-from seamark.inprocess import communicators, fence, nccl, returned
+from seamark.inprocess import communicators, fence, nccl, returned, same_files
 from seamark.inprocess.abort import ProcessGroups
 from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.inprocess.components import ABORT_TIMEOUT, Components
@@ -334,6 +334,8 @@ class Restarter:
         if state.active_rank == 0:
             ranks = state.active_world_size
             counters.announce(client, iteration=quorum.iteration, restarts=quorum.restarts, ranks=ranks)
+        if self._worker.alone:
+            same_files.compare(client, "before the function")
         self.call.state_dict.bind(client, quorum.store.incarnation)
         store = PrefixStore(counters.process_group_prefix(quorum.iteration), client)
         export(state)
@@ -362,6 +364,8 @@ class Restarter:
     def _clear_up(self, client: Any) -> None:
         """Remove what earlier iterations left in this process and in the store. Runs on the spare client's thread."""
         self._groups.settle()
+        if self._worker.alone:
+            same_files.compare(client, "at the first step")
         if self._state.active_rank == 0:
             counters.forget_before(client, self._state.iteration)
 

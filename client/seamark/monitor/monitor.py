@@ -25,6 +25,7 @@ from seamark import environment as names
 from seamark import progress
 from seamark.monitor import marks
 from seamark.monitor.launch import Place
+from seamark.monitor.own_code import OwnCode
 from seamark.monitor.patience import MAX_RESTART_DELAY, MAX_SHORT_LIVES, Lives
 from seamark.monitor.processes import END_TIMEOUT, Service, StoreService, Watched
 from seamark.system_calls import pidfd_open, pidfd_wait
@@ -87,6 +88,7 @@ class Monitor:
         self._agent_address = ""
         """Where the companion serves the child; empty until it does."""
         self._directory = ""
+        self._code = OwnCode(self._print)
         self._socket: socket.socket | None = None
         """The connection to the companion."""
         self._companion: Service | None = None
@@ -208,6 +210,7 @@ class Monitor:
             "again": self._companion_starts > 1,
             "directory": self._directory,
         }
+        self._code.restore()
         command = ["seamarkd.agent.companion", str(theirs.fileno()), json.dumps(settings)]
         self._companion = Service(command, inherit=(theirs.fileno(),))
         theirs.close()
@@ -235,6 +238,7 @@ class Monitor:
         match message["is"]:
             case "door":
                 self._agent_address, self._directory = message["address"], message["directory"]
+                self._code.copy_to(self._directory)
                 self._tell_all()
             case "start":
                 self._next_incarnation = message["incarnation"]
@@ -289,6 +293,7 @@ class Monitor:
         incarnation, self._next_incarnation = self._next_incarnation, ""
         if self._restarts_left is not None and self._restarts_left <= 0:
             self._make_final()
+        self._code.restore()
         page = progress.create()
         parent = os.getpid()
         sys.stdout.flush()
@@ -333,6 +338,7 @@ class Monitor:
         self._store.forget()
         place = self._place
         place.export()
+        self._code.begin_child()
         os.environ |= {
             names.ADDRESS: self._agent_address,
             names.JOB: place.job,

@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Literal
 
+from seamark import source_files
 from seamark.verifying.records import Plan, RunFiles, Stop
 
 TORCH_FILES = (".pt", ".pth", ".ckpt", ".bin", ".tar")
@@ -54,6 +55,7 @@ class Guard:
     def install(self) -> None:
         """Call it before any thread starts: Landlock holds for the calling thread and for later ones."""
         sys.dont_write_bytecode = True
+        os.environ.pop(source_files.LOG, None)
         if has_landlock():
             _restrict_writes([self._plan.work, *self._plan.writable, *SYSTEM])
         sys.addaudithook(self._audit)

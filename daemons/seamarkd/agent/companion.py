@@ -62,7 +62,7 @@ from seamarkd.agent.rules.effects import (
 from seamarkd.agent.rules.lone_agent import STOP_GRACE, Launch, LoneAgent
 from seamarkd.agent.rules.state import ProcessId
 from seamarkd.common.worker_exits import ABORT_EXIT_CODE
-from seamarkd.config.directories import run_directory
+from seamarkd.config.directories import keep_from_cleaners, run_directory
 from seamarkd.errors import StateError
 from seamarkd.exit_codes import CONFIGURATION
 from seamarkd.lighthouse.shell import LighthouseShell
@@ -375,6 +375,7 @@ async def serve(settings: Settings, monitor: socket.socket) -> None:
     key = client_key()
     context: zmq.Context[Any] = zmq.Context()
     directory = Path(settings.directory or tempfile.mkdtemp(prefix="", dir=run_directory()))
+    keep_from_cleaners(directory)
     lighthouse = authenticator = None
     try:
         if settings.serves:

@@ -18,6 +18,7 @@ from seamark.protocol.messages import NodeGpus, NodesProbed
 from seamarkd.agent.actions.answer_logs import LogAnswers
 from seamarkd.agent.actions.checkpoints import CheckpointNews
 from seamarkd.agent.actions.exits import Exits
+from seamarkd.agent.actions.job_code import CodeChecks
 from seamarkd.agent.actions.keepers import Keepers
 from seamarkd.agent.actions.probe_nodes import unreachable
 from seamarkd.agent.actions.progress import ProgressReader
@@ -133,12 +134,22 @@ class AgentShell:
         for job in sorted(leftovers.jobs):
             log.warning("job %s runs here without a record of it: a start of it here ends those processes first", job)
         self._keepers = keepers = Keepers(
-            parts, exits, directory=run_directory, epoch=epoch, linger=linger, leftovers=leftovers, gpus=gpus
+            parts,
+            exits,
+            directory=run_directory,
+            epoch=epoch,
+            linger=linger,
+            leftovers=leftovers,
+            gpus=gpus,
+            code_directory=records.code,
         )
+        self._code = CodeChecks(parts, records.code, sockets.send_to_coordinator)
+        sockets.on_coordinator = self._code.heard
         self._workers = WorkerStarter(
             parts,
             keepers,
             exits,
+            self._code,
             limits=logs,
             address=sockets.address,
             digests=records.digests,
@@ -166,6 +177,7 @@ class AgentShell:
         await self._sockets.start(self._host, self.slots, self._gpus)
         self._sockets.repeat(self._progress.report_progress)
         self._sockets.repeat(self._progress.look_for_hangs)
+        self._sockets.repeat(self._code.look_at_all)
         if self._availability.has_checks:
             self._tasks.spawn(self._availability.check())
 
@@ -214,8 +226,10 @@ class AgentShell:
         for effect in effects:
             match effect:
                 case ToLighthouse(message):
+                    self._code.before_sending(message)
                     self._sockets.send_to_lighthouse(message)
                 case ToCoordinator(message):
+                    self._code.before_sending(message)
                     self._sockets.send_to_coordinator(message)
                 case ToWorker(incarnation, message):
                     self._sockets.send_to_worker(incarnation, message)

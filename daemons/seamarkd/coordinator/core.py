@@ -30,6 +30,7 @@ from seamark.protocol.messages import (
     HeadStatus,
     Incident,
     IncidentsRequest,
+    JobCode,
     JobProgress,
     JobSignalled,
     LeaseShard,
@@ -63,6 +64,7 @@ from seamarkd.common.effects import Send
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.handlers.failures import Failures
 from seamarkd.coordinator.handlers.inventory import Inventory
+from seamarkd.coordinator.handlers.job_code import CodeReports
 from seamarkd.coordinator.handlers.lifecycle import CopyResults, Lifecycle
 from seamarkd.coordinator.handlers.lighthouse_events import LighthouseEvents
 from seamarkd.coordinator.handlers.log_requests import LogRequests
@@ -152,6 +154,7 @@ class Coordinator:
             StoreReady: self._store_ready,
             PrepareFailed: self._prepare_failed,
             WorkerRegistered: workers.registered,
+            JobCode: CodeReports(cluster, lifecycle).reported,
             JobProgress: workers.progressed,
             SharedState: workers.shared_state,
             AbortJob: workers.abort,

@@ -12,7 +12,7 @@ class Welcome(Message, frozen=True):
 
     ``beat_interval``: seconds between two heartbeats from now on. The lighthouse sends this message again when it
     changes. ``tell_jobs``: the coordinator was restored from a copy. The agent sends it the ``Roster`` of each of its
-    jobs, and then introduces itself again with ``told_jobs``.
+    jobs, and then introduces itself again with ``told_jobs``. ``tell_code``: the coordinator takes ``JobCode``.
     """
 
     type_id = 2
@@ -20,6 +20,7 @@ class Welcome(Message, frozen=True):
     epoch: Count
     beat_interval: Duration = 0.0
     tell_jobs: bool = False
+    tell_code: bool = False
 
 
 class Refused(Message, frozen=True):

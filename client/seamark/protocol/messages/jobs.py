@@ -16,6 +16,7 @@ from seamark.protocol.messages.base import (
     Name,
     Part,
     Port,
+    Remark,
     SharedText,
     Short,
     Text,
@@ -202,6 +203,40 @@ class PrepareFailed(Message, frozen=True):
 
     def for_first_release(self) -> Self:
         return replace(self, unexpected=False)
+
+
+class JobCode(Message, frozen=True):
+    """An agent tells the coordinator which code a job runs on its node; again after each ``Welcome.tell_code``.
+
+    Attributes:
+        running: the digest of the Seamark with which workers have started there; empty if none has.
+        asks: the digest of a Seamark with which a worker waits to start. The question is repeated until the answer
+            comes, or the order to stop.
+        not_copied: why the job has no copy of that Seamark.
+        sources: by name, the first digest of each of the user's files that workers have loaded.
+        changed: those of them that a later worker has loaded with another content.
+    """
+
+    type_id = 107
+    direction = "agent -> coordinator"
+    answer = "CodeAccepted"
+    job: Name
+    node: Name
+    generation: Count
+    running: Short = ""
+    asks: Short = ""
+    not_copied: Remark = ""
+    sources: dict[str, Short] = {}
+    changed: list[str] = []
+
+
+class CodeAccepted(Message, frozen=True):
+    """The coordinator lets an agent start workers of a job with the Seamark that has this digest."""
+
+    type_id = 108
+    direction = "coordinator -> agent"
+    job: Name
+    digest: Short
 
 
 class StopWorkers(Message, frozen=True):

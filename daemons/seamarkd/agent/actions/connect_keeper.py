@@ -23,6 +23,7 @@ from seamarkd.agent.actions.keeper_client import KeeperClient
 from seamarkd.agent.actions.keeper_connection import KeeperConnection
 from seamarkd.agent.host.processes import lives
 from seamarkd.agent.keeper.huge_pages import with_huge_pages
+from seamarkd.agent.keeper.job_code import DIRECTORY, program_in
 from seamarkd.agent.keeper.requests import explained
 from seamarkd.agent.rules.state import ProcessId
 from seamarkd.common.worker_exits import exit_cause
@@ -48,6 +49,7 @@ async def start_keeper(
     on_closed: Callable[[str], None],
     linger: float | None = None,
     preload: Sequence[str] | None = None,
+    code_directory: str = "",
 ) -> KeeperClient:
     """Starts a keeper, which outlives this process.
 
@@ -64,12 +66,15 @@ async def start_keeper(
             acknowledged.
         linger: seconds without an agent after which the keeper ends all processes and itself; None: never.
         preload: the modules to import before workers start; None: the keeper's own list.
+        code_directory: for the job's copy of Seamark. If the copy is there already, the keeper is started from it.
 
     Raises:
         KeeperError: the keeper could not be started, or was not ready in time. The code is "killed" if another process
             has killed it; then another try may succeed.
     """
-    command = [python, str(KEEPER), "--socket", socket_path, "--job", job]
+    copied = program_in(code_directory)
+    program = copied if code_directory and os.path.exists(copied) else str(KEEPER)
+    command = [python, program, "--socket", socket_path, "--job", job]
     if linger is not None:
         command += ["--linger", str(linger)]
     if preload is not None:
@@ -78,7 +83,7 @@ async def start_keeper(
         with open(log, "ab") as output, unhurried():
             process = subprocess.Popen(
                 command,
-                env=with_huge_pages(env),
+                env=with_huge_pages({**env, DIRECTORY: code_directory}),
                 cwd=cwd,
                 stdin=subprocess.DEVNULL,
                 stdout=output,

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct, convert
 
+from seamarkd.agent.keeper.job_code import UNKNOWN
 from seamarkd.agent.keeper.requests import Message
 from seamarkd.agent.rules.state import ProcessId
 
@@ -40,6 +41,8 @@ class Ready(Struct, frozen=True):
         modules: the modules that it has imported, and how many seconds each import took.
         forks: whether workers are forked; otherwise they are started by exec, and ``reason`` says why.
         culprit: the module that made forking unsafe.
+        code: the digest of the Seamark that its workers get.
+        copied: whether they get it from a copy; if making one has failed, ``not_copied`` says why.
     """
 
     pid: int
@@ -48,6 +51,10 @@ class Ready(Struct, frozen=True):
     forks: bool
     culprit: str | None
     reason: str | None
+    # Keepers of earlier releases don't send these.
+    code: str = UNKNOWN
+    copied: bool = False
+    not_copied: str = ""
 
 
 class ProcessInfo(Struct, frozen=True):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +37,7 @@ class Keepers:
         linger: seconds that a keeper waits for another agent when this one is gone; None: for ever.
         leftovers: processes without a record, which have to end before a job's first keeper starts.
         gpus: the agent's GPUs.
+        code_directory: where a job's keepers have its copy of Seamark.
     """
 
     def __init__(
@@ -48,6 +50,7 @@ class Keepers:
         linger: float | None,
         leftovers: Leftovers,
         gpus: AgentGpus,
+        code_directory: Callable[[str], Path],
     ) -> None:
         self._core, self._jobs, _, self._perform = context
         self._exits = exits
@@ -56,6 +59,7 @@ class Keepers:
         self._linger = linger
         self._leftovers = leftovers
         self._gpus = gpus
+        self._code_directory = code_directory
         self._loop = asyncio.get_running_loop()
 
     def of(self, job: str) -> RunningJob:
@@ -113,6 +117,7 @@ class Keepers:
                 log=str(keeper_log),
                 linger=self._linger,
                 preload=spec.preload,
+                code_directory=str(self._code_directory(job)),
                 **self._callbacks(job),
             )
         except KeeperError as error:

@@ -18,6 +18,7 @@ from seamarkd.agent.actions.start_store import StoreStarter
 from seamarkd.agent.actions.start_workers import WorkerStarter
 from seamarkd.agent.host.log_files import log_path
 from seamarkd.agent.host.state_directory import JobRecord
+from seamarkd.agent.keeper.job_code import UNKNOWN
 from seamarkd.agent.rules.state import Job, Worker
 
 log = logging.getLogger(__name__)
@@ -54,6 +55,9 @@ class Recovery:
             self._perform(self._core.adopt(time.monotonic(), job, {}))
             return
         has_keeper = any(one.process.pid and not one.orphan for one in (*job.workers.values(), *job.exited.values()))
+        if has_keeper and not job.code:
+            # An agent of an earlier release has started these workers.
+            job.code = UNKNOWN
         # A keeper with workers has finished its imports, and answers soon. Another one may still import torch.
         ready = any(one.process.pid and not one.orphan for one in job.workers.values())
         timeout = REQUEST_TIMEOUT if ready else READY_TIMEOUT

@@ -73,6 +73,11 @@ class RunningJob(Struct):
     steps: tuple[dict[str, int], dict[str, int]] = field(default_factory=lambda: ({}, {}))
     emptied: asyncio.Event = field(default_factory=asyncio.Event)
     """Set by each exit that leaves no worker."""
+    admission: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Held while the coordinator is asked about the keeper's Seamark, so that not each worker asks."""
+    code_accepted: asyncio.Event = field(default_factory=asyncio.Event)
+    sources_size: int = -1
+    """How many bytes of the log of the user's files the coordinator knows; negative if it was told nothing."""
 
     def let_go(self) -> None:
         """Closes the connection and all descriptors; the processes live on."""

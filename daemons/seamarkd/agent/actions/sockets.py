@@ -120,6 +120,8 @@ class AgentSockets:
         self._listener: Listener | None = None
         self.lighthouse_heard_at: float | None = None
         """When the last message of the lighthouse came, by the loop's clock; None before the first one."""
+        self.on_coordinator: Callable[[Message], None] = lambda _: None
+        """Gets each message of the coordinator, before the rules do."""
         self._workers = Channel(make_socket(context, zmq.ROUTER), self._on_worker, _check_worker)
         self._lighthouse = Channel(
             self._connect(context, lighthouse), self._on_lighthouse, server=lighthouse, one_leader=True
@@ -297,6 +299,7 @@ class AgentSockets:
             case Welcome():
                 self._reported_refusals = 0
                 self._perform(self._core.welcomed(time.monotonic()))
+        self.on_coordinator(message)
         self._perform(self._core.from_coordinator(time.monotonic(), message))
 
     def _heard_release(self, release: str) -> None:

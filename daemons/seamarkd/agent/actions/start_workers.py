@@ -19,6 +19,7 @@ from seamark.protocol.messages import JobSpec, Roster, Slot
 from seamark.store.state_dict import ENVIRONMENT as SHARED_STATE
 from seamarkd.agent.actions.death_watch import How
 from seamarkd.agent.actions.exits import Exits
+from seamarkd.agent.actions.job_code import CodeChecks
 from seamarkd.agent.actions.keeper_answers import KeeperError, ProcessHandle, ProcessInfo
 from seamarkd.agent.actions.keeper_client import KeeperClient
 from seamarkd.agent.actions.keepers import Keepers
@@ -50,6 +51,7 @@ class WorkerStarter:
         context: the agent's shared parts.
         keepers: start the processes.
         exits: watches processes whose keeper is gone.
+        code: holds back workers whose Seamark is not that of their job.
         limits: how much of the workers' output is kept.
         address: the agent's socket for workers.
         digests: the file in which a job's workers note the checkpoints that they have hashed.
@@ -65,6 +67,7 @@ class WorkerStarter:
         context: AgentContext,
         keepers: Keepers,
         exits: Exits,
+        code: CodeChecks,
         *,
         limits: LogLimits,
         address: str,
@@ -78,6 +81,7 @@ class WorkerStarter:
         self._core, self._jobs, self._tasks, self._perform = context
         self._keepers = keepers
         self._exits = exits
+        self._code = code
         self._log_limits = limits
         self._address = address
         self._digests = digests
@@ -103,7 +107,9 @@ class WorkerStarter:
         try:
             running = self._keepers.of(order.job)
             connecting = running.keeper
-            handle = await self._fork(await connecting, running, order)
+            keeper = await connecting
+            await self._code.admit(order.job, running, keeper.ready, lambda: self._is_wanted(order))
+            handle = await self._fork(keeper, running, order)
         except (KeeperError, OSError) as error:
             if running is None or running.keeper is connecting:
                 self._not_started(order, str(error))
@@ -139,6 +145,10 @@ class WorkerStarter:
         # It may have ended: its keeper was killed, or was told to end it.
         with contextlib.suppress(KeeperError):
             await keeper.release(process.slot, process.incarnation)
+
+    def _is_wanted(self, order: StartWorker) -> bool:
+        found = self._core.node.find(order.job, order.incarnation)
+        return found is not None and not found[1].end_ordered
 
     async def _fork(self, keeper: KeeperClient, running: RunningJob, order: StartWorker) -> ProcessHandle | None:
         """The new process; None if it has ended already, or is no longer needed."""
@@ -179,6 +189,7 @@ class WorkerStarter:
         self._perform(self._core.workers.started(time.monotonic(), order.job, order.incarnation, process, at))
         if not worker.end_ordered:
             await self.release(keeper, handle.process)
+            self._code.worker_started(order.job)
         return handle
 
     def _not_started(self, order: StartWorker, why: str) -> None:

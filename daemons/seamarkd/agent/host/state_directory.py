@@ -13,7 +13,9 @@ import fcntl
 import hashlib
 import logging
 import os
+import secrets
 import shutil
+import threading
 import time
 from pathlib import Path
 from urllib.parse import quote
@@ -31,6 +33,7 @@ from seamarkd.runtime.daemon_epoch import last_epoch, next_epoch
 log = logging.getLogger(__name__)
 
 UNFINISHED = ".tmp"
+CODE = ".code"
 SNAPSHOTS = Path("/dev/shm") / f"seamark-{os.geteuid()}"
 
 
@@ -72,6 +75,7 @@ class JobRecords:
         self._path(job).with_suffix(UNFINISHED).unlink(missing_ok=True)
         self.digests(job).unlink(missing_ok=True)
         shutil.rmtree(self._errors(job), ignore_errors=True)
+        _remove_code(self.code(job))
         _remove_snapshots(self.snapshots(job))
 
     def read(self) -> list[JobRecord]:
@@ -87,6 +91,9 @@ class JobRecords:
                 found.append(from_json(path.read_bytes(), JobRecord))
             except (OSError, msgspec.DecodeError) as error:
                 log.error("can't read %s, its job is not recovered: %s", path, error)
+        for left in self._directory.glob(f"*{CODE}"):
+            if not left.with_suffix(".json").exists():
+                _remove_code(left)
         for left in self._snapshots.glob("*"):
             if not self._directory.joinpath(f"{left.name}.json").exists():
                 _remove_snapshots(left)
@@ -95,6 +102,10 @@ class JobRecords:
     def digests(self, job: str) -> Path:
         """The file in which the job's workers note the checkpoints that they have hashed."""
         return self._path(job).with_suffix(".digests")
+
+    def code(self, job: str) -> Path:
+        """The directory with the job's copy of Seamark (``keeper/job_code.py``)."""
+        return self._path(job).with_suffix(CODE)
 
     def snapshots(self, job: str) -> Path:
         """The directory in this host's memory for states of the job's training."""
@@ -109,6 +120,15 @@ class JobRecords:
 
     def _path(self, job: str) -> Path:
         return self._directory / f"{quote(job, safe='')}.json"
+
+
+def _remove_code(directory: Path) -> None:
+    """On a network file system, removing some hundred files would keep the agent from its heartbeats."""
+    # No job has this name, because the names of jobs are quoted.
+    removed = directory.with_name(f"@{secrets.token_hex(4)}{CODE}")
+    with contextlib.suppress(OSError):
+        directory.rename(removed)
+        threading.Thread(target=shutil.rmtree, args=(removed, True), name="seamark-remove", daemon=False).start()
 
 
 def _remove_snapshots(directory: Path) -> None:

@@ -9,7 +9,7 @@ with file descriptors where the table says so. A request that is too long for a 
 descriptor comes with a short packet.
 
     request                                         answer, with the request's id
-    hello {epoch}                                   ready {pid, modules, forks, culprit, reason, ...}
+    hello {epoch}                                   ready {pid, modules, forks, culprit, reason, code, ...}
     start {slot, incarnation, kind, env, log, ...}  started {pid, start_time, ...} + pidfd, progress page
       kind worker: {argv, module, cwd, num_threads, cpus, held}
       kind store: {host, port}
@@ -40,6 +40,9 @@ never uses a GPU. On SIGHUP, it creates its socket again if that was removed.
     launch          starting a worker or a store; the spare worker
     child_process   fork and exec
     preload         importing modules before workers start; whether workers can be forked then
+    job_code        the job's copy of Seamark, and the log of the user's files that workers run
+    code_copy       making that copy; a link to `seamark.code_copy`
+    source_files    writing that log; a link to `seamark.source_files`
     worker          running a script as `__main__`
     endings         workers whose script is over, while their destructors run
     huge_pages      pages of 2 MiB for what a worker allocates

@@ -112,8 +112,8 @@ def reseed() -> None:
         sys.modules["multiprocessing"].current_process().authkey = os.urandom(32)
 
 
-def spawn(spec: ChildSpec) -> int:
-    """Start the process by exec, which is safe while threads run. Its command line names the task.
+def spawn(spec: ChildSpec, program: str) -> int:
+    """Start the process by exec of the keeper's program, which is safe while threads run. Its arguments name the task.
 
     The process makes its session itself: in conda-forge's Pythons, `posix_spawn` can't do that.
     """
@@ -130,7 +130,7 @@ def spawn(spec: ChildSpec) -> int:
         actions.append((os.POSIX_SPAWN_DUP2, spec.gate, 4))
     return os.posix_spawn(
         sys.executable,
-        [sys.executable, PROGRAM, *arguments(spec.task, held=spec.gate is not None)],
+        [sys.executable, program, *arguments(spec.task, held=spec.gate is not None)],
         with_huge_pages(spec.env) | {PROGRESS_FD: "3"},
         file_actions=actions,
         setsigmask=(),

@@ -19,6 +19,7 @@ from dataclasses import replace
 from .child_process import ChildSpec, ForkedChild, Task, fork, spawn
 from .endings import exit_timeout
 from .first_import import rehearse_import
+from .job_code import JobCode
 from .log import log_line
 from .marks import mark_of, put_mark
 from .preload import Preloaded, why_environment_needs_exec, why_unsafe_to_fork
@@ -44,9 +45,11 @@ class Launcher:
     Args:
         environ: the environment that the keeper was started with.
         preloaded: the modules that forked workers have loaded.
+        code: the job's copy of Seamark.
     """
 
-    def __init__(self, environ: Mapping[str, str], preloaded: Preloaded) -> None:
+    def __init__(self, environ: Mapping[str, str], preloaded: Preloaded, code: JobCode) -> None:
+        self.code = code
         self._environ = environ
         self._preloaded = preloaded
         self._store_sockets: dict[tuple[str, int], socket.socket] = {}
@@ -110,9 +113,11 @@ class Launcher:
                 or why_environment_needs_exec(env, self._environ)
                 or why_unsafe_to_fork("the preloaded modules")
             )
+            self.code.restore()
+            env |= self.code.variables(env)
             spec = ChildSpec(task, env, log, page, gate)
             forked_at = time.monotonic()
-            pid = self._take_spare(spec) or fork() if why_exec is None else spawn(spec)
+            pid = self._take_spare(spec) or fork() if why_exec is None else spawn(spec, self.code.program)
             if pid == 0:
                 child_owned.pop_all()
                 undo.pop_all()

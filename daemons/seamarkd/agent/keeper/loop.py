@@ -301,6 +301,9 @@ class Keeper:
             "forks": self._preloaded.reason is None,
             "culprit": self._preloaded.culprit,
             "reason": self._preloaded.reason,
+            "code": self._launcher.code.digest,
+            "copied": self._launcher.code.copied,
+            "not_copied": self._launcher.code.error,
         }
         connection.send({"type": "ready", "id": request_id(request), **ready})
         for record in self._records:

@@ -13,11 +13,13 @@ from typing import NoReturn
 from .child_process import Task, add_options, task_of, wait_at_gate
 from .connection import CannotListenError, Listener, leads_here, listen
 from .huge_pages import restore
+from .job_code import DIRECTORY, JobCode
 from .launch import Launcher
 from .log import log_line
 from .loop import Keeper
 from .preload import PRELOAD, THREAD_VARIABLES, preload
 from .processes import show_command_line
+from .source_files import SOURCE_FILES
 from .worker import run_and_exit
 
 PR_SET_CHILD_SUBREAPER = 36
@@ -35,10 +37,13 @@ def keep(options: argparse.Namespace) -> Task:
     environ = dict(os.environ)
     # Otherwise the libraries loaded now start threads. Each worker gets an environment of its own.
     os.environ.update(dict.fromkeys(THREAD_VARIABLES, "1"))
+    code = JobCode(os.environ.pop(DIRECTORY, ""))
+    os.environ.update(code.variables(os.environ))
+    SOURCE_FILES.watch_imports()
     preloaded = preload(filter(None, options.preload.split(",")))
     if preloaded.reason:
         log_line(f"workers are started by exec, not forked: {preloaded.reason}")
-    keeper = Keeper(options.job, listener, Launcher(environ, preloaded), preloaded, options.linger)
+    keeper = Keeper(options.job, listener, Launcher(environ, preloaded, code), preloaded, options.linger)
     forked = keeper.serve()
     if forked is not None:
         return forked.become(keeper.close)
@@ -62,6 +67,7 @@ def main(argv: list[str]) -> Task:
     if task is not None:
         if options.gate is not None:
             wait_at_gate(options.gate)
+        SOURCE_FILES.watch_imports()
         return task
     if options.socket is None or options.job is None:
         parser.error("--socket and --job are needed")

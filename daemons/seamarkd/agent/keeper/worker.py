@@ -19,6 +19,7 @@ from typing import Any, NoReturn
 
 from .first_import import hide_torch, use_threads
 from .records import PROGRESS_FD, write_status
+from .source_files import SOURCE_FILES
 
 # As in seamark.environment.
 CHECKPOINT_DIR = "SEAMARK_CHECKPOINT_DIR"
@@ -67,6 +68,7 @@ class Worker:
         name, sys.argv[0] = self.argv[0], "-m"
         if not sys.flags.safe_path:
             sys.path.insert(0, os.getcwd())
+        SOURCE_FILES.begin(os.getcwd())
         prepare_main(main, {})
         # `python -m` calls this too. runpy.run_module would not use the process's one `__main__`.
         runpy._run_module_as_main(name)  # type: ignore[attr-defined]
@@ -80,8 +82,11 @@ class Worker:
             complaint = f"can't open file {path!r}: [Errno {error.errno}] {error.strerror}"
             print(f"{sys.executable}: {complaint}", file=sys.stderr)
             sys.exit(2)
+        directory = os.path.dirname(os.path.realpath(path))
         if not sys.flags.safe_path:
-            sys.path.insert(0, os.path.dirname(os.path.realpath(path)))
+            sys.path.insert(0, directory)
+        SOURCE_FILES.begin(directory)
+        SOURCE_FILES.add(os.path.basename(path), source)
         loader = importlib.machinery.SourceFileLoader("__main__", path)
         cached = {"__cached__": None} if sys.version_info < (3, 15) else {}
         prepare_main(main, {"__file__": path, "__loader__": loader, **cached})

@@ -78,6 +78,8 @@ class Job(Struct):
     """The last iteration that ended by a failure."""
     hung_iteration: int = field(default=-1, name="hung")
     """The last iteration that ended by a hang."""
+    code: str = ""
+    """The digest of the Seamark with which the job's workers may start here; empty before the first one."""
 
     @property
     def has_store(self) -> bool:

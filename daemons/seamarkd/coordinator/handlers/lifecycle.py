@@ -244,7 +244,7 @@ class Lifecycle:
         if job.next_store_node:
             # It is not known where the store is, or whether there is one. The next start asks for one.
             job.next_store_node, job.store, job.store_node = "", StoreAddress(), ""
-        return self._stop_workers(now, job, final=False)
+        return self._stop_workers(now, job, final=job.new_keepers)
 
     def end(self, now: float, job: Job, outcome: State, result: str) -> list[Effect]:
         """Stops all workers and ends the job with this outcome. ``result`` is a sentence for the user."""
@@ -285,14 +285,14 @@ class Lifecycle:
     @staticmethod
     def stop_order(job: Job) -> StopWorkers:
         """The order to the nodes of a job that stops or restarts. A repeated order is the same."""
-        final = job.state == "STOPPING"
-        abort = job.result if final and job.outcome == "ABORTED" else ""
+        ends = job.state == "STOPPING"
+        abort = job.result if ends and job.outcome == "ABORTED" else ""
         return StopWorkers(
             request=job.request,
             job=job.spec.name,
             generation=max(job.generation, 0),
             grace=_grace(job),
-            final=final,
+            final=ends or job.new_keepers,
             abort=abort,
         )
 
@@ -320,6 +320,8 @@ class Lifecycle:
         return [] if job.nodes_to_stop else self._all_stopped(now, job)
 
     def _all_stopped(self, now: float, job: Job) -> list[Effect]:
+        if job.new_keepers:
+            job.new_keepers, job.code, job.store, job.store_node = False, [], StoreAddress(), ""
         if job.state == "STOPPING":
             return self._suspended(now, job) if job.outcome == "PENDING" else self._ended(now, job)
         job.incidents.restarted()
@@ -374,8 +376,9 @@ class Lifecycle:
 
 
 def _grace(job: Job) -> float:
-    """Seconds between SIGTERM and SIGKILL. A worker that is suspended needs time to save a checkpoint."""
-    return PREEMPTION_GRACE if job.state == "STOPPING" and job.outcome == "PENDING" else STOP_GRACE
+    """Seconds between SIGTERM and SIGKILL. A worker that is suspended or upgraded needs time to save a checkpoint."""
+    saves = job.outcome == "PENDING" if job.state == "STOPPING" else job.new_keepers
+    return PREEMPTION_GRACE if saves else STOP_GRACE
 
 
 LAST_COPY_TIMEOUT = 20.0

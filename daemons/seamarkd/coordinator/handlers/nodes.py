@@ -91,7 +91,7 @@ class Nodes:
         # Release 0.1.0 names no software, and would refuse the question.
         asks = may_tell and hello.software != ""
         effects: list[Effect] = [
-            Send(route, Welcome(cluster.epoch, tell_jobs=asks)),
+            Send(route, Welcome(cluster.epoch, tell_jobs=asks, tell_code=hello.software != "")),
             *self._repeat_drain_order(hello.node),
         ]
         for job in cluster.jobs.values():

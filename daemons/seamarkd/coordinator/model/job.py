@@ -25,6 +25,7 @@ from seamark.protocol.messages import (
 from seamarkd.common.host_clock import HostClock
 from seamarkd.common.jobs import ENDED, NO_PROGRESS
 from seamarkd.coordinator.model.incidents import IncidentLog
+from seamarkd.coordinator.model.job_code import Sources
 from seamarkd.coordinator.model.policy import JobHealth
 from seamarkd.coordinator.model.restart_limits import RepeatedFailures, RestartBudget, StartupFailures
 from seamarkd.coordinator.model.saves import Disks, Incomplete, newest_saved, unsaved
@@ -117,6 +118,9 @@ class JobRecord(Struct, frozen=True, rename=_STORED_NAMES):
     gpus: dict[str, list[str]] = {}
     notes: list[str] = []
     disks: Disks = {}
+    code: list[str] = []
+    code_generation: int = -1
+    new_keepers: bool = False
 
 
 class Process(Struct):
@@ -162,6 +166,13 @@ class Job(Struct):
     notes: list[str] = field(default_factory=list)
     """What the ranks have told the user; see ``notes.py``."""
     disks: Disks = field(default_factory=dict)
+    code: list[str] = field(default_factory=list)
+    """The digests of Seamark with which ranks may start; see ``job_code.py``."""
+    code_generation: int = -1
+    """The generation that has brought them."""
+    new_keepers: bool = False
+    """The present restart also ends the keepers and the TCPStore, so that all ranks get the installed Seamark."""
+    sources: Sources = field(default_factory=dict)
     incomplete_saves: Incomplete = field(default_factory=dict)
     slots: list[Slot] = field(default_factory=list)
     gpus: dict[str, list[str]] = field(default_factory=dict)

@@ -81,6 +81,8 @@ EXPECTED = {
     "WorkerStarted": "coordinator: node guest",
     "WorkerExited": "coordinator: node guest",
     "WorkerRegistered": "coordinator: node guest",
+    "JobCode": "coordinator: node guest",
+    "CodeAccepted": NOT_SENT_TO_A_DOOR,
     "JobProgress": "coordinator: node guest",
     "Timeline": "coordinator: node guest; agent: worker",
     "StopWorkers": NO_RECEIVER_ACCEPTS,

@@ -63,6 +63,7 @@ NEW = {
     *("CoordinatorStatus.gpus", "GpuUse", "NodeStatus.gpus", "NodeStatus.free_gpus"),
     *("SharedState.notice",),  # if 0.1.0 drops it, the rank's log still has the warning
     *("JobStatus.notes", "JobStatus.unsaved", "JobStatus.saved", "SaveReport"),
+    *("Welcome.tell_code", "JobCode", "CodeAccepted"),
 }
 """Messages and fields that release 0.1.0 refuses. Whoever sends one asks ``takes_new_fields`` first, or knows otherwise
 that the receiver is newer."""

@@ -1,0 +1,29 @@
+"""Without daemons, the ranks compare the digests of the user's files through the job's TCPStore."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from typing import Any
+
+from seamark.notices import tell_user
+from seamark.shortening import listed
+from seamark.source_files import SOURCE_FILES
+
+_compared: set[str] = set()
+
+
+def compare(store: Any, moment: str) -> None:
+    """Tell the user of files that differ from those of the first rank that came to this moment; once in a process."""
+    if moment in _compared:
+        return
+    own = SOURCE_FILES.digests.copy()
+    # A store that does not answer is a fault, which the rank meets at its next use of the store.
+    with contextlib.suppress(RuntimeError):
+        first = json.loads(store.compare_set(f"seamark_files {moment}", "", json.dumps(own)))
+        _compared.add(moment)
+        if names := sorted(name for name, digest in own.items() if first.get(name, digest) != digest):
+            tell_user(
+                f"changed since the job began, or not the same on all hosts: {listed(names)}. Ranks may run different "
+                "code: give all hosts the same files, and start the job again"
+            )

@@ -1,0 +1,53 @@
+"""The code of a rank without daemons: its copy of Seamark, and the user's files that its processes run."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections.abc import Callable
+
+from seamark.code_copy import CodeCopy, import_from, search_path
+from seamark.source_files import SOURCE_FILES
+
+
+class OwnCode:
+    """Gives all children and services of a monitor the Seamark that it began with. ``report`` prints a sentence."""
+
+    def __init__(self, report: Callable[[str], None]) -> None:
+        self._report = report
+        self._copy: CodeCopy | None = None
+        self._place = ""
+        script = getattr(sys.modules["__main__"], "__file__", None) or ""
+        self._directory = os.path.dirname(os.path.realpath(script))
+        SOURCE_FILES.watch_imports()
+        with contextlib.suppress(OSError), open(script, "rb") as file:
+            SOURCE_FILES.add(os.path.basename(script), file.read())
+
+    def copy_to(self, directory: str) -> None:
+        """Make the copy in this directory, and import from it. Only the first call counts."""
+        if self._place:
+            return
+        self._place = os.path.join(directory, "code")
+        try:
+            copy = CodeCopy({})
+            copy.write(self._place)
+        except OSError as error:
+            self._report(f"can't copy Seamark for this rank ({error}): don't upgrade it while the job runs")
+            return
+        self._copy = copy
+        import_from(self._place)
+        os.environ |= search_path(self._place, os.environ)
+
+    def restore(self) -> None:
+        """Write the copy again if it was removed: a companion that fails removes the directory."""
+        if self._copy is not None:
+            try:
+                os.makedirs(os.path.dirname(self._place), 0o700, exist_ok=True)
+                self._copy.write(self._place)
+            except OSError as error:
+                self._report(f"this rank's copy of Seamark was removed, and can't be written again: {error}")
+
+    def begin_child(self) -> None:
+        """This process is the new rank."""
+        SOURCE_FILES.begin(self._directory)

@@ -1,0 +1,98 @@
+"""The digests of the user's Python files that a process runs: its script, and the modules that it imports.
+
+Ranks whose digests differ run different code. Keepers and monitors use this module, so it needs only the standard
+library.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import importlib.machinery
+import json
+import os
+import time
+from collections.abc import Mapping
+from typing import Any
+
+LOG = "SEAMARK_SOURCE_LOG"
+"""The variable with a file to which all processes of the job on this host append the digests that it lacks."""
+MOST_FILES = 2_000
+STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
+SEAMARK = ("seamark", "seamarkd", "seamark_keeper")
+
+
+class SourceFiles:
+    """The files of this process. Forked processes go on with the same object.
+
+    Attributes:
+        digests: by the file's name, which is relative to the script's directory if the file is below it.
+    """
+
+    def __init__(self) -> None:
+        self.digests: dict[str, str] = {}
+        self._logged: set[bytes] = set()
+        self._directory = ""
+        self._began = 0.0
+
+    def watch_imports(self) -> None:
+        """Note each module that is imported from now on."""
+        self.begin("")
+        loader: Any = importlib.machinery.SourceFileLoader
+        path_stats = loader.path_stats
+
+        # Python calls it for each source file just before loading it. It has returned when the module is compiled and
+        # run, so no traceback shows it.
+        def noting(loader: Any, path: str) -> Mapping[str, Any]:
+            stats: Mapping[str, Any] = path_stats(loader, path)
+            self._imported(loader.name, path, stats["mtime"])
+            return stats
+
+        loader.path_stats = noting
+
+    def begin(self, directory: str) -> None:
+        """This process is a new rank, whose script is in this directory."""
+        self._directory, self._began = directory, time.time()
+        with contextlib.suppress(OSError), open(os.environ.get(LOG, ""), "rb") as file:
+            self._logged = set(file)
+
+    def add(self, name: str, content: bytes) -> None:
+        """Note a file. A log that can't be written never ends the process."""
+        if len(self.digests) >= MOST_FILES:
+            return
+        digest = self.digests[name] = hashlib.blake2b(content, digest_size=8).hexdigest()
+        line = json.dumps([name, digest]).encode() + b"\n"
+        if LOG in os.environ and line not in self._logged:
+            with contextlib.suppress(OSError), open(os.environ[LOG], "ab") as file:
+                file.write(line)
+
+    def _imported(self, module: str, path: str, modified: float) -> None:
+        # A file that was written while this process ran is most likely one that the job has generated.
+        if not is_users_module(module, path) or self._began <= modified <= time.time():
+            return
+        name = path.removeprefix(self._directory + os.sep) if self._directory else path
+        with contextlib.suppress(OSError), open(path, "rb") as file:
+            self.add(name, file.read())
+
+
+SOURCE_FILES = SourceFiles()
+
+
+def is_users_module(module: str, path: str) -> bool:
+    """False for Python, Seamark and installed packages, and for generated files that are loaded under another name."""
+    if "-packages/" in path or path.startswith(STANDARD_LIBRARY) or module.partition(".")[0] in SEAMARK:
+        return False
+    return path.removesuffix(".py").removesuffix("/__init__").endswith("/" + module.replace(".", "/"))
+
+
+def read_log(content: bytes) -> tuple[dict[str, str], list[str]]:
+    """The first digest of each file in a log, and the files that had another one later."""
+    first: dict[str, str] = {}
+    changed: dict[str, None] = {}
+    for line in content.splitlines():
+        # A full disk cuts lines off.
+        with contextlib.suppress(ValueError):
+            name, digest = json.loads(line)
+            if first.setdefault(name, digest) != digest:
+                changed[name] = None
+    return first, list(changed)

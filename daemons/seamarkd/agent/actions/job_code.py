@@ -1,0 +1,133 @@
+"""Tells the coordinator which code the jobs run here, and holds back workers whose Seamark is not that of their job.
+
+A job's keeper normally imports from a copy (``keeper/job_code.py``), so its Seamark is accepted once and stays. A
+keeper of an earlier release has no copy: at each fault, the agent looks whether an upgrade has replaced its files.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+from seamark.protocol.messages import CodeAccepted, JobCode, Join, MemberFaulted, Message, Welcome, WorkerExited
+from seamark.source_files import read_log
+from seamarkd.agent.actions.keeper_answers import Ready
+from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob
+from seamarkd.agent.host.installation import was_replaced
+from seamarkd.agent.keeper.job_code import SOURCES
+from seamarkd.agent.rules.effects import Remember
+from seamarkd.agent.rules.reports import RESEND_INTERVAL
+from seamarkd.agent.rules.state import Job
+
+REPLACED = "replaced"
+"""In place of a digest: new workers would mix the modules that their keeper has loaded with those of an upgrade."""
+LOOK_INTERVAL = 1.0
+FIRST_LOOK = 0.05
+"""Seconds after the start of a worker. It has read its script by then, and does not train yet."""
+
+
+class CodeChecks:
+    """The code of one node's jobs.
+
+    Args:
+        context: the agent's shared parts.
+        directory: where a job's keeper has the copy of Seamark and the log of the user's files.
+        tell: sends a message to the coordinator.
+    """
+
+    def __init__(
+        self, context: AgentContext, directory: Callable[[str], Path], tell: Callable[[Message], None]
+    ) -> None:
+        self._core, self._jobs, self._tasks, self._perform = context
+        self._directory = directory
+        self._tell = tell
+        self._coordinator_checks: bool | None = None
+        """False for a coordinator of an earlier release; None until one has answered."""
+
+    async def admit(self, name: str, running: RunningJob, keeper: Ready, wanted: Callable[[], bool]) -> None:
+        """Returns when this keeper's workers may join the job, or are not ``wanted`` any more.
+
+        The coordinator does not answer if they may not: it restarts the job with new keepers.
+        """
+        job = self._core.node.jobs.get(name)
+        if job is None:
+            return
+        async with running.admission:
+            replaced = not keeper.copied and await was_replaced(job.spec, keeper.start_time, adopted=running.adopted)
+            digest = REPLACED if replaced else keeper.code
+            while job.code != digest and wanted():
+                if self._coordinator_checks is False:
+                    # What was accepted before stays, so that a newer coordinator is asked the next time.
+                    self._accept(job, job.code or digest)
+                    return
+                running.code_accepted.clear()
+                self._report(job, asks=digest, not_copied=keeper.not_copied)
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(running.code_accepted.wait(), RESEND_INTERVAL)
+
+    def heard(self, message: Message) -> None:
+        """Takes a message of the coordinator."""
+        if isinstance(message, Welcome):
+            self._coordinator_checks = message.tell_code
+            for name, each in self._jobs.items():
+                each.sources_size = -1
+                self.look(name)
+        elif isinstance(message, CodeAccepted):
+            job, running = self._core.node.jobs.get(message.job), self._jobs.get(message.job)
+            if job is not None and running is not None:
+                self._accept(job, message.digest)
+                running.code_accepted.set()
+
+    def before_sending(self, message: Message) -> None:
+        """Takes a message to another daemon. So the user hears of a changed file before its rank is in a quorum."""
+        if isinstance(message, Join | WorkerExited):
+            self.look(message.job)
+        elif isinstance(message, MemberFaulted):
+            self._tasks.spawn(self._check_after_fault(message.job))
+
+    def worker_started(self, name: str) -> None:
+        """A worker without the wrapper sends no message, so the agent looks by itself."""
+        asyncio.get_running_loop().call_later(FIRST_LOOK, self.look, name)
+
+    def look_at_all(self) -> float:
+        """Returns the seconds until the next look."""
+        for name, _ in self._jobs.items():
+            self.look(name)
+        return LOOK_INTERVAL
+
+    def look(self, name: str) -> None:
+        """Reports the user's files if the job's workers have loaded further ones."""
+        job, running = self._core.node.jobs.get(name), self._jobs.get(name)
+        if job is None or running is None or not self._coordinator_checks:
+            return
+        path, content = self._directory(name) / SOURCES, b""
+        try:
+            if os.path.getsize(path) == running.sources_size:
+                return
+            content = path.read_bytes()
+        except OSError:
+            # No worker has begun yet, or the keeper is of an earlier release.
+            if running.sources_size == 0:
+                return
+        running.sources_size = len(content)
+        self._report(job, content)
+
+    async def _check_after_fault(self, name: str) -> None:
+        """Ranks without a copy may fail because they have imported a module of the upgrade, and would fail again."""
+        job, running = self._core.node.jobs.get(name), self._jobs.get(name)
+        if job is not None and running is not None:
+            keeper = await running.keeper
+            await self.admit(name, running, keeper.ready, lambda: not job.ended and job.stopping is None)
+
+    def _accept(self, job: Job, digest: str) -> None:
+        job.code = digest
+        self._perform([Remember(job.name)])
+
+    def _report(self, job: Job, sources: bytes = b"", *, asks: str = "", not_copied: str = "") -> None:
+        if self._coordinator_checks and job.roster is not None:
+            first, changed = read_log(sources)
+            node, generation = self._core.node.name, job.roster.generation
+            self._tell(JobCode(job.name, node, generation, job.code, asks, not_copied, first, changed))

@@ -1,0 +1,53 @@
+"""Whether an upgrade has replaced the Seamark of a job whose keeper has no copy of it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import time
+from pathlib import Path
+
+import seamark
+from seamark.protocol.messages import JobSpec
+from seamark.scheduling import unhurried
+
+WHERE = "import importlib.util as util; spec = util.find_spec('seamark'); print(spec and spec.origin or '')"
+TIMEOUT = 20.0
+
+
+async def was_replaced(spec: JobSpec, keeper_start: int, *, adopted: bool) -> bool:
+    """Whether the job's Seamark was installed after its keeper began. True also if that can't be found out.
+
+    Args:
+        spec: the job, whose interpreter may have another Seamark than this agent, or none.
+        keeper_start: as in ``ProcessId``.
+        adopted: an earlier agent has started the keeper.
+    """
+    age = time.clock_gettime(time.CLOCK_BOOTTIME) - keeper_start / os.sysconf("SC_CLK_TCK")
+    try:
+        return await asyncio.to_thread(_was_replaced, spec, time.time() - age, adopted)
+    except (OSError, subprocess.SubprocessError):
+        return True
+
+
+def _was_replaced(spec: JobSpec, since: float, adopted: bool) -> bool:
+    command = [spec.python, "-P", "-c", WHERE]
+    with unhurried():
+        done = subprocess.run(
+            command,
+            env=spec.env,
+            cwd=spec.cwd,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=TIMEOUT,
+            check=True,
+        )
+    origin = os.fsdecode(done.stdout.rstrip(b"\n").rpartition(b"\n")[2])
+    if not origin:
+        return False
+    # The times of files don't show an upgrade that has renamed a directory above them, or turned a link.
+    if adopted and Path(origin).samefile(seamark.__file__):
+        return True
+    # Installers may keep the time of modification, but can't keep this one.
+    return any(path.stat().st_ctime > since for path in Path(origin).parent.rglob("*.py"))

@@ -1,0 +1,1 @@
+../../../../client/seamark/code_copy.py

@@ -1,0 +1,82 @@
+"""The code of a job on this node: its copy of Seamark, and the log of the user's files that its workers run.
+
+The agent names a directory for both. The job's first keeper makes the copy, which also has the keeper's own files, and
+the agent starts later keepers from there.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+
+from .child_process import PROGRAM
+from .code_copy import CodeCopy, import_from, search_path
+from .log import log_line
+from .source_files import LOG
+
+DIRECTORY = "SEAMARK_CODE_DIRECTORY"
+"""The variable with the directory. An option would be refused by the keepers of earlier releases."""
+COPY = "copy"
+SOURCES = "sources"
+KEEPER_IN_COPY = "agent/seamarkd/agent/keeper"
+"""Its end is as in an installation, because stacks and process lists are searched for that."""
+UNKNOWN = "unknown"
+"""In place of the digest of a Seamark that could not be read, or that a keeper of an earlier release has imported."""
+
+
+def program_in(directory: str) -> str:
+    """The keeper's program in the job's copy."""
+    return os.path.join(directory, COPY, KEEPER_IN_COPY, "__main__.py")
+
+
+class JobCode:
+    """Makes the job's copy if there is none, and lets this process import from it. Without one the job still runs.
+
+    Args:
+        directory: from the agent; empty if that is of an earlier release.
+
+    Attributes:
+        digest: of the client library that the job's workers get.
+        copied: whether they get it from a copy.
+        error: why the copy could not be made.
+        program: starts a process by exec.
+    """
+
+    def __init__(self, directory: str) -> None:
+        self.digest, self.copied, self.error, self.program = UNKNOWN, False, "", PROGRAM
+        self._directory = directory
+        self._place = os.path.join(directory, COPY)
+        if not directory:
+            return
+        try:
+            is_there = os.path.isdir(self._place)
+            if is_there:
+                import_from(self._place)
+            self._copy = CodeCopy({KEEPER_IN_COPY: os.path.dirname(PROGRAM)})
+            self.digest = self._copy.digest
+            self._write()
+        except OSError as error:
+            self.error = str(error)
+            log_line(f"can't copy Seamark for this job: {error}")
+            return
+        if not is_there:
+            import_from(self._place)
+        self.copied, self.program = True, program_in(directory)
+
+    def restore(self) -> None:
+        """Write the copy again if it was removed."""
+        try:
+            if self.copied:
+                self._write()
+        except OSError as error:
+            log_line(f"the job's copy of Seamark was removed, and can't be written again: {error}")
+
+    def variables(self, env: Mapping[str, str]) -> dict[str, str]:
+        """What a worker needs in its environment besides ``env``."""
+        log = {LOG: os.path.join(self._directory, SOURCES)} if self._directory else {}
+        return log | (search_path(self._place, env) if self.copied else {})
+
+    def _write(self) -> None:
+        if not os.path.isdir(self._place):
+            os.makedirs(self._directory, 0o700, exist_ok=True)
+            self._copy.write(self._place)

@@ -1,0 +1,1 @@
+../../../../client/seamark/source_files.py
