@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import itertools
 import signal
 from collections.abc import Iterator
@@ -82,7 +83,8 @@ class Training:
         written.rename(self._until)
         assert self.run.finish() == 0, self.run.text() + self.run.logs() + self._made.logs()
         done = [report for rank in range(2) for report in self.run.reports(rank) if report["event"] == "done"]
-        assert [Path(report["library"]).parents[1] for report in done] == [library, library]
+        expected = hashlib.sha256((library / "seamark/__init__.py").read_bytes()).hexdigest()
+        assert [report["library"] for report in done] == [expected, expected]
         assert len({report["sha256"] for report in done}) == 1
         assert f"{self._kills} restarts" in self.run.text()
         assert self._made.unread() == ""

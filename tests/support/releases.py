@@ -11,18 +11,17 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from support.checkout import ROOT
+from support.installations import released_wheel
 from support.standalone import Run, descendants_of, wait_for
 from support.suite import Suite
 
-RELEASED = ROOT / "tests" / "released" / "0.1.0"
+RELEASED = released_wheel("0.1.0").parent
 DAEMONS = ("lighthouse", "coordinator", "agent")
 
 
 def install(place: Path) -> Path:
     """Release 0.1.0, unpacked into this directory from its wheel."""
-    (wheel,) = RELEASED.glob("*.whl")
-    with zipfile.ZipFile(wheel) as files:
+    with zipfile.ZipFile(released_wheel("0.1.0")) as files:
         files.extractall(place)
     return place
 

@@ -1,0 +1,39 @@
+"""A keeper's copy of Seamark: its workers import from it, and a job runs also if it is removed or can't be made."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from support.keepers import CLIENT, FORCE_EXEC, keeper, play
+
+pytestmark = pytest.mark.integration
+
+WHERE = "import seamark.passwords; print(seamark.passwords.__file__)"
+
+
+@pytest.mark.parametrize("env", [{}, FORCE_EXEC], ids=["forked", "by exec"])
+def test_a_copy_that_was_removed_is_there_again_for_the_next_worker(directory: Path, env: dict[str, str]) -> None:
+    async def scenario() -> None:
+        async with keeper(directory, code_directory=str(directory / "code")) as session:
+            assert session.client.ready.copied
+            shutil.rmtree(directory / "code")
+            exited, printed = await session.run("worker", session.script(WHERE), env=env)
+            assert (exited.status, printed) == (0, f"{directory}/code/copy/site-packages/seamark/passwords.py\n")
+
+    play(scenario())
+
+
+def test_without_room_for_a_copy_workers_use_the_installation_and_the_agent_hears_why(directory: Path) -> None:
+    (directory / "file").touch()
+
+    async def scenario() -> None:
+        async with keeper(directory, code_directory=str(directory / "file/code")) as session:
+            assert not session.client.ready.copied
+            assert "Not a directory" in session.client.ready.not_copied
+            exited, printed = await session.run("worker", session.script(WHERE))
+            assert (exited.status, printed) == (0, f"{CLIENT}/seamark/passwords.py\n")
+
+    play(scenario())

@@ -1,0 +1,63 @@
+"""An environment into which pip installs one release of Seamark over another, and the wheels for that."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+import sysconfig
+import venv
+import zipfile
+from pathlib import Path
+
+from support.checkout import ROOT
+
+PIP = (sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check")
+OFFLINE = ("--no-index", "--no-deps")
+
+
+def released_wheel(version: str) -> Path:
+    (wheel,) = (ROOT / "tests" / "released" / version).glob("*.whl")
+    return wheel
+
+
+def build_wheel(directory: Path) -> Path:
+    """The wheel of this checkout. It is built from a copy, because a build leaves files behind."""
+    source = directory / "source"
+    for name in ("client", "daemons", "conf"):
+        shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
+    for name in ("setup.py", "setup.cfg", "pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, source)
+    subprocess.run([*PIP, "wheel", *OFFLINE, "--no-build-isolation", "--wheel-dir", directory, source], check=True)
+    (wheel,) = directory.glob("*.whl")
+    return wheel
+
+
+def changed_wheel(wheel: Path, directory: Path) -> Path:
+    """A later release, in which each module has the name ``CHANGED``."""
+    with zipfile.ZipFile(wheel) as before, zipfile.ZipFile(directory / wheel.name, "w") as after:
+        for file in before.infolist():
+            after.writestr(file, before.read(file) + (b"\nCHANGED = True\n" if file.filename.endswith(".py") else b""))
+    return directory / wheel.name
+
+
+class Installation:
+    """A virtual environment with a Seamark of its own. All other packages are those of the tests.
+
+    Attributes:
+        prefix: before a command that begins with the tests' interpreter, it puts this one in its place.
+    """
+
+    def __init__(self, directory: Path, wheel: Path) -> None:
+        venv.create(directory, symlinks=True)
+        self.python = str(directory / "bin" / "python")
+        self.prefix = ("sh", "-c", 'shift; exec "$0" "$@"', self.python)
+        (packages,) = directory.glob("lib/*/site-packages")
+        for one in Path(sysconfig.get_path("purelib")).iterdir():
+            if "seamark" not in one.name and one.name != "__pycache__":
+                (packages / one.name).symlink_to(one)
+        self.install(wheel)
+
+    def install(self, wheel: Path) -> None:
+        command = [self.python, *PIP[1:], "install", *OFFLINE, "--force-reinstall", "--no-compile", str(wheel)]
+        subprocess.run(command, check=True, capture_output=True)
