@@ -82,7 +82,7 @@ EXPECTED = {
     "WorkerExited": "coordinator: node guest",
     "WorkerRegistered": "coordinator: node guest",
     "JobCode": "coordinator: node guest",
-    "CodeAccepted": NOT_SENT_TO_A_DOOR,
+    "CodeAccepted": NO_RECEIVER_ACCEPTS,
     "JobProgress": "coordinator: node guest",
     "Timeline": "coordinator: node guest; agent: worker",
     "StopWorkers": NO_RECEIVER_ACCEPTS,
