@@ -7,8 +7,8 @@ import os
 import sys
 from collections.abc import Callable
 
-from seamark.code_copy import CodeCopy, import_from, search_path
-from seamark.source_files import SOURCE_FILES
+from seamark._base.code_copy import CodeCopy, import_from, search_path
+from seamark._base.source_files import SOURCE_FILES
 
 
 class OwnCode:

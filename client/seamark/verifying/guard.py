@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Literal
 
-from seamark import source_files
+from seamark._base import source_files
 from seamark.verifying.records import Plan, RunFiles, Stop
 
 TORCH_FILES = (".pt", ".pth", ".ckpt", ".bin", ".tar")

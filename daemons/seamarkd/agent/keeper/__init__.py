@@ -41,8 +41,8 @@ never uses a GPU. On SIGHUP, it creates its socket again if that was removed.
     child_process   fork and exec
     preload         importing modules before workers start; whether workers can be forked then
     job_code        the job's copy of Seamark, and the log of the user's files that workers run
-    code_copy       making that copy; a link to `seamark.code_copy`
-    source_files    writing that log; a link to `seamark.source_files`
+    code_copy       making that copy; a link to `seamark._base.code_copy`
+    source_files    writing that log; a link to `seamark._base.source_files`
     worker          running a script as `__main__`
     endings         workers whose script is over, while their destructors run
     huge_pages      pages of 2 MiB for what a worker allocates

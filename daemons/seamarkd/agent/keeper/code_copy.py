@@ -1,1 +1,1 @@
-../../../../client/seamark/code_copy.py
+../../../../client/seamark/_base/code_copy.py

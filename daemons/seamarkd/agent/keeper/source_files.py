@@ -1,1 +1,1 @@
-../../../../client/seamark/source_files.py
+../../../../client/seamark/_base/source_files.py

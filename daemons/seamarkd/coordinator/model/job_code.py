@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
+from seamark._base.source_files import MOST_FILES
 from seamark.protocol.messages import JobCode
 from seamark.shortening import listed
-from seamark.source_files import MOST_FILES
 
 NEW_SEAMARK = "all ranks restart with new processes on the Seamark that is installed now"
 MIXED = (
