@@ -45,14 +45,17 @@ class Installation:
         new.symlink_to(sources)
         new.rename(self._home / "source")
 
-    def command(self, *arguments: str) -> str:
+    def call(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         command = [*self.prefix, sys.executable, "-m", "seamarkd.cli", *arguments]
-        done = subprocess.run(command, env=self.env, capture_output=True, text=True, timeout=60, check=False)
+        return subprocess.run(command, env=self.env, capture_output=True, text=True, timeout=60, check=False)
+
+    def command(self, *arguments: str) -> str:
+        done = self.call(*arguments)
         assert done.returncode == 0, f"{arguments}: {done.returncode}\n{done.stdout}\n{done.stderr}"
         return done.stdout
 
     def status(self) -> dict[str, Any]:
-        return dict(json.loads(self.command("status", "--json")))
+        return dict(json.loads(self.call("status", "--json").stdout))
 
 
 @pytest.fixture
@@ -99,8 +102,10 @@ def test_a_running_suite_outlives_the_upgrade(installation: Installation, tmp_pa
             run.wait_step(1, run.reports(1)[-1]["step"] + 5, 0)
         victim = run.pid(1)
         run.kill(1)
-        run.wait_step(0, 0, 1)
-        assert run.wait_step(1, 0, 1)["pid"] != victim
+        # Iteration 100 is the first one after a restart of all processes.
+        run.wait_step(0, 0, 100)
+        assert run.wait_step(1, 0, 100)["pid"] != victim
+        assert "note: Seamark was upgraded" in run.text()
         second = tmp_path / "second.py"
         second.write_text("print('ran')")
         options = ("--preload", "none", "--restart-policy", "any-failed", "--log-dir", str(tmp_path / "second"))

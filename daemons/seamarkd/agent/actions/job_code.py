@@ -17,7 +17,7 @@ from seamark.protocol.messages import CodeAccepted, JobCode, Join, MemberFaulted
 from seamarkd.agent.actions.keeper_answers import Ready
 from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob
 from seamarkd.agent.host.installation import was_replaced
-from seamarkd.agent.keeper.job_code import SOURCES
+from seamarkd.agent.keeper.job_code import SOURCES, UNKNOWN
 from seamarkd.agent.rules.effects import Remember
 from seamarkd.agent.rules.reports import RESEND_INTERVAL
 from seamarkd.agent.rules.state import Job
@@ -56,7 +56,8 @@ class CodeChecks:
         if job is None:
             return
         async with running.admission:
-            replaced = not keeper.copied and await was_replaced(job.spec, keeper.start_time, adopted=running.adopted)
+            is_older = running.adopted and keeper.code == UNKNOWN
+            replaced = not keeper.copied and await was_replaced(job.spec, keeper.start_time, is_older=is_older)
             digest = REPLACED if replaced else keeper.code
             while job.code != digest and wanted():
                 if self._coordinator_checks is False:

@@ -16,22 +16,22 @@ WHERE = "import importlib.util as util; spec = util.find_spec('seamark'); print(
 TIMEOUT = 20.0
 
 
-async def was_replaced(spec: JobSpec, keeper_start: int, *, adopted: bool) -> bool:
+async def was_replaced(spec: JobSpec, keeper_start: int, *, is_older: bool) -> bool:
     """Whether the job's Seamark was installed after its keeper began. True also if that can't be found out.
 
     Args:
         spec: the job, whose interpreter may have another Seamark than this agent, or none.
         keeper_start: as in ``ProcessId``.
-        adopted: an earlier agent has started the keeper.
+        is_older: the keeper is of an earlier release than this agent.
     """
     age = time.clock_gettime(time.CLOCK_BOOTTIME) - keeper_start / os.sysconf("SC_CLK_TCK")
     try:
-        return await asyncio.to_thread(_was_replaced, spec, time.time() - age, adopted)
+        return await asyncio.to_thread(_was_replaced, spec, time.time() - age, is_older)
     except (OSError, subprocess.SubprocessError):
         return True
 
 
-def _was_replaced(spec: JobSpec, since: float, adopted: bool) -> bool:
+def _was_replaced(spec: JobSpec, since: float, is_older: bool) -> bool:
     command = [spec.python, "-P", "-c", WHERE]
     with unhurried():
         done = subprocess.run(
@@ -47,7 +47,7 @@ def _was_replaced(spec: JobSpec, since: float, adopted: bool) -> bool:
     if not origin:
         return False
     # The times of files don't show an upgrade that has renamed a directory above them, or turned a link.
-    if adopted and Path(origin).samefile(seamark.__file__):
+    if is_older and Path(origin).samefile(seamark.__file__):
         return True
     # Installers may keep the time of modification, but can't keep this one.
     return any(path.stat().st_ctime > since for path in Path(origin).parent.rglob("*.py"))
