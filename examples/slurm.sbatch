@@ -35,6 +35,9 @@ while
 do :; done
 wait "$ranks"
 code=$?
+# At the time limit, Slurm's SIGTERM may reach this script only after the ranks have ended.
+# It must not end squeue or scontrol.
+trap '' TERM
 # Don't queue a cancelled job again.
 if ((code == 143)) && [[ $(squeue --noheader --jobs="$job" --format="%T %r") =~ ^RUNNING|TimeLimit$ ]]; then
     scontrol requeue "$job"

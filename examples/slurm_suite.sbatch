@@ -111,6 +111,9 @@ elif ((code == 0)); then
 fi
 exec {life}>&-
 wait_for "$step"
+# At the time limit, Slurm's SIGTERM may reach this script only after the ranks have ended.
+# It must not end squeue or scontrol.
+trap '' TERM
 # Don't queue a cancelled job again.
 if ((code == 143)) && [[ $(squeue --noheader --jobs="$job" --format="%T %r") =~ ^RUNNING|TimeLimit$ ]]; then
     scontrol requeue "$job"
