@@ -35,8 +35,9 @@ class Census:
 
     def _look(self) -> None:
         while not self._over.wait(0.025):
-            pids = [int(name) for name in os.listdir("/proc") if name.isdecimal()]
-            self.found.add(frozenset(pid for pid in pids if self._is_worker(pid) and lives(pid)))
+            workers = [int(name) for name in os.listdir("/proc") if name.isdecimal() and self._is_worker(int(name))]
+            # A spare process may replace a worker during the look. Those that live after it were workers at one moment.
+            self.found.add(frozenset(filter(lives, workers)))
             self.looks += 1
 
     def _is_worker(self, pid: int) -> bool:
@@ -59,7 +60,7 @@ def lives(pid: int) -> bool:
 
 def no_rank_twice(census: Census, slots: dict[int, int]) -> None:
     """Fails if a rank had two processes at once; ``slots`` has the rank of each process id."""
-    assert max(map(len, census.found)) <= 4
+    assert len(most := max(census.found, key=len)) <= 4, f"workers {sorted(most)} at once, ranks {slots}"
     for pids in census.found:
         ranks = [slots[pid] for pid in pids if pid in slots]
         assert len(ranks) == len(set(ranks)), f"two processes of one rank at once: {sorted(pids)}, ranks {ranks}"
