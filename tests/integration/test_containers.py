@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 
+import psutil
 import pytest
 
 from support.standalone import wait_for
@@ -23,9 +25,11 @@ def test_a_command_leaves_the_suite_of_another_container_alone() -> None:
         script.write_text("import time; print('runs', flush=True); time.sleep(600)")
         own = {"SEAMARK_PATHS_RUN": "/run/of-two-containers"}
         log = one.root / "var/lib/seamark/jobs/long/logs/rank_0.log"
+        command = None
         try:
             assert one.seamark(0, "up", **own).returncode == 0
-            one.as_user(0, "bash", "-c", f"{RUN} > /dev/null 2>&1 &", **own)
+            started = one.as_user(0, "bash", "-c", f"{RUN} > /dev/null 2>&1 & echo $!", **own)
+            command = psutil.Process(int(started.stdout))
             wait_for("the rank runs", lambda: log.exists() and "runs" in log.read_text())
             assert other.seamark(0, "status", **own).returncode == 2
             assert other.seamark(0, "down", **own).stdout == "nothing is running\n"
@@ -33,3 +37,7 @@ def test_a_command_leaves_the_suite_of_another_container_alone() -> None:
             assert (status.returncode, '"state": "RUNNING"' in status.stdout) == (0, True), status
         finally:
             one.seamark(0, "down", **own)
+            if command is not None:
+                # If it has missed the end of its job, it waits for the coordinator to come back.
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    command.kill()
