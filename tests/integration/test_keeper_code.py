@@ -26,6 +26,28 @@ def test_a_copy_that_was_removed_is_there_again_for_the_next_worker(directory: P
     play(scenario())
 
 
+@pytest.mark.parametrize("env", [{}, FORCE_EXEC], ids=["forked", "by exec"])
+def test_a_running_worker_still_imports_its_own_seamark_after_the_copy_was_removed(
+    directory: Path, env: dict[str, str]
+) -> None:
+    script = f"""
+import shutil, seamark
+shutil.rmtree({str(directory / "code")!r})
+from seamark.failures import backoff
+print(backoff.__file__, len(backoff.__loader__.get_source(backoff.__name__)))
+"""
+
+    async def scenario() -> None:
+        async with keeper(directory, code_directory=str(directory / "code")) as session:
+            exited, printed = await session.run("worker", session.script(script), env=env)
+            size = len((CLIENT / "seamark/failures/backoff.py").read_text())
+            assert printed == f"{directory}/code/copy/site-packages/seamark/failures/backoff.py {size}\n"
+            assert exited.status == 0
+            assert not (directory / "code").exists(), "an import must not leave a part of a copy"
+
+    play(scenario())
+
+
 def test_without_room_for_a_copy_workers_use_the_installation_and_the_agent_hears_why(directory: Path) -> None:
     (directory / "file").touch()
 

@@ -61,13 +61,6 @@ def test_run_directory_agent_and_rank_are_lost_in_any_order(cluster: Suite, tmp_
             print(f"seed {seed}: {', '.join(order)}; {len(run.incidents())} incidents, {census.looks} looks")
 
 
-def remove_all_but_code(home: Path) -> None:
-    """Removes an agent's records. Its ranks go on, and read their modules from the job's copy of Seamark."""
-    for path in [*home.rglob("*")]:
-        if not path.is_dir() and not any(part.endswith(".code") for part in path.relative_to(home).parts):
-            path.unlink(missing_ok=True)
-
-
 def test_ranks_without_any_record_are_ended_before_others_start(
     cluster: Suite, tmp_path: Path, undisturbed: str
 ) -> None:
@@ -78,10 +71,7 @@ def test_ranks_without_any_record_are_ended_before_others_start(
             with cluster.without("agent-0"):
                 shutil.rmtree(cluster.home / "run" / "seamark" / "agent-0")
                 for home in (cluster.state / "agents").glob("host-*"):
-                    if home.name.startswith("host-1-"):
-                        remove_all_but_code(home)
-                    else:
-                        shutil.rmtree(home)
+                    shutil.rmtree(home)
             assert finish(run, census, cluster) == {undisturbed}
 
 

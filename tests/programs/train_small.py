@@ -163,6 +163,6 @@ def train(call: seamark.CallWrapper) -> str:
 
 if __name__ == "__main__":
     sha256 = train()
-    library = hashlib.sha256(Path(seamark.__file__).read_bytes()).hexdigest()
+    library = hashlib.sha256(seamark.__loader__.get_data(seamark.__file__)).hexdigest()
     say(event="done", sha256=sha256, library=library, leftover_threads=sorted(os.listdir("/proc/self/task")))
     print("final parameters sha256", sha256)

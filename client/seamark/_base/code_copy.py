@@ -77,6 +77,41 @@ class CodeCopy:
         # The files stay in memory in case the copy is removed. Bytecode is most of them, and Python can make it again.
         self._files = {name: file for name, file in self._files.items() if not name.endswith(".pyc")}
 
+    def back_up(self, directory: str) -> None:
+        """Let this process and its forks import the copy's modules also after the directory was removed."""
+        sources = {
+            os.path.join(directory, name): file.content for name, file in self._files.items() if name.endswith(".py")
+        }
+        sys.meta_path.insert(0, _CopyFinder(os.path.join(directory, LIBRARY), sources))
+
+
+class _CopyFinder:
+    """Finds Seamark's modules at their paths in the copy, without asking the disk."""
+
+    def __init__(self, library: str, sources: Mapping[str, bytes]) -> None:
+        self._library = library
+        self._sources = sources
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> importlib.machinery.ModuleSpec | None:
+        if name.partition(".")[0] in PACKAGES:
+            stem = os.path.join(self._library, *name.split("."))
+            for file in (f"{stem}/__init__.py", f"{stem}.py"):
+                if file in self._sources:
+                    loader = _CopyLoader(name, file, self._sources[file])
+                    return importlib.util.spec_from_file_location(name, file, loader=loader)
+        return None
+
+
+class _CopyLoader(importlib.machinery.SourceFileLoader):
+    """Uses the bytecode in the copy if it is there, and otherwise the source in memory."""
+
+    def __init__(self, name: str, path: str, source: bytes) -> None:
+        super().__init__(name, path)
+        self._source = source
+
+    def get_data(self, path: str) -> bytes:
+        return self._source if path == self.path else super().get_data(path)
+
 
 def import_from(directory: str) -> None:
     """Let this process take from the copy whatever it has not imported yet."""

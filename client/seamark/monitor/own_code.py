@@ -37,6 +37,7 @@ class OwnCode:
             return
         self._copy = copy
         import_from(self._place)
+        copy.back_up(self._place)
         os.environ |= search_path(self._place, os.environ)
 
     def restore(self) -> None:

@@ -6,6 +6,7 @@ the agent starts later keepers from there.
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Mapping
 
@@ -27,6 +28,14 @@ UNKNOWN = "unknown"
 def program_in(directory: str) -> str:
     """The keeper's program in the job's copy."""
     return os.path.join(directory, COPY, KEEPER_IN_COPY, "__main__.py")
+
+
+def back_up_own_copy() -> None:
+    """A process that was started by exec from a copy reads it into memory, as a forked one has it from its keeper."""
+    place, in_copy, _ = PROGRAM.rpartition(f"/{COPY}/{KEEPER_IN_COPY}/")
+    if in_copy:
+        with contextlib.suppress(OSError):
+            CodeCopy({}).back_up(os.path.join(place, COPY))
 
 
 class JobCode:
@@ -61,6 +70,7 @@ class JobCode:
             return
         if not is_there:
             import_from(self._place)
+        self._copy.back_up(self._place)
         self.copied, self.program = True, program_in(directory)
 
     def restore(self) -> None:

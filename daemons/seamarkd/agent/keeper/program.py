@@ -13,7 +13,7 @@ from typing import NoReturn
 from .child_process import Task, add_options, task_of, wait_at_gate
 from .connection import CannotListenError, Listener, leads_here, listen
 from .huge_pages import restore
-from .job_code import DIRECTORY, JobCode
+from .job_code import DIRECTORY, JobCode, back_up_own_copy
 from .launch import Launcher
 from .log import log_line
 from .loop import Keeper
@@ -67,6 +67,7 @@ def main(argv: list[str]) -> Task:
     if task is not None:
         if options.gate is not None:
             wait_at_gate(options.gate)
+        back_up_own_copy()
         SOURCE_FILES.watch_imports()
         return task
     if options.socket is None or options.job is None:
