@@ -23,7 +23,7 @@ class CodeReports:
         if report.generation != job.generation or report.node not in slots_by_node(job) or job.new_keepers:
             return []
         before = len(job.notes), len(job.code)
-        for note in file_notes(job.sources, report, job.notes):
+        for note in file_notes(job.sources, report):
             add_note(job.notes, note)
         if report.running and report.running not in job.code:
             # The ranks began under a coordinator of an earlier release.

@@ -172,7 +172,7 @@ class Job(Struct):
     """The generation that has brought them."""
     new_keepers: bool = False
     """The present restart also ends the keepers and the TCPStore, so that all ranks get the installed Seamark."""
-    sources: Sources = field(default_factory=dict)
+    sources: Sources = field(default_factory=Sources)
     incomplete_saves: Incomplete = field(default_factory=dict)
     slots: list[Slot] = field(default_factory=list)
     gpus: dict[str, list[str]] = field(default_factory=dict)

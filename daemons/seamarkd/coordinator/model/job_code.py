@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
+from msgspec import Struct, field
+
 from seamark._base.source_files import MOST_FILES
 from seamark.protocol.messages import JobCode
 from seamark.shortening import listed
@@ -17,8 +19,15 @@ OTHER_CODE = "so ranks may run different code"
 MOST_FILE_NOTES = 10
 """A job whose files are edited often must not use up the room for notes."""
 
-Sources = dict[str, tuple[str, str]]
-"""By the name of a user's file: the first digest that was reported, and by which node."""
+
+class Sources(Struct):
+    """What the nodes have reported of the user's files."""
+
+    first: dict[str, tuple[str, str]] = field(default_factory=dict)
+    """By the file's name: the first digest, and the node that reported it."""
+    named: set[str] = field(default_factory=set)
+    """The files that a note has named."""
+    notes: int = 0
 
 
 def may_join(digest: str, accepted: Collection[str], *, first_start: bool) -> bool:
@@ -41,18 +50,21 @@ def without_copy(report: JobCode) -> str:
     )
 
 
-def file_notes(sources: Sources, report: JobCode, notes: Collection[str]) -> list[str]:
-    """Takes the digests of a report into ``sources``. Returns notes about files that the job's ``notes`` don't name."""
-    told = [note for note in notes if OTHER_CODE in note]
+def file_notes(sources: Sources, report: JobCode) -> list[str]:
+    """Takes the digests of a report into ``sources``. Returns notes about differing files that no note has named."""
+    if sources.notes >= MOST_FILE_NOTES:
+        return []
     differing: dict[str, list[str]] = {report.node: list(report.changed)}
     for name, digest in report.sources.items():
-        if name in sources or len(sources) < MOST_FILES:
-            first, node = sources.setdefault(name, (digest, report.node))
+        if name in sources.first or len(sources.first) < MOST_FILES:
+            first, node = sources.first.setdefault(name, (digest, report.node))
             if digest != first:
                 differing.setdefault(node, []).append(name)
-    named = {name for note in told for name in _files_of(note)}
-    new = {node: sorted(set(names) - named) for node, names in differing.items()}
-    return _sentences(new, report.node)[: max(0, MOST_FILE_NOTES - len(told))]
+    new = {node: sorted(set(names) - sources.named) for node, names in differing.items()}
+    notes = _sentences(new, report.node)[: MOST_FILE_NOTES - sources.notes]
+    sources.named.update(*new.values())
+    sources.notes += len(notes)
+    return notes
 
 
 def _sentences(differing: Mapping[str, list[str]], here: str) -> list[str]:
@@ -69,7 +81,3 @@ def _sentences(differing: Mapping[str, list[str]], here: str) -> list[str]:
                 f"files of their own hosts, {OTHER_CODE}: give all hosts the same files, and start the job again"
             )
     return found
-
-
-def _files_of(note: str) -> list[str]:
-    return note.partition(": ")[2].partition(". ")[0].split(", ")
