@@ -21,7 +21,9 @@ def shapes() -> dict[str, dict[str, typing.Any]]:
     for name, kind in vars(messages).items():
         if isinstance(kind, type) and issubclass(kind, msgspec.Struct) and kind.__struct_fields__:
             hints = typing.get_type_hints(kind)
-            fields = {one.name: [_type(hints[one.name]), *_default(one)] for one in msgspec.structs.fields(kind)}
+            fields = {
+                field.name: [_type(hints[field.name]), *_default(field)] for field in msgspec.structs.fields(kind)
+            }
             found[name] = {"number": numbers.get(name, 0), "fields": fields}
     return found
 
@@ -31,7 +33,7 @@ def _type(hint: typing.Any) -> typing.Any:
         return hint.__name__
     kind = getattr(typing.get_origin(hint), "__name__", str(typing.get_origin(hint)))
     literal = typing.get_origin(hint) is typing.Literal
-    return [kind, *(one if literal else _type(one) for one in typing.get_args(hint))]
+    return [kind, *(argument if literal else _type(argument) for argument in typing.get_args(hint))]
 
 
 def _default(field: msgspec.structs.FieldInfo) -> list[typing.Any]:

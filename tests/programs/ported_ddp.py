@@ -60,7 +60,9 @@ while not LAST.exists():
         nn.functional.mse_loss(model(x), y).backward()
         optimizer.step()
         if manager.current_step() > before:
-            sha256 = hashlib.sha256(b"".join(one.detach().numpy().tobytes() for one in model.parameters())).hexdigest()
+            sha256 = hashlib.sha256(
+                b"".join(weight.detach().numpy().tobytes() for weight in model.parameters())
+            ).hexdigest()
             print(manager.current_step(), manager.num_participants(), sha256, flush=True)
         time.sleep(0.01)
 manager.shutdown()

@@ -49,7 +49,9 @@ with DiLoCo(manager, [model], inner, outer, sync_every=5):
         nn.functional.mse_loss(model(x), x.sin()).backward()
         inner.step()
         if manager.current_step() > before:
-            sha256 = hashlib.sha256(b"".join(one.detach().numpy().tobytes() for one in model.parameters())).hexdigest()
+            sha256 = hashlib.sha256(
+                b"".join(weight.detach().numpy().tobytes() for weight in model.parameters())
+            ).hexdigest()
             print(manager.current_step(), manager.num_participants(), sha256, flush=True)
         time.sleep(0.005)
 manager.shutdown()

@@ -102,8 +102,8 @@ def sleep() -> None:
 def deadlock() -> None:
     first, second, both = threading.Lock(), threading.Lock(), threading.Barrier(2)
 
-    def take(one: threading.Lock, other: threading.Lock) -> None:
-        with one:
+    def take(first: threading.Lock, other: threading.Lock) -> None:
+        with first:
             both.wait()
             with other:
                 pass

@@ -59,8 +59,8 @@ class Example:
         hook.remove()
         # A process that replaces another one takes no part in the examples that are over.
         if self._optimizer is not None:
-            parameters = [one for group in self._optimizer.param_groups for one in group["params"]]
-            content = b"".join(one.detach().cpu().numpy().tobytes() for one in parameters)
+            parameters = [weight for group in self._optimizer.param_groups for weight in group["params"]]
+            content = b"".join(weight.detach().cpu().numpy().tobytes() for weight in parameters)
             report("done", example=self._heading, sha256=hashlib.sha256(content).hexdigest())
 
     def _after_step(self, optimizer: Optimizer, args: object, kwargs: object) -> None:

@@ -163,8 +163,10 @@ def digest(live: object) -> str:
 
 def report_whole(model: nn.Module) -> None:
     """Reports the parameters of all shards together."""
-    parameters = [getattr(one, "full_tensor", one.detach)() for one in model.parameters()]
-    report("whole", sha256=hashlib.sha256(b"".join(one.cpu().numpy().tobytes() for one in parameters)).hexdigest())
+    parameters = [getattr(weight, "full_tensor", weight.detach)() for weight in model.parameters()]
+    report(
+        "whole", sha256=hashlib.sha256(b"".join(weight.cpu().numpy().tobytes() for weight in parameters)).hexdigest()
+    )
 
 
 @seamark.Wrapper()

@@ -39,6 +39,6 @@ for inputs in itertools.chain.from_iterable(itertools.repeat(loader)):
     step += accelerator.sync_gradients
     if step == 30:
         break
-content = b"".join(one.detach().cpu().numpy().tobytes() for one in model.parameters())
+content = b"".join(weight.detach().cpu().numpy().tobytes() for weight in model.parameters())
 accelerator.print("RESULT", json.dumps([hashlib.sha256(content).hexdigest(), skipped]))
 accelerator.end_training()

@@ -51,13 +51,13 @@ class Proxy:
 
     def close(self) -> None:
         """Ends all connections."""
-        for one in (self._listener, *self._sockets):
+        for end in (self._listener, *self._sockets):
             with suppress(OSError):
-                one.shutdown(socket.SHUT_RDWR)
+                end.shutdown(socket.SHUT_RDWR)
         for thread in self._threads:
             thread.join()
-        for one in (self._listener, *self._sockets):
-            one.close()
+        for end in (self._listener, *self._sockets):
+            end.close()
 
     def _accept(self) -> None:
         while True:

@@ -12,8 +12,8 @@ from contextlib import contextmanager
 def descriptors(spare: int) -> Iterator[None]:
     """Within this block no more than so many can be opened."""
     lowest = [os.open(os.devnull, os.O_RDONLY) for _ in range(spare + 1)]
-    for one in lowest:
-        os.close(one)
+    for descriptor in lowest:
+        os.close(descriptor)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(lowest), hard))
     try:

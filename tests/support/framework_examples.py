@@ -60,11 +60,11 @@ def trained(
     with standalone(home, *TWO_RANKS, *options, script=PROGRAMS / "train_framework.py", arguments=arguments) as run:
         assert run.finish(170.0) == 0, run.text() + run.logs()
         for name in EXAMPLES:
-            steps = [one for one in run.reports(0) if one["event"] == "step" and one["example"] == name]
+            steps = [report for report in run.reports(0) if report["event"] == "step" and report["example"] == name]
             assert len(steps) <= STEPS[name] + repeated, f"{name}: steps before the last checkpoint were repeated"
-        done = [one for rank in range(2) for one in run.reports(rank) if one["event"] == "done"]
-    assert len(list(home.glob("out/fault of *"))) == sum(":" in one for one in examples), "a fault was left out"
-    return {name: {one["sha256"] for one in done if one["example"] == name} for name in EXAMPLES}
+        done = [report for rank in range(2) for report in run.reports(rank) if report["event"] == "done"]
+    assert len(list(home.glob("out/fault of *"))) == sum(":" in example for example in examples), "a fault was left out"
+    return {name: {report["sha256"] for report in done if report["example"] == name} for name in EXAMPLES}
 
 
 def unported_accelerate(*arguments: str) -> tuple[str, list[int]]:

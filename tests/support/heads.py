@@ -87,8 +87,8 @@ class Job(Run):
             return False
         since = max(since, *(of_rank[-1]["at"] for of_rank in starts))
         latest = [self._latest(rank) for rank in self.ranks]
-        done = all(one["event"] in ("step", "completed") and one["at"] > since for one in latest)
-        return done and len({one.get("iteration") for one in latest}) == 1
+        done = all(report["event"] in ("step", "completed") and report["at"] > since for report in latest)
+        return done and len({report.get("iteration") for report in latest}) == 1
 
     def _latest(self, rank: int) -> dict[str, Any]:
         pid = self.pid(rank)

@@ -166,7 +166,7 @@ class Machines:
             try:
                 wait("a suite", lambda: len(self.status().get("coordinator", {}).get("nodes", [])) == len(self.all))
             except TimeoutError as error:
-                raise AssertionError("\n".join([str(error), *(one.said() for one in self.all)])) from None
+                raise AssertionError("\n".join([str(error), *(machine.said() for machine in self.all)])) from None
             yield
         finally:
             for machine in self.all:
@@ -244,7 +244,7 @@ def _children(pid: int) -> list[int]:
             text = Path(f"/proc/{parent}/task/{parent}/children").read_text()
         except OSError:
             continue
-        todo += (below := [int(one) for one in text.split()])
+        todo += (below := [int(pid_text) for pid_text in text.split()])
         found += below
     return found
 

@@ -25,7 +25,11 @@ def manifests() -> list[dict[str, Any]]:
 
 def manifest(kind: str, name: str) -> dict[str, Any]:
     """The resource with this name."""
-    (found,) = (one for one in manifests() if (one["kind"], one.get("metadata", {}).get("name")) == (kind, name))
+    (found,) = (
+        document
+        for document in manifests()
+        if (document["kind"], document.get("metadata", {}).get("name")) == (kind, name)
+    )
     return found
 
 
@@ -75,7 +79,7 @@ class Pod:
 
     def _container(self, spec: dict[str, Any], home: str) -> Container:
         mounts = {mount["mountPath"]: self._volumes[mount["name"]] for mount in spec["volumeMounts"]}
-        env = {one["name"]: self._address for one in spec.get("env", [])}
+        env = {variable["name"]: self._address for variable in spec.get("env", [])}
         command = [*spec["command"], *spec.get("args", [])]
         return Container(
             self._home / home,

@@ -44,8 +44,8 @@ def programs() -> Path | None:
     """The directory of ``initdb`` and ``postgres``; None if PostgreSQL is not installed."""
     found = shutil.which("initdb")
     places = [Path(found).resolve().parent] if found else []
-    places += [Path(one) for one in sorted(glob.glob("/usr/lib/postgresql/*/bin"), reverse=True)]
-    return next((one for one in places if (one / "initdb").exists() and (one / "postgres").exists()), None)
+    places += [Path(place) for place in sorted(glob.glob("/usr/lib/postgresql/*/bin"), reverse=True)]
+    return next((place for place in places if (place / "initdb").exists() and (place / "postgres").exists()), None)
 
 
 class PostgresServer:
@@ -126,12 +126,12 @@ class PostgresServer:
         first.suspend()  # starts no other process
         stopped = [first, *first.children()]
         try:
-            for one in stopped[1:]:
-                one.suspend()
+            for process in stopped[1:]:
+                process.suspend()
             yield
         finally:
-            for one in stopped:
-                one.resume()
+            for process in stopped:
+                process.resume()
 
     def kill(self) -> None:
         """Ends all processes of the server with SIGKILL."""
@@ -140,14 +140,14 @@ class PostgresServer:
         # A stopped server starts no other process meanwhile.
         self.process.send_signal(signal.SIGSTOP)
         others = psutil.Process(self.process.pid).children(recursive=True)
-        for one in others:
+        for process in others:
             try:
-                one.kill()
+                process.kill()
             except psutil.NoSuchProcess:
                 continue
         self.process.kill()
         self.process.wait()
-        while any(_lives(one) for one in others):
+        while any(_lives(process) for process in others):
             time.sleep(0.005)
 
 
@@ -159,7 +159,7 @@ def _lives(process: psutil.Process) -> bool:
 
 
 def _user() -> pwd.struct_passwd:
-    return next(one for name in USERS for one in pwd.getpwall() if one.pw_name == name)
+    return next(user for name in USERS for user in pwd.getpwall() if user.pw_name == name)
 
 
 def _free_port(address: str) -> int:

@@ -50,7 +50,7 @@ class Prometheus:
     def alerts(self) -> dict[str, dict[str, str]]:
         """The labels of the alerts that fire, by name."""
         data = self.ask("alerts") or {"alerts": []}
-        return {one["labels"]["alertname"]: one["labels"] for one in data["alerts"] if one["state"] == "firing"}
+        return {alert["labels"]["alertname"]: alert["labels"] for alert in data["alerts"] if alert["state"] == "firing"}
 
 
 @contextmanager

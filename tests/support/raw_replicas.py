@@ -78,7 +78,7 @@ class RawReplica:
                 request=self._number,
                 replica=Replica(**replica),
                 quorum_id=last.quorum_id if last else 0,
-                quorum_members=[one.replica_id for one in last.participants] if last else [],
+                quorum_members=[peer.replica_id for peer in last.participants] if last else [],
                 **fields,
             )
         )

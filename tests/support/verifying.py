@@ -46,5 +46,5 @@ def verify(cwd: Path, *words: str | Path) -> tuple[int, str]:
 def check(cwd: Path, script: str, arguments: str, code: int, *sentences: str, options: tuple[str, ...] = ()) -> None:
     """One of the trainings ends with this exit code and these sentences, and writes nothing where it is started."""
     found, output = verify(cwd, *TWO_RANKS, *options, TRAININGS / script, *arguments.split())
-    assert (found, [one for one in sentences if one not in output]) == (code, []), output
+    assert (found, [sentence for sentence in sentences if sentence not in output]) == (code, []), output
     assert not list(cwd.iterdir())

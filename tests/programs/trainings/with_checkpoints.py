@@ -25,7 +25,7 @@ def steps(objects, path="last.pt", every=5, until=STEPS):
     for step in range(saved["step"], until):
         yield step
         if (step + 1) % every == 0:
-            save(path, step=step + 1, time=time.time(), **{name: one.state_dict() for name, one in objects.items()})
+            save(path, step=step + 1, time=time.time(), **{name: part.state_dict() for name, part in objects.items()})
 
 
 def train(objects, numbers, *more, data=batch):
@@ -62,7 +62,7 @@ def with_seamarks_checkpoints():
         for step in range(saved["step"], 10**9):
             yield step
             if step % 4 == 3 and dist.get_rank() == 0:
-                states = {name: one.state_dict() for name, one in objects.items()}
+                states = {name: part.state_dict() for name, part in objects.items()}
                 checkpoints.save(directory, step + 1, {"step": step + 1, **states})
 
     train(objects, numbers())

@@ -28,7 +28,7 @@ class WithLoss(torch.nn.Module):
 
 def trainer(call):
     arguments = transformers.TrainingArguments("out", use_cpu=True, max_steps=STEPS, save_steps=5, report_to="none")
-    trainer = transformers.Trainer(WithLoss(), arguments, train_dataset=[{"inputs": one} for one in SAMPLES])
+    trainer = transformers.Trainer(WithLoss(), arguments, train_dataset=[{"inputs": sample} for sample in SAMPLES])
     train(trainer, call)
     trainer.save_model("trained")
 

@@ -263,7 +263,7 @@ def zero(call):
 
 def load_after_live(call):
     live = call.live(with_adam, "ckpt")
-    live.model.load_state_dict({name: one + 1 for name, one in network().state_dict().items()})
+    live.model.load_state_dict({name: weight + 1 for name, weight in network().state_dict().items()})
     train(live)
 
 

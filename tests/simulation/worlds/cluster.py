@@ -398,7 +398,9 @@ class Host(Peer):
 
     def _adopt(self, job: Job) -> None:
         known = {
-            one: (ProcessId(1), worker.forked_at) for one, worker in self.workers.items() if one not in self._forgotten
+            incarnation: (ProcessId(1), worker.forked_at)
+            for incarnation, worker in self.workers.items()
+            if incarnation not in self._forgotten
         }
         self.perform(self.core.adopt(self.cluster.now, job, known))
         for incarnation in known:
@@ -406,7 +408,7 @@ class Host(Peer):
             if worker.reaped:
                 self.exited(incarnation)
             elif worker.status is not None:
-                self.soon(0.05, lambda one=incarnation: self.dying(one))
+                self.soon(0.05, lambda lost=incarnation: self.dying(lost))
 
     def leave(self) -> None:
         self.door = False
@@ -662,7 +664,7 @@ class Worker:
         self.cluster.at(chance.choice([0.05, 0.05, 1.5]) * chance.random() + 0.001, self._reap)
         for other in self.cluster.workers():
             if other.inside and other.iteration == self.iteration and chance.random() < self.cluster.broken_pipes:
-                self.cluster.at(chance.uniform(0.0, 0.005), lambda one=other: one.fail(communication=True))
+                self.cluster.at(chance.uniform(0.0, 0.005), lambda peer=other: peer.fail(communication=True))
 
     def fail(self, *, communication: bool = False, text: str = "failed") -> None:
         """Leaves the function by an exception."""
@@ -748,7 +750,7 @@ class Worker:
                     self._told(quorum.iteration - 1)
             case QuorumAnswer() | QuorumReset() | Completed():
                 pending = self.pending
-                mine = [one.request for one in message.recipients if one.member == self.member]
+                mine = [recipient.request for recipient in message.recipients if recipient.member == self.member]
                 if pending is not None and pending.request in mine:
                     self.pending = None
                     self._answered(pending, message)
@@ -831,7 +833,7 @@ class Cluster:
 
     def rank(self, number: int) -> Worker | None:
         """The living process of a rank."""
-        living = [one for one in self.workers() if one.member == f"{JOB}/{number}" and one.alive]
+        living = [worker for worker in self.workers() if worker.member == f"{JOB}/{number}" and worker.alive]
         return living[-1] if living else None
 
     def at(self, delay: float, action: Callable[[], None]) -> None:
@@ -856,9 +858,9 @@ class Cluster:
     def incomplete(self, worker: Worker) -> bool:
         """True while somebody of this worker's iteration is not in it, or no longer: its collectives can't end."""
         assert worker.last is not None
-        processes = self.former | {one.incarnation: one for one in self.workers()}
+        processes = self.former | {process.incarnation: process for process in self.workers()}
         members = [processes[member.incarnation] for member in worker.last.members]
-        return any(not one.completed and (not one.alive or one.iteration != worker.iteration) for one in members)
+        return any(not peer.completed and (not peer.alive or peer.iteration != worker.iteration) for peer in members)
 
     def reaches(self, host: Host, store: StoreAddress) -> bool:
         """Whether the job's TCPStore serves at this address, for who is on that host."""
@@ -883,8 +885,8 @@ class Cluster:
             host.crash()
 
         def boot() -> None:
-            for one in [*daemons, *hosts]:
-                one.boot()
+            for part in [*daemons, *hosts]:
+                part.boot()
 
         return boot
 

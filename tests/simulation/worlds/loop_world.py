@@ -52,7 +52,7 @@ NODE = "n0"
 def printed(page: str, beginning: str) -> ast.Module:
     """The block of Python on a page of the documentation that begins so."""
     text = (ROOT / page).read_text()
-    (block,) = [one for one in re.findall(r"```python\n(.*?)```", text, re.DOTALL) if one.startswith(beginning)]
+    (block,) = [code for code in re.findall(r"```python\n(.*?)```", text, re.DOTALL) if code.startswith(beginning)]
     assert f"batches({BATCH})" in block or f"batch_size={BATCH}" in block
     return ast.parse(block, page)
 
@@ -336,12 +336,12 @@ class LoopWorld:
         """What was worked on counts when the coordinator has written it down, once."""
         if not isinstance(message, CheckpointShard | CompleteShard) or message.request in self._counted_requests:
             return
-        (answer,) = [one.message for one in answers if one.message.request == message.request]
+        (answer,) = [sent.message for sent in answers if sent.message.request == message.request]
         self._counted_requests.add(message.request)
         others = message.others if isinstance(message, CompleteShard) else []
-        for one in (message, *others):
-            worked = worker.worked.pop(one.shard, [])
-            if answer.kind == "stale" or one.lease_id in answer.ended:
+        for completed in (message, *others):
+            worked = worker.worked.pop(completed.shard, [])
+            if answer.kind == "stale" or completed.lease_id in answer.ended:
                 self.happened["came too late"] += 1
             else:
                 self.counted.update(worked)
@@ -390,7 +390,7 @@ class LoopWorld:
                 self.happened["stalled"] += 1
                 self.now += self.config.attempt_timeout
             self.commit(self.shards.tick(self.now))
-            worker = self.rng.choice([one for one in self.workers if not one.ended])
+            worker = self.rng.choice([worker for worker in self.workers if not worker.ended])
             worker.resume(kill=not self.calm and self.rng.random() < 0.1)
             if worker.ended and worker.error is not None:
                 self.replace(worker)

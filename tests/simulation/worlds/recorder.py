@@ -166,7 +166,7 @@ class _Watching:
         self._kept: list[Any] = [ctypes.create_string_buffer(b"watching")]
         self.vfs = _Vfs.from_buffer_copy(self._original)
         self.vfs.name = ctypes.addressof(self._kept[0])
-        self.vfs.open, self.vfs.delete = (ctypes.cast(one, _POINTER).value for one in self._opening)
+        self.vfs.open, self.vfs.delete = (ctypes.cast(callback, _POINTER).value for callback in self._opening)
 
     def _open(self, vfs: int, name: int, file: int, flags: int, out: int) -> int:
         code = int(_OPEN(self._original.open)(self._system, name, file, flags, out))

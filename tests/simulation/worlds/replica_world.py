@@ -349,7 +349,7 @@ class Rank:
 
     def _told(self, event: FailureEvent) -> None:
         lost = event.failure
-        if self.quorum is None or all(one.incarnation != lost.incarnation for one in self.quorum.participants):
+        if self.quorum is None or all(peer.incarnation != lost.incarnation for peer in self.quorum.participants):
             return
         self.group = None
         self.doomed = True
@@ -422,7 +422,7 @@ class Rank:
         """Waits until all of the quorum are there."""
         assert self.quorum is not None
         self.where = key
-        self._world.meet(key, self, [one.incarnation for one in self.quorum.participants], action)
+        self._world.meet(key, self, [peer.incarnation for peer in self.quorum.participants], action)
         if self.where == key and self._world.sees_an_end(self.quorum):
             self._later(0.001, lambda: self.fail() if self.where is key else None)
         limit = self._world.creation_timeout if self.phase == "building" else COLLECTIVE_TIMEOUT
@@ -443,7 +443,7 @@ class Rank:
         self._request += 1
         self.phase = "voting"
         # The step that its replica group joined with: one of its ranks may have healed and another not.
-        joined = next(one.step for one in self.quorum.participants if one.incarnation == self.incarnation)
+        joined = next(peer.step for peer in self.quorum.participants if peer.incarnation == self.incarnation)
         vote = CommitVote(self._request, self.index, self.quorum.quorum_id, joined, mine, limit)
         self._later(world.chance.choice([0.0, 0.0, 0.5]), lambda: self._ask(vote, limit))
 
@@ -491,7 +491,7 @@ class Process:
         self.wire.connect_soon()
         self._wake()
         for rank in self.ranks:
-            self.world.at(world.chance.uniform(0.0, 0.2), lambda one=rank: self.whenever(one.start_quorum))
+            self.world.at(world.chance.uniform(0.0, 0.2), lambda own=rank: self.whenever(own.start_quorum))
 
     def whenever(self, action: Callable[[], None]) -> None:
         if self.alive and self.frozen:
@@ -725,8 +725,8 @@ class Replicas:
 
     def restart(self, process: Process) -> None:
         """Under the same name, unless somebody was faster."""
-        if all(one.replica_id != process.replica_id for one in self.living()):
-            number = sum(one.replica_id == process.replica_id for one in self.processes) + 1
+        if all(other.replica_id != process.replica_id for other in self.living()):
+            number = sum(other.replica_id == process.replica_id for other in self.processes) + 1
             self.start(process.replica_id, number, len(process.ranks))
 
     def probe(self, incarnation: str) -> str:
@@ -758,7 +758,7 @@ class Replicas:
 
     def sees_an_end(self, quorum: RankQuorum) -> bool:
         """Whether a peer's end is found out by the first use of its connection."""
-        peers = [self.by_route[one.incarnation.encode()] for one in quorum.participants]
+        peers = [self.by_route[peer.incarnation.encode()] for peer in quorum.participants]
         gone = any(not peer.alive and peer.listens_until <= self.now for peer in peers)
         return gone and self.chance.random() < self.broken_pipes
 
@@ -769,7 +769,7 @@ class Replicas:
                 quorum = rank.quorum
                 if process is gone or not rank.where or quorum is None or quorum.quorum_id >= newer:
                     continue
-                if any(one.incarnation == gone.incarnation for one in quorum.participants):
+                if any(peer.incarnation == gone.incarnation for peer in quorum.participants):
                     where = rank.where
                     if self.chance.random() < self.broken_pipes:
                         self.at(
@@ -836,7 +836,7 @@ class Replicas:
             subscriber.publish(event)
         if isinstance(event, ReplicaQuorumEvent):
             self.log(
-                f"published: quorum {event.quorum_id & 0xFFFF} of {[one.incarnation for one in event.participants]}"
+                f"published: quorum {event.quorum_id & 0xFFFF} of {[peer.incarnation for peer in event.participants]}"
             )
         if not isinstance(event, FailureEvent):
             return
@@ -849,7 +849,7 @@ class Replicas:
         self._gone.add(key)
 
     def answered(self, answer: ReplicaQuorum) -> None:
-        members = [(one.replica_id, one.incarnation) for one in answer.participants]
+        members = [(peer.replica_id, peer.incarnation) for peer in answer.participants]
         if answer.participants is not self._answering:  # else the same answer, to another or once more
             self._answering = answer.participants
             for _, incarnation in members:
@@ -863,14 +863,16 @@ class Replicas:
         for key in members:
             if key in self._lost:
                 self.violate(f"{key[1]} was published as lost and is in quorum {answer.quorum_id & 0xFFFF}")
-        for one in answer.recipients:
-            request = (one.incarnation, one.request)
+        for recipient in answer.recipients:
+            request = (recipient.incarnation, recipient.request)
             if self._requests.setdefault(request, answer.participants) is not answer.participants:
                 self.violate(f"request {request} is answered by two quorums")
-            process = self.by_route[one.incarnation.encode()]
-            knows = self._heard_after.get(one.incarnation, 0.0) > process.gave_up_at
-            if one.request <= process.requested_until and knows:
-                self.violate(f"{one.incarnation} is in a quorum, and was heard after it had withdrawn its request")
+            process = self.by_route[recipient.incarnation.encode()]
+            knows = self._heard_after.get(recipient.incarnation, 0.0) > process.gave_up_at
+            if recipient.request <= process.requested_until and knows:
+                self.violate(
+                    f"{recipient.incarnation} is in a quorum, and was heard after it had withdrawn its request"
+                )
             if request in self.refused:
                 self.violate(f"request {request} was refused and is answered by a quorum")
 
@@ -883,6 +885,6 @@ class Replicas:
             for rank in process.ranks:
                 if rank.quorum is None or rank.group != rank.quorum.quorum_id:
                     return False
-                if {one.incarnation for one in rank.quorum.participants} != living:
+                if {peer.incarnation for peer in rank.quorum.participants} != living:
                     return False
         return len({rank.group for process in self.living() for rank in process.ranks}) <= 1

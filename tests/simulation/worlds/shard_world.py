@@ -146,7 +146,11 @@ class World:
                 self.heal()
             what()
             self.check()
-            if self.quiet and self.workers and all(one.finished for one in self.workers if one.alive and not one.cut):
+            if (
+                self.quiet
+                and self.workers
+                and all(worker.finished for worker in self.workers if worker.alive and not worker.cut)
+            ):
                 break
         self.check_end()
 
@@ -227,8 +231,8 @@ class World:
 
     def request(self, message: ShardRequest) -> None:
         """A consumer's request arrives."""
-        worker = next(one for one in self.workers if one.consumer == message.consumer)
-        current = [one for one in self.workers if one.member == message.member and one.alive][-1:]
+        worker = next(candidate for candidate in self.workers if candidate.consumer == message.consumer)
+        current = [peer for peer in self.workers if peer.member == message.member and peer.alive][-1:]
         if not self.up or worker not in current:
             return  # the coordinator's door refuses a process that was replaced
         self.perform(self.shards.handle(self.now, message, worker.node, ""))
@@ -269,7 +273,7 @@ class World:
 
     def answered(self, answer: ShardAnswer) -> None:
         """An answer arrives."""
-        worker = next(one for one in self.workers if one.consumer == answer.consumer)
+        worker = next(candidate for candidate in self.workers if candidate.consumer == answer.consumer)
         if not worker.alive or worker.cut or worker.asked is None or answer.request != worker.request:
             return
         if answer.kind == "wait":
@@ -281,12 +285,12 @@ class World:
         asked, worker.asked = worker.asked, None
         assert answer.kind != "refused", answer
         if isinstance(asked, CompleteShard):
-            for one in (asked, *asked.others):
-                if answer.kind == "stale" or one.lease_id in answer.ended:
+            for leased in (asked, *asked.others):
+                if answer.kind == "stale" or leased.lease_id in answer.ended:
                     self.zombies_refused += 1
                     continue
-                before = self.accepted.setdefault(one.shard, one.lease_id)
-                assert before == one.lease_id, f"shard {one.shard} was taken twice: {before}, {one.lease_id}"
+                before = self.accepted.setdefault(leased.shard, leased.lease_id)
+                assert before == leased.lease_id, f"shard {leased.shard} was taken twice: {before}, {leased.lease_id}"
         if not isinstance(asked, OpenShards | LeaseShard | CheckpointShard):
             worker.leases = worker.leases[1 + answer.heard :]
         if answer.lease is not None:
@@ -301,7 +305,7 @@ class World:
     def leased(self, worker: Worker, leases: list[ShardLease]) -> None:
         """Has more in hand."""
         worker.leases = [*worker.leases, *leases]
-        assert len({one.lease_id for one in worker.leases}) == len(worker.leases)
+        assert len({lease.lease_id for lease in worker.leases}) == len(worker.leases)
         self.deepest = max(self.deepest, len(worker.leases))
         self.work(worker)
 
@@ -328,7 +332,7 @@ class World:
                 CompleteShard,
                 more=len(worker.leases) == 1 + len(others) and self.rng.random() < 0.5,
                 most=worker.depth,
-                others=[CompletedShard(one.shard, one.lease_id) for one in others],
+                others=[CompletedShard(other.shard, other.lease_id) for other in others],
                 **about,
             )
         elif chance < 0.8:
@@ -385,12 +389,12 @@ class World:
         if not self.up:
             self.later(REPEAT, lambda: self.report(gone, evidence))
             return
-        self.perform(self.shards.lost(self.now, [one.incarnation for one in gone], evidence))
+        self.perform(self.shards.lost(self.now, [worker.incarnation for worker in gone], evidence))
 
     def heal(self) -> None:
         """From now on nothing goes wrong."""
         for member in {worker.member for worker in self.workers}:
-            if not any(one.alive and not one.cut for one in self.workers if one.member == member):
+            if not any(worker.alive and not worker.cut for worker in self.workers if worker.member == member):
                 self.spawn(member)
 
     # --- what must hold ------------------------------------------------------------------------------------

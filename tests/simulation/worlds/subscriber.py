@@ -91,13 +91,13 @@ class Subscriber:
         if copy.epoch >= self._epoch:
             self._epoch = copy.epoch
             if self._begun and isinstance(copy, ReplicaQuorumEvent):
-                self._known |= {(one.replica_id, one.incarnation) for one in copy.participants}
+                self._known |= {(peer.replica_id, peer.incarnation) for peer in copy.participants}
         self._away -= self._shown_alive(copy)
-        for one in heard.deliver:
-            if isinstance(one, EventsLost):
-                self.missed += one.count
-            if isinstance(one, FailureEvent) and one.failure.kind == "lost":
-                key = (one.failure.member, one.failure.incarnation)
+        for delivered in heard.deliver:
+            if isinstance(delivered, EventsLost):
+                self.missed += delivered.count
+            if isinstance(delivered, FailureEvent) and delivered.failure.kind == "lost":
+                key = (delivered.failure.member, delivered.failure.incarnation)
                 self.told[key] += 1
                 self._gone.add(key)
                 self._away.add(key)
@@ -112,9 +112,9 @@ class Subscriber:
         self._latest = (message.epoch, message.sequence)
         match message:
             case Snapshot():
-                return {(one.member, one.incarnation) for status in message.groups for one in status.members}
+                return {(member.member, member.incarnation) for status in message.groups for member in status.members}
             case ReplicaQuorumEvent():
-                return {(one.replica_id, one.incarnation) for one in message.participants}
+                return {(peer.replica_id, peer.incarnation) for peer in message.participants}
             case RecoveredEvent():
                 return {(message.member, message.incarnation)}
         return set()
@@ -125,7 +125,7 @@ class Subscriber:
             request = SnapshotRequest(self._request, job)
             if self._chance.random() >= LOST:
                 delay = self._chance.uniform(0.0001, 0.002)
-                self._world.at(delay, lambda one=request: self._world.lighthouse.ask(self.route, one))
+                self._world.at(delay, lambda asked=request: self._world.lighthouse.ask(self.route, asked))
 
     def _ask_again(self) -> None:
         self._ask(self._core.wanted)
