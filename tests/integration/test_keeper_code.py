@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from support.keepers import CLIENT, FORCE_EXEC, keeper, play
+from support.keepers import CLIENT, FORCE_EXEC, Session, keeper, play, running
+from support.standalone import until
 
 pytestmark = pytest.mark.integration
 
@@ -44,6 +45,18 @@ print(backoff.__file__, len(backoff.__loader__.get_source(backoff.__name__)))
             assert printed == f"{directory}/code/copy/site-packages/seamark/failures/backoff.py {size}\n"
             assert exited.status == 0
             assert not (directory / "code").exists(), "an import must not leave a part of a copy"
+
+    play(scenario())
+
+
+def test_the_keeper_of_a_killed_standalone_run_removes_the_copy(directory: Path) -> None:
+    async def scenario() -> None:
+        session = Session(directory)
+        await session.spawn(code_directory=str(directory / "code"), linger=0.0)
+        was_there = (directory / "code/copy").is_dir()
+        session.client.close()
+        await until(lambda: not running(session.client.ready.pid), "the keeper's end")
+        assert (was_there, (directory / "code/copy").exists()) == (True, False)
 
     play(scenario())
 

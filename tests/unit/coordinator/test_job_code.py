@@ -66,6 +66,15 @@ def test_another_seamark_restarts_all_ranks_once_with_new_keepers_and_costs_no_r
     assert bench.job.budget.spent == []
 
 
+def test_restarts_before_the_upgrade_no_longer_count() -> None:
+    bench = Bench(max_restarts=1)
+    start(bench, "a")
+    bench.exit(0, -9, replacement="new")
+    assert bench.job.budget.remaining(bench.now) == 0
+    report(bench, "n0", asks="b")
+    assert bench.job.budget.remaining(bench.now) == 1
+
+
 def test_a_restarted_coordinator_repeats_the_order_to_end_the_keepers() -> None:
     bench = begun("a")
     report(bench, "n0", asks="b")

@@ -56,9 +56,7 @@ class CodeChecks:
         if job is None:
             return
         async with running.admission:
-            is_older = running.adopted and keeper.code == UNKNOWN
-            replaced = not keeper.copied and await was_replaced(job.spec, keeper.start_time, is_older=is_older)
-            digest = REPLACED if replaced else keeper.code
+            digest = await self._digest(job, running, keeper)
             while job.code != digest and wanted():
                 if self._coordinator_checks is False:
                     # What was accepted before stays, so that a newer coordinator is asked the next time.
@@ -76,6 +74,7 @@ class CodeChecks:
             for name, each in self._jobs.items():
                 each.sources_size = -1
                 self.look(name)
+                self._tasks.spawn(self._check_ahead(name, each))
         elif isinstance(message, CodeAccepted):
             job, running = self._core.node.jobs.get(message.job), self._jobs.get(message.job)
             if job is not None and running is not None:
@@ -115,6 +114,21 @@ class CodeChecks:
                 return
         running.sources_size = len(content)
         self._report(job, content)
+
+    @staticmethod
+    async def _digest(job: Job, running: RunningJob, keeper: Ready) -> str:
+        """Of the Seamark that a new worker of this keeper would have."""
+        if not keeper.copied and running.replaced_under != keeper.pid:
+            is_older = running.adopted and keeper.code == UNKNOWN
+            if await was_replaced(job.spec, keeper.start_time, is_older=is_older):
+                running.replaced_under = keeper.pid
+        return REPLACED if running.replaced_under == keeper.pid else keeper.code
+
+    async def _check_ahead(self, name: str, running: RunningJob) -> None:
+        """Daemons restart after an upgrade. A check only at the fault would let the ranks fail several times."""
+        job = self._core.node.jobs.get(name)
+        if job is not None and running.adopted:
+            await self._digest(job, running, (await running.keeper).ready)
 
     async def _check_after_fault(self, name: str) -> None:
         """Ranks without a copy may fail because they have imported a module of the upgrade, and would fail again."""

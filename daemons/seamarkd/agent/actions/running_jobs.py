@@ -76,6 +76,8 @@ class RunningJob(Struct):
     admission: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Held while the coordinator is asked about the keeper's Seamark, so that not each worker asks."""
     code_accepted: asyncio.Event = field(default_factory=asyncio.Event)
+    replaced_under: int = 0
+    """The process id of a keeper without a copy of Seamark, once an upgrade is known to have replaced its files."""
     sources_size: int = -1
     """How many bytes of the log of the user's files the coordinator knows; negative if it was told nothing."""
 

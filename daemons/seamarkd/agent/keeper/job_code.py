@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 from collections.abc import Mapping
 
 from .child_process import PROGRAM
@@ -80,6 +81,10 @@ class JobCode:
                 self._write()
         except OSError as error:
             log_line(f"the job's copy of Seamark was removed, and can't be written again: {error}")
+
+    def remove(self) -> None:
+        if self.copied:
+            shutil.rmtree(self._place, ignore_errors=True)
 
     def variables(self, env: Mapping[str, str]) -> dict[str, str]:
         """What a worker needs in its environment besides ``env``."""

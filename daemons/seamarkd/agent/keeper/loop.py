@@ -79,6 +79,10 @@ class Keeper:
             "stop": self._on_stop,
         }
 
+    @property
+    def has_agent(self) -> bool:
+        return self._agent is not None
+
     def serve(self) -> ForkedChild | None:
         """Returns None after the final stop; in a forked child, the `ForkedChild`."""
         self._catch_signals()

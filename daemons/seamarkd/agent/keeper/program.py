@@ -49,6 +49,9 @@ def keep(options: argparse.Namespace) -> Task:
         return forked.become(keeper.close)
     if leads_here(options.socket):
         os.unlink(options.socket)
+    if options.linger == 0 and not keeper.has_agent:
+        # A standalone run was killed, and no other agent comes to clean up.
+        code.remove()
     # An ordinary exit would free torch, which takes seconds.
     os._exit(0)
 

@@ -50,7 +50,10 @@ class CodeReports:
         return self._cluster.to_node(report.node, CodeAccepted(report.job, report.asks))
 
     def _restart(self, now: float, job: Job, why: str) -> list[Effect]:
-        """The job is not charged for an upgrade."""
+        """The job is not charged for an upgrade, nor for earlier faults, which mixed releases may have caused."""
+        job.budget.renew()
+        job.restarts_without_step.renew()
+        job.repeated_failures.checkpointed(now)
         add_note(job.notes, why)
         # Commands of earlier releases print the latest note only if there is no notice.
         job.notice = ""
