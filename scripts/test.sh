@@ -89,7 +89,7 @@ mypy=
 if [[ $way != long ]]; then
     ruff check .
     ruff format --check .
-    lint-imports
+    lint-imports --no-logo
     # mypy needs one processor for a while, beside the first tests.
     mypy &
     mypy=$!

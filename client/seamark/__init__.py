@@ -36,6 +36,8 @@ Importing this package imports neither torch nor ZeroMQ. Each part is loaded whe
 from __future__ import annotations
 
 import importlib
+import os
+import sys
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -94,6 +96,10 @@ _HOMES = {
     "unwrapped": "seamark.inprocess.unwrapped",
 }
 __all__ = [*_HOMES, "checkpoints"]
+
+if "SEAMARK_SOURCE_LOG" in os.environ and "seamark_keeper" not in sys.modules:
+    # A rank has started this interpreter, for instance as a DataLoader's worker. Its modules belong to the job, too.
+    importlib.import_module("seamark._base.source_files").SOURCE_FILES.watch_imports()
 
 
 def __getattr__(name: str) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -27,7 +28,7 @@ here = pathlib.Path(__file__).parent
 @seamark.Wrapper()
 def train(call: seamark.CallWrapper):
     dist.init_process_group("gloo")
-    (here / f"generated_{dist.get_rank()}.py").write_text(f"PID = {os.getpid()}")
+    (here / f"generated_{dist.get_rank()}.py").write_text(f"RANK = {dist.get_rank()}")
     sys.path_importer_cache.clear()
     __import__(f"generated_{dist.get_rank()}")
     call.ping()
@@ -35,11 +36,35 @@ def train(call: seamark.CallWrapper):
     if (dist.get_rank(), call.iteration) == (1, 0):
         for name in ("model.py", "unused.py"):
             (here / name).write_text("SIGN = -1000")
-        os.utime(here / "untouched.py")
+        (here / "untouched.py").write_text("\\ufeffSIGN = 1\\r\\n", "utf-8")
         os.kill(os.getpid(), 9)
     dist.barrier()
 
 train()
+"""
+EDITED_BEFORE_AND_AFTER_ITS_IMPORT = """
+import os, pathlib
+model = pathlib.Path(__file__).with_name("model.py")
+if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+    model.write_text("SIGN = 22")
+    __import__("model")
+    model.write_text("SIGN = 333")
+    raise SystemExit(1)
+__import__("model")
+"""
+IMPORTED_BY_A_SPAWNED_CHILD = """
+import importlib, multiprocessing, os, pathlib, seamark
+
+def load():
+    importlib.import_module("model")
+
+if __name__ == "__main__":
+    child = multiprocessing.get_context("spawn").Process(target=load)
+    child.start()
+    child.join()
+    if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+        pathlib.Path(__file__).with_name("model.py").write_text("SIGN = 22")
+        raise SystemExit(1)
 """
 UNWRAPPED = """
 import os, pathlib
@@ -53,7 +78,7 @@ if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
 @pytest.fixture
 def script(tmp_path: Path) -> Path:
     for name in ("model.py", "untouched.py", "unused.py"):
-        (tmp_path / name).write_text("SIGN = 1")
+        (tmp_path / name).write_text("SIGN = 1\n")
     (tmp_path / "train.py").write_text(WRAPPED)
     return tmp_path / "train.py"
 
@@ -76,6 +101,16 @@ def test_a_script_without_the_wrapper_is_named_too(as_module: bool, script: Path
     ) as run:
         assert run.finish() == 0, run.text() + run.logs()
         assert "note: changed since the job began: train.py. " in run.text()
+
+
+@pytest.mark.parametrize(
+    "source", [EDITED_BEFORE_AND_AFTER_ITS_IMPORT, IMPORTED_BY_A_SPAWNED_CHILD], ids=["edited twice", "in a child"]
+)
+def test_a_module_that_is_imported_late_is_named_too(source: str, script: Path, tmp_path: Path) -> None:
+    script.write_text(source)
+    with standalone(tmp_path / "r", "--preload", "none", "--restart-policy", "any-failed", script=script) as run:
+        assert run.finish() == 0, run.text() + run.logs()
+        assert re.search(r"note: changed since the job began: \S*model.py\. ", run.text())
 
 
 def test_without_daemons_the_new_process_names_the_module(script: Path, tmp_path: Path) -> None:

@@ -6,12 +6,12 @@ library.
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import hashlib
 import importlib.machinery
 import json
 import os
-import time
 from collections.abc import Mapping
 from typing import Any
 
@@ -33,7 +33,6 @@ class SourceFiles:
         self.digests: dict[str, str] = {}
         self._logged: set[bytes] = set()
         self._directory = ""
-        self._began = 0.0
 
     def watch_imports(self) -> None:
         """Note each module that is imported from now on."""
@@ -45,14 +44,14 @@ class SourceFiles:
         # run, so no traceback shows it.
         def noting(loader: Any, path: str) -> Mapping[str, Any]:
             stats: Mapping[str, Any] = path_stats(loader, path)
-            self._imported(loader.name, path, stats["mtime"])
+            self._imported(loader.name, path)
             return stats
 
         loader.path_stats = noting
 
     def begin(self, directory: str) -> None:
         """This process is a new rank, whose script is in this directory."""
-        self._directory, self._began = directory, time.time()
+        self._directory = directory
         with contextlib.suppress(OSError), open(os.environ.get(LOG, ""), "rb") as file:
             self._logged = set(file)
 
@@ -60,17 +59,20 @@ class SourceFiles:
         """Note a file. A log that can't be written never ends the process."""
         if len(self.digests) >= MOST_FILES:
             return
-        digest = self.digests[name] = hashlib.blake2b(content, digest_size=8).hexdigest()
+        # Python runs the same code whichever line endings an editor has saved, and with or without a BOM.
+        code = content.removeprefix(codecs.BOM_UTF8).replace(b"\r\n", b"\n")
+        digest = self.digests[name] = hashlib.blake2b(code, digest_size=8).hexdigest()
         line = json.dumps([name, digest]).encode() + b"\n"
         if LOG in os.environ and line not in self._logged:
             with contextlib.suppress(OSError), open(os.environ[LOG], "ab") as file:
                 file.write(line)
 
-    def _imported(self, module: str, path: str, modified: float) -> None:
-        # A file that was written while this process ran is most likely one that the job has generated.
-        if not is_users_module(module, path) or self._began <= modified <= time.time():
+    def _imported(self, module: str, path: str) -> None:
+        if not is_users_module(module, path):
             return
-        name = path.removeprefix(self._directory + os.sep) if self._directory else path
+        name = os.path.normpath(path)
+        if self._directory:
+            name = name.removeprefix(self._directory + os.sep)
         with contextlib.suppress(OSError), open(path, "rb") as file:
             self.add(name, file.read())
 
