@@ -273,3 +273,13 @@ def test_a_plain_job_starts_again_on_nodes_that_reach_each_other(late: bool) -> 
     all_stopped()
     assert (hosts.job.state, places(hosts)) == ("STARTING", {0: "a", 1: "c"})
     assert hosts.job.incidents.incidents[-1].failures[0].cause.text == "node b can't reach a"
+
+
+def test_the_broken_link_is_named_although_the_rank_of_the_node_that_is_left_has_failed_already() -> None:
+    hosts = Hosts(wrapped=False, policy="any-failed", max_restarts=1)
+    timed_out = Cause("exit", status=1, text="exit code 1")
+    hosts.fail(timed_out, kind="lost", member="job/1", rank=1, node="b", incarnation="g0r1p0")
+    hosts.send(WorkerExited(0, "job", 0, "job/1", "g0r1p0", 1, False, False, False, "", "/log", ["timed out"], 0), b"b")
+    assert hosts.job.state == "RESTARTING"
+    hosts.answer(a="b", b="a", c="")
+    assert hosts.job.incidents.incidents[-1].failures[0].cause.text == "node b can't reach a"

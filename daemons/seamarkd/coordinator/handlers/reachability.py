@@ -185,7 +185,8 @@ class Reachability:
         for slot in job.slots:
             if slot.node == node and slot.member not in gone:
                 process = job.processes.get(slot.member)
-                failure = _loss(now, job, slot, process.incarnation if process else "unknown", why)
+                # A process is lost only once. During a restart its end may be recorded already, without this cause.
+                failure = _loss(now, job, slot, process.incarnation if process and runs else "unknown", why)
                 job.incidents.failed(FailureEvent(job.spec.name, RANKS, 0, 0, failure), alone=not runs)
                 if runs and process is not None and process.alive:
                     effects.append(ToLighthouse(self._report(job, failure)))
