@@ -119,7 +119,9 @@ def test_a_job_of_an_older_release_keeps_its_gpus_through_an_upgrade(tmp_path: P
     made.env |= {VARIABLE: "1,3,0,6", "SEAMARK_AGENT_SLOTS": "4"}
     try:
         made.become(["lighthouse", "coordinator", "agent"])
-        with job(made, "old", "--gpu-binding", "single") as old:
+        # This job's Seamark is not replaced. Otherwise its first fault would restart all its processes.
+        own_seamark = ("--env", f"PYTHONPATH={made.of_release()['PYTHONPATH']}")
+        with job(made, "old", "--gpu-binding", "single", *own_seamark) as old:
             for still_old in (["lighthouse", "coordinator"], ["lighthouse"]):
                 made.become(still_old)
                 replace_rank(old, 1)
