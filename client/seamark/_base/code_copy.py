@@ -20,6 +20,8 @@ from typing import NamedTuple
 PACKAGES = ("seamark", "seamarkd")
 LIBRARY = "site-packages"
 """The directory in the copy that has the packages. By this name, their code is told from the user's."""
+LEFT_FREE = 16 << 20
+"""Bytes that a copy leaves on its disk. The coordinator's database may be there, and all jobs need that to grow."""
 
 
 class _File(NamedTuple):
@@ -62,6 +64,9 @@ class CodeCopy:
             return
         if os.pathsep in directory:
             raise OSError(f"PYTHONPATH can't name {directory}, because it has a {os.pathsep!r}")
+        free = shutil.disk_usage(os.path.dirname(directory)).free
+        if free < LEFT_FREE + sum(len(file.content) for file in self._files.values()):
+            raise OSError(f"the disk of {directory} has only {free >> 20} MiB left")
         unfinished = f"{directory}.{os.getpid()}"
         try:
             for parent in {os.path.dirname(name) for name in self._files}:
