@@ -87,7 +87,11 @@ def test_two_hosts_up_a_job_across_both_and_down(tmp_path_factory: pytest.TempPa
         )
         assert [(home / str(rank)).read_text() for rank in range(2)] == ["2 first", "2 second"]
         if keyed:
-            copied = {host: {path.name for path in (home / "hosts" / host).rglob("*.key")} for host in (head, other)}
+            # Unlike rglob, walk does not mind that the agents are removing the job's directories.
+            copied = {
+                host: {name for *_, names in os.walk(home / "hosts" / host) for name in names if name.endswith(".key")}
+                for host in (head, other)
+            }
             assert copied == {
                 head: {*EVERYBODY, "second.key"},
                 other: {"client.key", "second.key"},

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import fnmatch
+import os
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -43,7 +44,8 @@ train()
 def files_with(directory: Path, secrets: list[str], *, but: tuple[str, ...] = ()) -> set[str]:
     """The files below that have one of the secrets in them."""
     found = set()
-    for path in directory.rglob("*"):
+    # Unlike rglob, walk does not mind that an agent is removing a job's directories.
+    for path in (Path(parent, name) for parent, _, names in os.walk(directory) for name in names):
         if any(fnmatch.fnmatch(str(path), pattern) for pattern in but):
             continue
         with contextlib.suppress(FileNotFoundError):

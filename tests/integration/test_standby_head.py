@@ -119,6 +119,9 @@ def test_a_lost_database_and_silent_agents_cost_no_worker(tmp_path: Path) -> Non
         assert [run.pid(rank) for rank in range(2)] == processes
         replace_a_rank(run, 1)
 
+        # A leader gives way only after it has heard a node, and while a standby waits.
+        nodes.wait_healthy()
+        wait_for("both standbys", lambda: len(heads(nodes, "waits")) == 2)
         before = leaders(nodes)
         agents = nodes.supervisord().children()
         for agent in agents:

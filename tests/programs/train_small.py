@@ -56,8 +56,9 @@ def say(**fields: Any) -> None:
 
 
 def last_step() -> int:
-    if options.until is not None and options.until.exists():
-        return int(options.until.read_text())
+    # The file is empty for a moment while a test writes it.
+    if options.until is not None and options.until.exists() and (text := options.until.read_text()):
+        return int(text)
     return int(options.steps)
 
 
