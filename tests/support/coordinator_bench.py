@@ -124,7 +124,7 @@ class Bench:
         self.send(WorkersStopped(self.job.request, "job", self.job.generation))
 
 
-# --- a coordinator that is started anew --------------------------------------------------------------------
+# --- a coordinator that is restarted -----------------------------------------------------------------------
 
 
 def restarted(bench: Bench) -> Bench:

@@ -91,7 +91,7 @@ def test_refused_messages_are_reported_for_each_daemon() -> None:
         "the agent of node n refused peers, the last one 0.0 s ago: 4 messages that their sender may not send",
     ):
         assert said in text
-    assert "No route" not in text, "who is gone is no fault"
+    assert "No route" not in text, "a peer that is gone is not a fault"
     assert assess(with_agent, lighthouse()).code == 0
 
 

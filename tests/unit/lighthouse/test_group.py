@@ -319,7 +319,7 @@ def test_a_stuck_survivor_counts_as_a_consequence_and_its_replacement_is_awaited
     assert [consequence.member for consequence in quorum.consequences] == ["job/1"]
 
 
-# --- a lighthouse that is started anew ---------------------------------------------------------------------
+# --- a lighthouse that is restarted ------------------------------------------------------------------------
 
 
 def recall(iteration: int, *, completed: bool = False, node: str = "n0") -> LastQuorum:
@@ -331,7 +331,7 @@ def nothing_to_recall(node: str = "n0") -> LastQuorum:
 
 
 @pytest.fixture
-def anew() -> Bench:
+def restarted() -> Bench:
     """A group of a later epoch that has the roster of a running job, and nothing else yet."""
     bench = Bench.__new__(Bench)
     bench.now, bench.request, bench.said = 50.0, 0, []
@@ -350,66 +350,66 @@ def announce(bench: Bench, *ranks: int) -> None:
         bench.do(bench.group.started(bench.now, report))
 
 
-def test_a_join_before_the_announcement_is_not_refused(anew: Bench) -> None:
-    anew.join(0)
-    assert anew.said == []
-    announce(anew, 0, 1, 2, 3)
-    anew.join(0, 1, 2, 3)
-    (event,) = anew.published(QuorumEvent)
+def test_a_join_before_the_announcement_is_not_refused(restarted: Bench) -> None:
+    restarted.join(0)
+    assert restarted.said == []
+    announce(restarted, 0, 1, 2, 3)
+    restarted.join(0, 1, 2, 3)
+    (event,) = restarted.published(QuorumEvent)
     assert event.iteration == 5
     assert event.quorum_id > 2 << 32
 
 
-def test_a_completion_of_an_unknown_iteration_counts_only_after_recovery(anew: Bench) -> None:
-    announce(anew, 0, 1, 2, 3)
-    anew.complete(0, 1, 2, 3, iteration=6)
-    assert anew.said == []
-    anew.do(anew.group.recover(anew.now, recall(6)))
-    anew.complete(0, 1, 2, iteration=6)
-    assert not anew.group.session.done
-    anew.complete(3, iteration=6)
-    assert anew.group.session.done
+def test_a_completion_of_an_unknown_iteration_counts_only_after_recovery(restarted: Bench) -> None:
+    announce(restarted, 0, 1, 2, 3)
+    restarted.complete(0, 1, 2, 3, iteration=6)
+    assert restarted.said == []
+    restarted.do(restarted.group.recover(restarted.now, recall(6)))
+    restarted.complete(0, 1, 2, iteration=6)
+    assert not restarted.group.session.done
+    restarted.complete(3, iteration=6)
+    assert restarted.group.session.done
 
 
-def test_a_recovered_completion_is_not_undone_by_a_later_loss(anew: Bench) -> None:
-    announce(anew, 0, 1, 2, 3)
-    anew.do(anew.group.recover(anew.now, recall(6, completed=True)))
-    anew.lose(2)
-    assert anew.published(FailureEvent) == []
-    anew.complete(0, iteration=6)
-    assert len(anew.sent(Completed)) == 1
+def test_a_recovered_completion_is_not_undone_by_a_later_loss(restarted: Bench) -> None:
+    announce(restarted, 0, 1, 2, 3)
+    restarted.do(restarted.group.recover(restarted.now, recall(6, completed=True)))
+    restarted.lose(2)
+    assert restarted.published(FailureEvent) == []
+    restarted.complete(0, iteration=6)
+    assert len(restarted.sent(Completed)) == 1
 
 
 @pytest.mark.parametrize("announced_first", [False, True])
 def test_a_loss_during_a_lighthouse_restart_is_published_once_in_the_right_iteration(
-    anew: Bench, announced_first: bool
+    restarted: Bench, announced_first: bool
 ) -> None:
-    anew.do(anew.group.recover(anew.now, recall(6)))
-    lost = MemberLost(0, "job", 0, "job/2", "job/2#0", KILLED, -1.0, anew.now, "canary", "job/2#1")
-    anew.incarnations["job/2"] = "job/2#1"
+    restarted.do(restarted.group.recover(restarted.now, recall(6)))
+    lost = MemberLost(0, "job", 0, "job/2", "job/2#0", KILLED, -1.0, restarted.now, "canary", "job/2#1")
+    restarted.incarnations["job/2"] = "job/2#1"
     if announced_first:
-        announce(anew, 0, 1, 2, 3)
+        announce(restarted, 0, 1, 2, 3)
     for _ in range(2):
-        anew.do(anew.group.failures.lost(anew.now, lost))
-    (event,) = anew.published(FailureEvent)
+        restarted.do(restarted.group.failures.lost(restarted.now, lost))
+    (event,) = restarted.published(FailureEvent)
     assert (event.failure.iteration, event.epoch) == (6, 2)
 
 
-def test_a_new_lighthouse_waits_a_heartbeat_timeout_for_members_of_a_running_job(anew: Bench) -> None:
-    announce(anew, 0, 1, 2)
-    anew.do(anew.group.recover(anew.now, nothing_to_recall()))
-    anew.join(0, 1, 2)
-    anew.now += HEARTBEAT_TIMEOUT / 2
-    anew.do(anew.group.tick(anew.now))
-    assert anew.sent(QuorumAnswer) == []
-    assert "waits for rank 3 on node n0" in anew.group.quorum.reason
+def test_a_new_lighthouse_waits_a_heartbeat_timeout_for_members_of_a_running_job(restarted: Bench) -> None:
+    announce(restarted, 0, 1, 2)
+    restarted.do(restarted.group.recover(restarted.now, nothing_to_recall()))
+    restarted.join(0, 1, 2)
+    restarted.now += HEARTBEAT_TIMEOUT / 2
+    restarted.do(restarted.group.tick(restarted.now))
+    assert restarted.sent(QuorumAnswer) == []
+    assert "waits for rank 3 on node n0" in restarted.group.quorum.reason
 
 
 @pytest.fixture
-def of_two_nodes(anew: Bench) -> Bench:
-    """Like ``anew``; ranks 2 and 3 are on n1."""
+def of_two_nodes(restarted: Bench) -> Bench:
+    """Like ``restarted``; ranks 2 and 3 are on n1."""
     slots = [msgspec.structs.replace(slot, node=f"n{slot.rank // 2}") for slot in roster(0).slots]
-    bench = anew
+    bench = restarted
     bench.group = Group("job", RANKS, EventLog("job", 2), 2 << 32, lambda node: bench.now)
     bench.group.set_roster(bench.now, msgspec.structs.replace(roster(0, base=4), running=True, slots=slots))
     return bench
@@ -440,18 +440,20 @@ def test_recovery_does_not_wait_forever_for_a_silent_node(of_two_nodes: Bench) -
     assert not of_two_nodes.group.recovering
 
 
-def test_a_loss_that_is_heard_after_its_replacement_is_in_a_quorum_ends_no_iteration(anew: Bench) -> None:
-    announce(anew, 0, 1, 3)
-    anew.incarnations["job/2"] = "job/2#1"
-    announce(anew, 2)
-    anew.do(anew.group.recover(anew.now, recall(6)))
-    anew.join(0, 1, 2, 3)
-    assert [event.iteration for event in anew.published(QuorumEvent)] == [7]
-    lost = MemberLost(0, "job", 0, "job/2", "job/2#0", KILLED, -1.0, anew.now, "canary", "job/2#1")
-    anew.do(anew.group.failures.lost(anew.now, lost))
-    anew.now += EVIDENCE_WINDOW
-    anew.do(anew.group.tick(anew.now))
-    assert [event.failure.iteration for event in anew.published(FailureEvent)] == [6], "only the join was unexplained"
+def test_a_loss_that_is_heard_after_its_replacement_is_in_a_quorum_ends_no_iteration(restarted: Bench) -> None:
+    announce(restarted, 0, 1, 3)
+    restarted.incarnations["job/2"] = "job/2#1"
+    announce(restarted, 2)
+    restarted.do(restarted.group.recover(restarted.now, recall(6)))
+    restarted.join(0, 1, 2, 3)
+    assert [event.iteration for event in restarted.published(QuorumEvent)] == [7]
+    lost = MemberLost(0, "job", 0, "job/2", "job/2#0", KILLED, -1.0, restarted.now, "canary", "job/2#1")
+    restarted.do(restarted.group.failures.lost(restarted.now, lost))
+    restarted.now += EVIDENCE_WINDOW
+    restarted.do(restarted.group.tick(restarted.now))
+    assert [event.failure.iteration for event in restarted.published(FailureEvent)] == [6], (
+        "only the join was unexplained"
+    )
 
 
 def test_a_late_start_report_of_a_lost_process_does_not_revive_it(running: Bench) -> None:
@@ -510,12 +512,12 @@ def test_members_of_a_node_that_was_given_up_come_back_with_it(running: Bench) -
     assert [event.iteration for event in running.published(QuorumEvent)] == [1]
 
 
-def test_a_loss_after_recovery_uses_the_iteration_of_the_coordinator_if_that_is_newer(anew: Bench) -> None:
+def test_a_loss_after_recovery_uses_the_iteration_of_the_coordinator_if_that_is_newer(restarted: Bench) -> None:
     """A worker leaves at a failure of its iteration or of a later one."""
-    announce(anew, 0, 1, 2, 3)
-    anew.do(anew.group.recover(anew.now, recall(3)))
-    anew.lose(2)
-    assert [event.failure.iteration for event in anew.published(FailureEvent)] == [4]
+    announce(restarted, 0, 1, 2, 3)
+    restarted.do(restarted.group.recover(restarted.now, recall(3)))
+    restarted.lose(2)
+    assert [event.failure.iteration for event in restarted.published(FailureEvent)] == [4]
 
 
 def test_an_answer_that_was_lost_is_given_again(running: Bench) -> None:
@@ -566,16 +568,16 @@ def test_the_first_joins_of_a_new_generation_are_no_faults(running: Bench, resta
     assert (quorum.iteration, quorum.ended_iteration) == (100, -1)
 
 
-def test_an_answer_lost_with_the_lighthouse_that_gave_it_starts_a_new_iteration(anew: Bench) -> None:
-    announce(anew, 0, 1, 2, 3)
-    anew.do(anew.group.recover(anew.now, recall(5)))
-    anew.join(2)
-    anew.now += EVIDENCE_WINDOW
-    anew.do(anew.group.tick(anew.now))
-    (event,) = anew.published(FailureEvent)
+def test_an_answer_lost_with_the_lighthouse_that_gave_it_starts_a_new_iteration(restarted: Bench) -> None:
+    announce(restarted, 0, 1, 2, 3)
+    restarted.do(restarted.group.recover(restarted.now, recall(5)))
+    restarted.join(2)
+    restarted.now += EVIDENCE_WINDOW
+    restarted.do(restarted.group.tick(restarted.now))
+    (event,) = restarted.published(FailureEvent)
     assert event.failure.iteration == 5
-    anew.join(0, 1, 3)
-    assert [quorum.iteration for quorum in anew.published(QuorumEvent)] == [6]
+    restarted.join(0, 1, 3)
+    assert [quorum.iteration for quorum in restarted.published(QuorumEvent)] == [6]
 
 
 def test_a_discarded_member_ends_without_an_incident_and_is_not_waited_for() -> None:
@@ -828,7 +830,7 @@ def test_a_node_that_was_only_cut_off_gets_its_places_back_with_its_processes(sp
 
 @pytest.mark.parametrize("late", [False, True])
 def test_under_min_healthy_a_lost_rank_may_return_only_before_the_next_quorum(late: bool) -> None:
-    """Else who was lost last would decide whether it goes on with those who are back, or all are started anew."""
+    """Else who was lost last would decide whether it goes on with those who are back, or all are restarted."""
     spread = spread_out("min-healthy")
     if late:
         spread.join(0, 1)
@@ -966,8 +968,8 @@ def test_a_new_generation_waits_for_its_whole_roster_regardless_of_the_last_quor
     spread.join(0, 1)
     spread.do(spread.group.set_roster(spread.now, placed(1)))
     assert answered(spread) == [["job/0", "job/1"]]
-    anew = msgspec.structs.replace(placed(0, r2="n1", r3="n1"), generation=1)
-    spread.do(spread.group.set_roster(spread.now, anew))
+    next_generation = msgspec.structs.replace(placed(0, r2="n1", r3="n1"), generation=1)
+    spread.do(spread.group.set_roster(spread.now, next_generation))
     for member in members():
         spread.incarnations[member] += "+"
         spread.last[member] = -1
