@@ -72,6 +72,35 @@ def test_exit_codes_are_those_of_python(directory: Path) -> None:
     play(scenario())
 
 
+def test_a_script_that_ends_right_after_a_collective_is_not_aborted(directory: Path) -> None:
+    async def scenario() -> None:
+        async with keeper(directory) as session:
+            path = session.script(
+                """
+                import os, sys, time, torch, torch.distributed as dist
+                class Slow:
+                    def __del__(self, sleep=time.sleep):
+                        sleep(0.2)
+                slow = Slow()
+                dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+                # As on a busy host, Gloo's thread gets neither a processor nor the lock before the script ends.
+                processor = min(os.sched_getaffinity(0))
+                for thread in map(int, os.listdir("/proc/self/task")):
+                    os.sched_setaffinity(thread, [processor])
+                    os.sched_setscheduler(thread, os.SCHED_BATCH, os.sched_param(0))
+                sys.setswitchinterval(100)
+                dist.all_reduce(torch.ones(1_000_000), async_op=True)
+                end = time.monotonic() + 0.3
+                while time.monotonic() < end:
+                    pass
+                """
+            )
+            exited, output = await session.run("worker", path)
+            assert (exited.status, output) == (0, "")
+
+    play(scenario())
+
+
 @pytest.mark.parametrize("held", ["", "open('out', 'a')", "socket.create_server(('127.0.0.1', int(sys.argv[1])))"])
 def test_a_failure_is_reported_first_and_the_next_worker_waits_only_for_what_is_held(
     directory: Path,
