@@ -20,9 +20,10 @@ import pytest
 
 from harness.network import Network, NoNamespaces
 from support.heads import HOSTS, Heads, Job, Watch, heads
-from support.machines import can_have_machines, wait
+from support.machines import Machine, can_have_machines, wait
 from support.postgres_server import MISSING, programs
 from support.proofs import SEED, size
+from support.standalone import wait_for
 
 pytestmark = [pytest.mark.chaos, pytest.mark.proof]
 
@@ -54,6 +55,10 @@ class Work:
             expected = {job.name: job.expected for job in self.jobs}
             status = self.suite.nodes[0].seamark("status").stdout
             pytest.fail(f"{error}\nprocesses {had}\nexpected {expected}\n{status}\n{self.suite.logs()}", pytrace=False)
+
+    def leaders(self) -> list[Machine]:
+        """The heads that lead, once one does. On a busy machine a lease may expire without a fault."""
+        return wait_for("a head to lead", self.suite.leaders)
 
     def hurt(self) -> Job:
         """Kills a rank of a job."""
@@ -150,7 +155,7 @@ def lose_a_head(work: Work, moment: str) -> float:
     """Destroys the host that leads at this moment, and brings it back; returns the seconds until the other answers."""
     suite = work.suite
     work.come_to(moment)
-    lost = work.chance.choice(suite.leaders())
+    lost = work.chance.choice(work.leaders())
     answered = suite.lose(lost)
     work.check()
     recovered = work.recover()
@@ -164,7 +169,7 @@ def lose_a_head(work: Work, moment: str) -> float:
 def cut_a_head(work: Work, peer: str, way: str) -> float:
     """Cuts the leading host off from its database or from all nodes; returns the seconds until the other answers."""
     suite = work.suite
-    head = work.chance.choice(suite.leaders())
+    head = work.chance.choice(work.leaders())
     others = [suite.database] if peer == "database" else [node.host for node in suite.nodes]
     sends, hears = WAYS[way]
     at = time.monotonic()
@@ -185,7 +190,7 @@ def cut_a_node(work: Work, way: str) -> None:
     suite = work.suite
     node = work.chance.choice(suite.nodes[1:])
     sends, hears = WAYS[way]
-    for head in set(suite.leaders()):
+    for head in set(work.leaders()):
         suite.network.cut(head.host, [node.host], sends=sends, hears=hears)
     work.wait("the lighthouse to say so", lambda: f"node {node.name}: cut off" in str(suite.ask()["problems"]))
     since = time.monotonic()
