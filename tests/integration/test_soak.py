@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import os
@@ -53,7 +54,9 @@ def test_random_faults_change_no_parameter(tmp_path: Path) -> None:
             time.sleep(chance.uniform(*PAUSE))
             faults.append(chance.choice(sorted(SIGNALS)))
             for rank in chance.sample(range(4), 2 if chance.random() < 0.1 else 1):
-                os.kill(run.pid(rank), SIGNALS[faults[-1]])
+                # A rank that was stopped or hangs is killed some time later, and its replacement may not have begun.
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(run.pid(rank), SIGNALS[faults[-1]])
         steps = max(report["step"] for report in run.reports(0) if report["event"] == "step") + MORE_STEPS
         until.write_text(str(steps))
         assert run.finish() == 0, run.text() + run.logs()
