@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import math
 import random
 from collections.abc import Callable
 from typing import Any
@@ -49,6 +50,7 @@ from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.handlers.lighthouse_events import STORE_UNREACHABLE
 from seamarkd.coordinator.model import effects as coordinator
 from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.shell import TICK
 from seamarkd.lighthouse.core import Lighthouse
 from support.job_specs import job_spec
 
@@ -292,6 +294,7 @@ class CoordinatorDaemon(Peer):
 
     def enter(self) -> None:
         self.core = Coordinator(self.starts)
+        self._tick_at = self.clock + TICK
         incidents = [incident for _, incident in sorted(self._incidents.items())]
         self.core.restore(self.clock, [(record, incidents) for record in self.records.values()])
         self.to_lighthouse = Link(self.cluster, lambda m: self.cluster.lighthouse.receive(self.route, m), waits=True)
@@ -322,7 +325,10 @@ class CoordinatorDaemon(Peer):
             self.perform(self.core.from_lighthouse(self.clock, message))
 
     def tick(self) -> None:
-        self.perform(self.core.tick(self.clock))
+        """Like its shell: every ``TICK`` seconds, and sooner if the last tick has left something that is due."""
+        if self.clock >= self._tick_at:
+            self.perform(self.core.tick(self.clock))
+            self._tick_at = min(self.clock + TICK, self.core.due() or math.inf)
 
     def do(self, effect: Any) -> None:
         match effect:
