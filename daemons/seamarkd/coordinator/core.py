@@ -311,6 +311,9 @@ class Coordinator:
         job.request = self.cluster.next_request()
         if job.state not in ENDED:
             job.sentence = UNHEARD
+        if job.placement and job.state in ("STARTING", "RUNNING"):
+            # The lighthouse may not know that ranks have moved, and would refuse them. The nodes wait until it does.
+            job.roster_request, job.roster_due = self.cluster.next_request(), now
         self._stores.restored(now, job)
         if job.state in ("STOPPING", "RESTARTING"):
             job.nodes_to_stop = {slot.node for slot in job.slots}

@@ -1348,6 +1348,41 @@ def test_a_late_start_report_of_a_replaced_process_is_ignored() -> None:
     assert bench.job.processes["job/1"].incarnation == "third"
 
 
+def test_a_late_start_report_is_also_ignored_if_the_agent_introduces_itself_in_between() -> None:
+    bench = restarted(wide(1))
+    bench.send(WorkerStarted(0, "job", 0, "job/1", "second", 1, 5.0, "first", "n0"))
+    bench.hello()
+    bench.send(WorkerStarted(0, "job", 0, "job/1", "first", 1, 4.0, "", "n0"))
+    assert bench.job.processes["job/1"].incarnation == "second"
+    bench.send(WorkerStarted(0, "job", 0, "job/1", "after a reboot", 1, 1.0, "", "n0"), b"the next agent")
+    assert bench.job.processes["job/1"].incarnation == "after a reboot"
+
+
+def test_a_job_runs_if_the_last_node_that_it_waits_for_is_lost_and_grows_when_that_is_back() -> None:
+    bench = Bench(nodes=2, min_nodes=2, max_nodes=2)
+    bench.send(StoreReady(bench.job.request, "job", "127.0.0.1", 20000, STORE))
+    for rank in (0, 1):
+        bench.send(WorkerStarted(0, "job", 0, f"job/{rank}", f"i{rank}", 1, 0.0, "", "n0"))
+    bench.send(WorkerRegistered("job", "job/0", "i0"))
+    bench.now += 30.0
+    bench.hello("n0")
+    bench.core.tick(bench.now)
+    assert (bench.job.state, places(bench)) == ("RUNNING", {0: "n0", 1: "n0"})
+    bench.hello("n1")
+    assert places(bench) == {0: "n0", 1: "n0", 2: "n1", 3: "n1"}
+
+
+def test_after_a_restart_the_lighthouse_learns_of_moved_ranks_before_their_new_node() -> None:
+    bench = wide(2)
+    bench.hello("n2")
+    lose_node(bench, "n1")
+    restarted(bench).hello("n2")
+    assert bench.told(Roster) == []
+    (roster,) = rosters(bench.core.tick(bench.now))
+    (told,) = bench.told(Roster, bench.core.from_lighthouse(bench.now, Acknowledged(roster.request)))
+    assert [slot.node for slot in told.slots] == ["n0", "n0", "n2", "n2"]
+
+
 def test_an_agent_that_was_not_heard_for_a_moment_introduces_itself_and_is_told_everything_again() -> None:
     bench = Bench()
     bench.run()

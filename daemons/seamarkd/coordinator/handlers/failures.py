@@ -159,14 +159,16 @@ class Failures:
             job.failed -= members
             job.finished |= members
             return self._apply_policy(now, job, "worker-finished", "")
-        if decide("node-lost", health) in ("fill", "go-on"):
+        goes_on = decide("node-lost", health) in ("fill", "go-on")
+        if goes_on:
             # The members lose their slots even without a replacement. Workers that come back with the node are stopped.
             job.slots = [slot for slot in job.slots if slot.node != node]
             job.failed -= members
             for member in members:
                 if member in job.processes and not job.processes[member].alive:
                     del job.processes[member]
-        return self._apply_policy(now, job, "node-lost", why, charged=charged)
+        effects = self._apply_policy(now, job, "node-lost", why, charged=charged)
+        return [*effects, *self._lifecycle.run_if_all_started(job)] if goes_on else effects
 
     def _apply_policy(
         self, now: float, job: Job, event: PolicyEvent, why: str, *, charged: bool = True

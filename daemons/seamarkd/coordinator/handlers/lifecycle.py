@@ -185,6 +185,16 @@ class Lifecycle:
         job.sentence = "starts the workers"
         return [persist(job), *released, *self._cluster.announce(now, job), *self._cluster.notify_followers(job)]
 
+    def run_if_all_started(self, job: Job) -> list[Effect]:
+        """A job that starts runs once each slot has a process: the last one has started, or its node is lost."""
+        # Until the store is ready, the processes are those of the previous start.
+        is_starting = job.state == "STARTING" and job.store.port and job.slots
+        if not is_starting or any(slot.member not in job.processes for slot in job.slots):
+            return []
+        change_state(job, "all-started", f"all {len(job.slots)} workers run")
+        job.sentence = "runs" if len(job.slots) >= job.most_ranks else job.sentence
+        return [persist(job)]
+
     def use_free_slots(self, now: float) -> list[Effect]:
         """Gives free slots to jobs in the order of their submission. A small job may overtake a large one."""
         if self._cluster.suspended:

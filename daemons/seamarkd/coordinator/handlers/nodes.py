@@ -72,8 +72,6 @@ class Nodes:
         cluster = self._cluster
         self._reconnected.discard(hello.node)
         before = cluster.nodes.get(hello.node)
-        if before is None or before.route != route:
-            self._forget_fork_times(hello.node)
         cluster.nodes[hello.node] = Node(
             route=route,
             slots=hello.slots,
@@ -114,13 +112,6 @@ class Nodes:
             return []
         self._slots_used_at = now
         return self._lifecycle.use_free_slots(now)
-
-    def _forget_fork_times(self, node: str) -> None:
-        """The clock of a rebooted host starts at zero, so new processes would look older than the earlier ones."""
-        for job in self._cluster.jobs.values():
-            for process in job.processes.values() if job.state not in ENDED else ():
-                if process.node == node:
-                    process.forked_at = 0.0
 
     def _prepare_elsewhere(self, now: float, node: str) -> list[Effect]:
         """Starts keepers on the nodes that will replace a draining one: they import torch while its workers end."""

@@ -23,7 +23,7 @@ from seamarkd.common.effects import Send
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.worker_exits import ABORT_EXIT_CODE, NOT_STARTED
 from seamarkd.coordinator.handlers.failures import Failures
-from seamarkd.coordinator.handlers.lifecycle import Lifecycle, change_state
+from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.model.cluster import UNHEARD, Cluster
 from seamarkd.coordinator.model.effects import Effect, persist
@@ -53,9 +53,11 @@ class WorkerReports:
             return effects
         known = job.processes.get(report.member)
         if known is not None and known.incarnation == report.incarnation:
+            known.route = route
             return effects
-        if known is not None and known.node == report.node and report.forked_at < known.forked_at:
-            # A repeated report about an earlier process: the report about its successor was faster.
+        if known is not None and known.route == route and report.forked_at < known.forked_at:
+            # A repeated report about an earlier process: the report about its successor was faster. Only the times of
+            # one agent are compared, because the clock of a rebooted host starts at zero.
             return effects
         if not job.store.port or not has_slot(job, report):
             # A worker of an earlier generation, or on a node that the job has left. The node gets an order to stop it.
@@ -64,19 +66,14 @@ class WorkerReports:
             # The earlier process ended with its host, and the host was back before its loss was noticed.
             effects += self._shards.lost(now, job, [known.incarnation], Evidence(node_lost=True))
         job.processes[report.member] = Process(
-            report.incarnation, report.pid, alive=True, node=report.node, forked_at=report.forked_at
+            report.incarnation, report.pid, alive=True, node=report.node, forked_at=report.forked_at, route=route
         )
         job.startup_failures.begin(now, job.generation)
         job.incidents.started(report)
         effects += self._shards.started(now, job, report)
-        all_started = len(job.processes) == len(job.slots)
-        if job.state == "STARTING" and all_started:
-            change_state(job, "all-started", f"all {len(job.slots)} workers run")
+        if len(job.processes) == len(job.slots) and job.sentence == UNHEARD:
             job.sentence = "runs"
-            effects.insert(0, persist(job))
-        elif all_started and job.sentence == UNHEARD:
-            job.sentence = "runs"
-        return [*effects, *self._cluster.notify_followers(job)]
+        return [*self._lifecycle.run_if_all_started(job), *effects, *self._cluster.notify_followers(job)]
 
     def registered(self, now: float, job: Job, report: WorkerRegistered) -> list[Effect]:
         """A worker uses the restart wrapper."""

@@ -132,6 +132,8 @@ class Process(Struct):
     node: str = ""
     forked_at: float = 0.0
     """By the clock of the worker's host."""
+    route: bytes = b""
+    """Of the agent that has reported it last. Each start of an agent has another one."""
 
 
 class Job(Struct):
