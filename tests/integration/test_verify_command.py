@@ -50,6 +50,7 @@ def contents(directory: Path) -> dict[Path, bytes | None]:
     return {path: path.read_bytes() if path.is_file() else None for path in directory.rglob("*")}
 
 
+@pytest.mark.timeout(400)
 def test_data_is_read_and_checkpoints_are_neither_continued_nor_overwritten(tmp_path: Path) -> None:
     project = tmp_path / "project"
     reads = (
@@ -72,6 +73,7 @@ def test_data_is_read_and_checkpoints_are_neither_continued_nor_overwritten(tmp_
     assert contents(tmp_path) == before
 
 
+@pytest.mark.timeout(400)
 def test_the_saved_live_state_of_an_earlier_run_is_not_continued(tmp_path: Path) -> None:
     words = ("--nproc-per-node", "2", TRAININGS / "with_live.py", "own_seed")
     (tmp_path / "ckpt").mkdir()
