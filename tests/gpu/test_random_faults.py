@@ -23,6 +23,7 @@ SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGKILL, signal.SIGABRT, signa
 SAME_SUMS = ("--env", "CUBLAS_WORKSPACE_CONFIG=:4096:8", "--env", "NCCL_ALGO=Ring", "--env", "NCCL_PROTO=Simple")
 OPTIONS = ("--nproc-per-node", str(RANKS), "--max-restarts", "1000", *SAME_SUMS)
 OVER_NCCL = ("--device", "cuda", "--backend", "nccl")
+MODELS = {"DDP": (), "HSDP": ("--shards",), "HSDP, split": ("--shards", "--device-id")}
 PATIENCE = 180.0 + 15.0 * FAULTS
 
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(2 * PATIENCE)]
@@ -73,9 +74,9 @@ def wait_for_training(run: Run, after: int) -> int:
 
 
 @pytest.mark.gpus(4)
-@pytest.mark.parametrize("kind", [(), ("--shards",), ("--shards", "--device-id")], ids=["DDP", "HSDP", "HSDP, split"])
-def test_with_live_state(kind: tuple[str, ...], home: Path) -> None:
-    digests = []
+@pytest.mark.parametrize("model", size(["HSDP"], list(MODELS)))
+def test_with_live_state(model: str, home: Path) -> None:
+    kind, digests = MODELS[model], []
     for name, faults in (("quiet", ()), ("faults", ("--faults", str(FAULTS), "--seed", str(SEED)))):
         arguments = (str(home / name / "out"), *OVER_NCCL, "--steps", str(max(36, 3 * FAULTS)), *kind, *faults)
         with standalone(home / name, *OPTIONS, script=PROGRAMS / "train_live.py", arguments=arguments) as run:
