@@ -1383,6 +1383,20 @@ def test_after_a_restart_the_lighthouse_learns_of_moved_ranks_before_their_new_n
     assert [slot.node for slot in told.slots] == ["n0", "n0", "n2", "n2"]
 
 
+def test_a_node_with_only_the_store_gets_its_roster_also_if_it_comes_before_the_lighthouse() -> None:
+    bench = wide(2)
+    bench.hello("n2")
+    lose_node(bench, "n0")
+    assert (bench.job.store_node, places(bench)[0]) == ("n0", "n2")
+    bench.hello("n0")
+    assert bench.told(Roster) == []
+    bench.core.from_lighthouse(bench.now, Acknowledged(bench.job.roster_request))
+    (answer,) = bench.told(BeatAnswer, bench.send(Beat("n0", "i", 1)))
+    assert not answer.known, "it has to introduce itself again"
+    bench.hello("n0")
+    assert len(bench.told(Roster)) == 1
+
+
 def test_an_agent_that_was_not_heard_for_a_moment_introduces_itself_and_is_told_everything_again() -> None:
     bench = Bench()
     bench.run()

@@ -140,7 +140,11 @@ class Nodes:
         if not job.store.port:
             return self._lifecycle.prepare(job, node)
         if job.roster_request:
-            return check  # the roster follows when the lighthouse has acknowledged it
+            # The roster follows when the lighthouse has acknowledged it, but only to nodes with slots. A node that
+            # has just the TCPStore needs it too, to end its former ranks, so it has to introduce itself again.
+            if node not in slots_by_node(job):
+                self.ask_again([node])
+            return check
         return [*check, *self._cluster.to_node(node, self._cluster.roster(now, job))]
 
     def beat(self, now: float, route: bytes, beat: Beat) -> list[Effect]:
