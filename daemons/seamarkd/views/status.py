@@ -380,8 +380,11 @@ def _node_state(report: Report, beat: NodeHealth, silent_after: float, node: Nod
     cut_off = node.reason if node and node.state == "up" else ""
     if cut_off:
         report.add("problem", f"node {beat.node} {cut_off}")
-    health: Health = "bad" if verdict or unhealthy or cut_off else "warn" if draining else "good"
-    return verdict or draining or unhealthy or cut_off or "ok", health
+    problems = node.problems if node else []
+    for problem in problems:
+        report.add("problem", f"node {beat.node}: {problem}")
+    health: Health = "bad" if verdict or unhealthy or cut_off or problems else "warn" if draining else "good"
+    return "; ".join(filter(None, [verdict or draining or unhealthy or cut_off, *problems])) or "ok", health
 
 
 def _gpus(coordinator: CoordinatorStatus) -> list[GpuRow]:

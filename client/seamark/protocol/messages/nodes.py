@@ -7,7 +7,7 @@ from typing import Annotated, Self
 from msgspec import Meta
 from msgspec.structs import replace
 
-from seamark.protocol.messages.base import Count, Duration, Message, Name, Part, Remark, Short
+from seamark.protocol.messages.base import Count, Duration, Message, Name, Part, Remark, Short, Text
 
 ANSWER_EVERY = 10
 """The lighthouse answers one of so many beats of a known node, and all of an unknown one. An answer costs as much as
@@ -53,7 +53,8 @@ class NodeHello(Message, frozen=True):
 class Beat(Message, frozen=True):
     """An agent's heartbeat for its node and all workers there.
 
-    The lighthouse answers one of ``ANSWER_EVERY`` beats, the coordinator each.
+    The lighthouse answers one of ``ANSWER_EVERY`` beats, the coordinator each. ``problems``, for the coordinator
+    only: what is wrong on the node at this moment, as sentences for ``seamark status``.
     """
 
     type_id = 4
@@ -62,6 +63,11 @@ class Beat(Message, frozen=True):
     node: Name
     incarnation: Name
     sequence: Count
+    problems: list[Text] = []
+
+    def for_first_release(self) -> Self:
+        """The message without the fields that release 0.1.0 refuses."""
+        return replace(self, problems=[])
 
 
 class BeatAnswer(Message, frozen=True):

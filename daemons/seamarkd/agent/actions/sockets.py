@@ -232,7 +232,7 @@ class AgentSockets:
         """Sends a beat. The returned function says whether the coordinator has received it, and all sent before it."""
         self._beats += 1
         sequence = self._beats
-        self.send_to_coordinator(Beat(self._core.node.name, self._incarnation, sequence))
+        self._beat_coordinator()
         return lambda: self._coordinator is None or self._answered >= sequence
 
     def _connect(self, context: zmq.Context[Any], address: str) -> zmq.Socket[Any]:
@@ -338,7 +338,7 @@ class AgentSockets:
         self.repeat(self._beat)
 
     def _beat_coordinator(self) -> float:
-        self.send_to_coordinator(Beat(self._core.node.name, self._incarnation, self._beats))
+        self.send_to_coordinator(Beat(self._core.node.name, self._incarnation, self._beats, self._core.node.problems))
         refused = self._workers.refused
         if refused.total() != self._reported_refusals:
             self._reported_refusals = refused.total()

@@ -8,10 +8,14 @@ from typing import NamedTuple
 from msgspec import Struct, field
 
 from seamark.protocol.messages import JobSpec, LastQuorum, MemberLost, Roster, StopWorkers, StoreAddress, StoreLost
+from seamark.shortening import shortened
 from seamarkd.agent.rules.effects import Effect, EndWorker, Introduce
 from seamarkd.common.worker_exits import PREEMPTION_GRACE
 
 UNCHECKED = "its health checks have not ended yet"
+MOST_PROBLEMS = 4
+LONGEST_PROBLEM = 400
+"""Characters. The problems of all nodes have to fit into one status."""
 
 
 class ProcessId(NamedTuple):
@@ -104,6 +108,22 @@ class Node:
         self.unhealthy = ""
         """Which health check failed; empty while the node may get new jobs."""
         self._has_checks = False
+        self._problems: dict[str, str] = {}
+
+    def set_problem(self, topic: str, sentence: str) -> None:
+        """Says what is wrong with ``topic`` now; an empty sentence ends the problem. Any thread may call this.
+
+        ``seamark status`` shows the sentence after the node's name, and exits with 1. The node still gets jobs.
+        """
+        if sentence:
+            self._problems[topic] = shortened(sentence, LONGEST_PROBLEM)
+        else:
+            self._problems.pop(topic, None)
+
+    @property
+    def problems(self) -> list[str]:
+        """The sentences of ``set_problem``, the oldest first."""
+        return list(self._problems.values())[:MOST_PROBLEMS]
 
     def find(self, job_name: str, incarnation: str) -> tuple[Job, Worker] | None:
         """A worker of this node, and its job."""

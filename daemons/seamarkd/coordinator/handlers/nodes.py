@@ -84,6 +84,7 @@ class Nodes:
             told_jobs=hello.told_jobs or (before is not None and before.route == route and before.told_jobs),
             introduced_at=now,
             gpus=hello.gpus,
+            problems=before.problems if before is not None and before.route == route else [],
         )
         may_tell = cluster.asks_for_jobs and not cluster.nodes[hello.node].told_jobs
         # Release 0.1.0 names no software, and would refuse the question.
@@ -160,6 +161,7 @@ class Nodes:
                 self._reconnected.discard(beat.node)
                 known = False
             node.last_beat = now
+            node.problems = beat.problems
             order = self._repeat_drain_order(beat.node)
         return [Send(route, BeatAnswer(self._cluster.epoch, beat.sequence, known)), *order]
 

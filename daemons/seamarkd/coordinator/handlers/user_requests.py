@@ -213,6 +213,7 @@ def _node_status(now: float, name: str, node: Node, used: int, gpus: GpuUses) ->
         software=node.software,
         gpus=names,
         free_gpus=[gpu for gpu in names if not gpus.jobs(name, gpu)],
+        problems=node.problems,
     )
 
 

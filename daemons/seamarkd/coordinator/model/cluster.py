@@ -99,6 +99,8 @@ class Node(Struct):
     """Its agent has told which jobs run there. Only a coordinator that was restored from a copy asks for this."""
     introduced_at: float = 0.0
     gpus: NodeGpus | None = None
+    problems: list[str] = field(default_factory=list)
+    """What is wrong there, by its agent's last beat."""
 
 
 class Cluster:
