@@ -9,8 +9,8 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, closing
+from collections.abc import Iterator, Sequence
+from contextlib import closing
 
 import psycopg
 import pytest
@@ -21,9 +21,10 @@ from seamarkd.coordinator.model.effects import Persist
 from seamarkd.coordinator.model.job import JobRecord
 from seamarkd.coordinator.shards.ledger import ShardRow, ShardState
 from seamarkd.coordinator.shards.records import ShardChanges
+from seamarkd.coordinator.storage.postgres.changes import Statement
 from seamarkd.coordinator.storage.postgres.connection import LEADS, PostgresConnection
 from seamarkd.coordinator.storage.postgres.database import PostgresDatabase
-from seamarkd.errors import DatabaseFileError, LostConnectionError, LostLeadershipError
+from seamarkd.errors import DatabaseFileError, LostLeadershipError
 from support.coordinator_stores import lead
 from support.cut_connections import Cut, Proxy, proxy_to
 from support.job_specs import job_spec
@@ -76,26 +77,24 @@ def test_a_commit_that_arrives_late_does_not_replace_a_newer_one(store: Postgres
     assert [one.iteration for one in store.jobs()] == [2]
 
 
-def test_a_copy_of_a_job_is_staged_again_after_a_cut(
+def test_a_copy_of_a_job_is_adopted_although_the_answer_to_each_transaction_is_lost(
     store: PostgresDatabase, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The temporary table ends with the connection."""
     kept = replace(record(5).record, books="/books")
     store.commit([Persist(kept, ())], [done(0, 1)])
     made = store.extract("job")
     assert made is not None
     store.commit([Persist(replace(kept, iteration=6), (), fresh=True)])
-    staged = PostgresConnection.kept
-
-    def cut(connection: PostgresConnection) -> AbstractContextManager[None]:
-        proxy.cut = Cut.BEFORE_ANSWER
-        return staged(connection)
-
-    with monkeypatch.context() as patched, pytest.raises(LostConnectionError):
-        patched.setattr(PostgresConnection, "kept", cut)
-        store.adopt(*made, 0.0)
     assert [one.iteration for one in store.jobs()] == [6]
+    write = PostgresConnection.write
+
+    def cut(connection: PostgresConnection, statements: Sequence[Statement]) -> None:
+        proxy.cut = Cut.BEFORE_ANSWER
+        write(connection, statements)
+
+    monkeypatch.setattr(PostgresConnection, "write", cut)
     store.adopt(*made, 0.0)
+    assert proxy.connections == 5
     assert [one.iteration for one in store.jobs()] == [5]
     assert store.shards("job").datasets[0].done == [(0, 1), (1, 2)]
 

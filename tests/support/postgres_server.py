@@ -77,11 +77,7 @@ class PostgresServer:
     def _command(self, program: str, *arguments: str) -> list[str]:
         place = programs()
         assert place is not None, MISSING
-        user: list[str] = []
-        if os.geteuid() == 0:
-            account = _user()
-            user = [f"--reuid={account.pw_uid}", f"--regid={account.pw_gid}", "--clear-groups"]
-        return [*self._prefix, "setpriv", "--pdeathsig=QUIT", *user, "--", str(place / program), *arguments]
+        return [*self._prefix, *unprivileged(), str(place / program), *arguments]
 
     def _initialize(self, password: str) -> None:
         if os.geteuid() == 0:
@@ -151,6 +147,15 @@ class PostgresServer:
             time.sleep(0.005)
 
 
+def unprivileged() -> list[str]:
+    """The beginning of a command that does not run as root, and ends with this thread."""
+    user: list[str] = []
+    if os.geteuid() == 0:
+        account = _user()
+        user = [f"--reuid={account.pw_uid}", f"--regid={account.pw_gid}", "--clear-groups"]
+    return ["setpriv", "--pdeathsig=QUIT", *user, "--"]
+
+
 def _lives(process: psutil.Process) -> bool:
     try:
         return bool(process.status() != psutil.STATUS_ZOMBIE)
@@ -162,7 +167,7 @@ def _user() -> pwd.struct_passwd:
     return next(user for name in USERS for user in pwd.getpwall() if user.pw_name == name)
 
 
-def _free_port(address: str) -> int:
+def free_port(address: str) -> int:
     while True:
         port = random.SystemRandom().choice(PORTS)
         with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as probe:
@@ -189,7 +194,7 @@ def postgres_server(
     home = Path(tempfile.mkdtemp(prefix="seamark-postgres-"))
     server = None
     try:
-        server = PostgresServer(home, address, port or _free_port(address), prefix, fsync)
+        server = PostgresServer(home, address, port or free_port(address), prefix, fsync)
         server.start()
         yield server
     finally:

@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import NoReturn
 
 from msgspec.structs import replace
 
@@ -24,10 +24,7 @@ from seamarkd.errors import StateError
 from seamarkd.exit_codes import FAILED
 from seamarkd.runtime.daemon_epoch import HIGHEST, EpochError, highest_known, write_epoch
 from seamarkd.runtime.lease import ALIVE, ISOLATED, LENGTH, LOOK, RENEWAL, Lease, Renewals, may_take
-from seamarkd.runtime.postgres import connect, psycopg_or_advice, why_not
-
-if TYPE_CHECKING:
-    from psycopg import Connection
+from seamarkd.runtime.postgres import Connection, connect, psycopg_or_advice, reason
 
 log = logging.getLogger(__name__)
 
@@ -43,14 +40,16 @@ CREATE TABLE IF NOT EXISTS heads (
 PREPARE = f"SELECT pg_advisory_xact_lock(7305780192);{TABLES}"
 """Two heads that create the tables at the same time would fail. This is one text, so that a head that freezes never
 leaves a transaction with the lock open."""
-LAST = "SELECT holder, epoch, expires::text, expires = '-infinity' FROM leaders WHERE role = %s"
-"""``expires`` changes with each renewal. Its time is only for people and for ``seamark status``."""
+LAST_RENEWAL = "to_json(leaders.expires AT TIME ZONE 'UTC') #>> '{}'"
+"""A text that changes with each renewal, and not with a session's DateStyle or time zone. The time itself is only for
+people and for ``seamark status``."""
+LAST = f"SELECT holder, epoch, {LAST_RENEWAL}, expires = '-infinity' FROM leaders WHERE role = %s"
 ACQUIRE = f"""
 INSERT INTO leaders VALUES (%(role)s, %(holder)s, %(above)s + 1, clock_timestamp() + interval '{LENGTH} s')
 ON CONFLICT (role) DO UPDATE SET
     holder = excluded.holder, epoch = greatest(leaders.epoch, %(above)s) + 1,
     expires = clock_timestamp() + interval '{LENGTH} s'
-WHERE leaders.epoch = %(epoch)s AND leaders.expires = %(expires)s::timestamptz
+WHERE leaders.epoch = %(epoch)s AND {LAST_RENEWAL} = %(expires)s
 RETURNING epoch"""
 """Fails if the lease was renewed or taken since it was read."""
 RENEW = f"""
@@ -230,10 +229,10 @@ class Leadership:
                     self._keep(connection)
             except psycopg.Error as error:
                 self._attempted_at = _clock()
-                self._complain(why_not(error, self._url))
+                self._complain(reason(error, self._url))
                 self._closing.wait(RETRY)
 
-    def _keep(self, connection: Connection[Any]) -> None:
+    def _keep(self, connection: Connection) -> None:
         """Waits for the role, and then renews the lease."""
         while not self._closing.is_set():
             began = self._attempted_at = _clock()
@@ -254,7 +253,7 @@ class Leadership:
             connection.execute(RELEASE, (self._role, self.epoch))
         connection.execute(LEAVE, (self._role, self._holder))
 
-    def _read_heads(self, connection: Connection[Any]) -> list[HeadStatus]:
+    def _read_heads(self, connection: Connection) -> list[HeadStatus]:
         known = {
             (role, head): HeadStatus(role, head, seen, leads, waits=not leads)
             for role, head, seen, leads in connection.execute(HEADS)
@@ -265,12 +264,12 @@ class Leadership:
             for head in heads
         ]
 
-    def _renew(self, connection: Connection[Any], began: float) -> None:
+    def _renew(self, connection: Connection, began: float) -> None:
         if connection.execute(RENEW, (self._role, self.epoch)).fetchone() is None:
             self._end("another head leads")
         self._lease.granted(began)
 
-    def _stand_by(self, connection: Connection[Any], began: float) -> float:
+    def _stand_by(self, connection: Connection, began: float) -> float:
         """Takes the role if it is free. Returns the seconds until the next look."""
         row = connection.execute(LAST, (self._role,)).fetchone()
         holder, epoch, renewal, given_up = row or ("", 0, "-infinity", True)

@@ -1,9 +1,17 @@
-"""Connections to the suite's PostgreSQL database. Its password appears in no error."""
+"""Connections to the suite's PostgreSQL database. Its password appears in no error.
+
+A pooler such as PgBouncer may run each transaction in another session of the server, and share its sessions with other
+programs. So nothing is kept in a session: no setting, no prepared statement and no temporary table. Each transaction
+begins with the settings that it needs.
+"""
 
 from __future__ import annotations
 
 import importlib.util
-from typing import TYPE_CHECKING, Any
+import re
+import select
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Self
 
 from seamark.passwords import without_passwords
 from seamarkd.config.settings import SettingsError
@@ -12,12 +20,18 @@ if TYPE_CHECKING:
     import psycopg
 
 CONNECT_TIMEOUT = 2
+"""Seconds until the server has to accept a new connection, and again until it has to answer on it."""
 ENCODING = "utf8"
 """From a database with the encoding SQL_ASCII, psycopg would otherwise return bytes in place of texts."""
 WRITABLE = "read-write"
 """Of several servers, a replica is not enough."""
-SILENCE_MS = 1_000
-"""Milliseconds after which a statement, or a connection whose other end does not answer, counts as failed."""
+SETTINGS = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL synchronous_commit = on;"
+SESSION = "SELECT quote_ident(current_schema()), current_setting('search_path'), pg_backend_pid()"
+KEEPALIVES = """
+SET tcp_user_timeout = 3000; SET tcp_keepalives_idle = 1; SET tcp_keepalives_interval = 1;
+SET tcp_keepalives_count = 3"""
+"""The server ends the session of a lost head. These are the only lasting settings, so a pooler's sessions get none."""
+WITHOUT_OPTIONS = "leave out options, and give the user its schema with ALTER ROLE ... SET search_path"
 
 
 def psycopg_or_advice() -> None:
@@ -26,34 +40,107 @@ def psycopg_or_advice() -> None:
         raise SettingsError(["coordinator.database needs psycopg: pip install 'seamark[postgresql]'"])
 
 
-def connect(url: str, name: str) -> psycopg.Connection[Any]:
-    """A connection on which each statement is a transaction.
+class Connection:
+    """A connection that uses only the first schema of the search path, because a later one may be another suite's.
+
+    Attributes:
+        raw: psycopg's connection.
+        pooled: whether a pooler is between this process and the server.
+        schema: the name of the schema, quoted for SQL.
+    """
+
+    def __init__(self, raw: psycopg.Connection[Any], time_limit: int) -> None:
+        import psycopg
+
+        self.raw = raw
+        self._settings = f"{SETTINGS} SET LOCAL statement_timeout = {time_limit};"
+        _wait_for_session(raw)
+        ((self.schema, search_path, process),) = self.execute(SESSION)
+        # A pooler makes up the process id that a client gets when it connects.
+        self.pooled: bool = process != raw.info.backend_pid
+        if not self.pooled:
+            self.execute(KEEPALIVES)
+        elif not has_effect(raw.info.options, search_path):
+            raise psycopg.ProgrammingError(f"the pooler ignores the search_path in the address: {WITHOUT_OPTIONS}")
+        if self.schema is None:
+            raise psycopg.ProgrammingError(
+                f"no schema of the search path ({search_path}) exists that the user may use: "
+                "create it with CREATE SCHEMA, or GRANT USAGE, CREATE on it"
+            )
+        self._settings += f" SET LOCAL search_path = {self.schema};"
+
+    def execute(self, text: str, parameters: Sequence[Any] | Mapping[str, Any] = ()) -> psycopg.Cursor[Any]:
+        """Runs the statements in a text as one transaction, in one round trip. Returns the rows of the last one."""
+        settings = self._settings.replace("%", "%%") if parameters else self._settings
+        cursor = self.raw.execute(f"{settings}\n{text}".encode(), parameters or None)
+        while cursor.nextset():
+            pass
+        return cursor
+
+    def close(self) -> None:
+        """Closes the connection."""
+        self.raw.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+
+def connect(url: str, name: str, *, time_limit: int = 1_000, silence: int = 1) -> Connection:
+    """Connects to the database.
 
     Args:
         url: ``coordinator.database``.
         name: how the server's list of connections names it.
+        time_limit: milliseconds that the server gives each statement; 0 for no limit.
+        silence: seconds after which a connection whose other end does not answer counts as broken.
 
     Raises:
-        psycopg.Error: the database can't be reached.
+        psycopg.Error: the database can't be reached, or has no schema for the tables.
     """
     import psycopg
 
-    # The address may choose a schema by these options.
-    given = psycopg.conninfo.conninfo_to_dict(url)
-    options = given.get("options") or ""
-    return psycopg.connect(
+    raw = psycopg.connect(
         url,
         autocommit=True,
+        cursor_factory=psycopg.ClientCursor,
+        prepare_threshold=None,
         application_name=name,
         client_encoding=ENCODING,
-        target_session_attrs=given.get("target_session_attrs") or WRITABLE,
+        target_session_attrs=psycopg.conninfo.conninfo_to_dict(url).get("target_session_attrs") or WRITABLE,
         connect_timeout=CONNECT_TIMEOUT,
-        tcp_user_timeout=SILENCE_MS,
+        tcp_user_timeout=silence * 1_000,
         keepalives_idle=1,
         keepalives_interval=1,
-        keepalives_count=1,
-        options=f"{options} -c statement_timeout={SILENCE_MS} -c synchronous_commit=on",
+        keepalives_count=silence,
     )
+    try:
+        return Connection(raw, time_limit)
+    except BaseException:
+        raw.close()
+        raise
+
+
+def _wait_for_session(raw: psycopg.Connection[Any]) -> None:
+    """A pooler accepts a client even if it has no session for it, and lets its first statement wait for minutes."""
+    import psycopg
+
+    raw.pgconn.send_query(b"SELECT")
+    answer = select.poll()
+    answer.register(raw, select.POLLIN)
+    if not answer.poll(CONNECT_TIMEOUT * 1_000):
+        raise psycopg.OperationalError("connected, but no answer (a pooler's pool is full, or its server is down)")
+    while (result := raw.pgconn.get_result()) is not None:
+        if result.status == psycopg.pq.ExecStatus.FATAL_ERROR:
+            raise psycopg.OperationalError(result.error_message.decode(errors="replace"))
+
+
+def has_effect(options: str, search_path: str) -> bool:
+    """Whether a session has the search path that the options of its connection ask for, if they ask for one."""
+    asked = re.findall(r"search_path=((?:\\.|\S)*)", options)
+    return not asked or re.findall(r"\w+", asked[-1].lower()) == re.findall(r"\w+", search_path.lower())
 
 
 def why_not(error: psycopg.Error, url: str) -> str:
@@ -66,3 +153,25 @@ def why_not(error: psycopg.Error, url: str) -> str:
     except psycopg.Error:  # the text may quote any part of the address
         return "coordinator.database is not a valid address: write a special character of the password as %XX"
     return without_passwords(text.replace(password, "***") if password else text)
+
+
+def cure(error: psycopg.Error) -> str:
+    """How to repair an error; empty if that is not known, or if the error says it."""
+    import psycopg
+
+    if isinstance(error, psycopg.errors.InsufficientPrivilege):
+        return "give the user of coordinator.database the rights that seamark doctor names"
+    if isinstance(error, psycopg.errors.ReadOnlySqlTransaction):
+        return "name the primary server in coordinator.database"
+    if isinstance(error, psycopg.errors.DiskFull):
+        return "free some space on the disk of the server"
+    if "unsupported startup parameter" in str(error):
+        return f"the pooler passes no options on, so {WITHOUT_OPTIONS}"
+    if isinstance(error, psycopg.OperationalError):
+        return "look at the server and the network to it"
+    return ""
+
+
+def reason(error: psycopg.Error, url: str) -> str:
+    """What an error says and how to repair it, in one line and without the password."""
+    return ": ".join(filter(None, (why_not(error, url), cure(error))))

@@ -10,8 +10,7 @@ that a broken connection has sent take effect before those of the next connectio
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -21,23 +20,14 @@ from psycopg import errors
 from seamarkd.coordinator.storage.postgres.changes import Statement, translated, with_nul
 from seamarkd.coordinator.storage.postgres.schema import NEWER_SHARD, OLD_CONNECTION, OTHER_LEADER, prepare
 from seamarkd.errors import DatabaseFileError, LostConnectionError, LostLeadershipError
-from seamarkd.runtime.postgres import ENCODING, WRITABLE, why_not
+from seamarkd.runtime import postgres
+from seamarkd.runtime.postgres import Connection, reason
 
-SILENCE = 3_000
-"""Milliseconds after which a connection whose other end does not answer has ended."""
-CONNECT_TIMEOUT = 2
-"""Seconds until the server has to accept a new connection."""
+SILENCE = 3
+"""Seconds after which a connection whose other end does not answer has ended."""
 TIME_LIMITS = (1_000, 600_000)
 """Milliseconds that the server gives each statement of a commit. Another head that wants to lead has to wait for them,
 so only a commit that can't be done in the first limit gets the second one."""
-SESSION = f"""
-SET synchronous_commit = on; SET statement_timeout = 0; SET idle_in_transaction_session_timeout = 1000;
-SET default_transaction_isolation = 'read committed'; SET standard_conforming_strings = on;
-SET tcp_user_timeout = {SILENCE}; SET tcp_keepalives_idle = 1; SET tcp_keepalives_interval = 1;
-SET tcp_keepalives_count = 3;
-SELECT set_config('search_path', quote_ident(current_schema()), false) WHERE current_schema() IS NOT NULL
-"""
-"""Settings of each connection. The tables of another suite may be in a later schema of the search path."""
 LEADS = f"""
 SELECT seamark_require(
     (SELECT true FROM leaders WHERE role = 'coordinator' AND epoch = %s FOR KEY SHARE), '{OTHER_LEADER}', '')
@@ -52,7 +42,6 @@ LOST = ("08", "57P")
 """How the error codes of a lost connection begin."""
 
 T = TypeVar("T")
-Connection = psycopg.Connection[tuple[Any, ...]]
 
 
 class Rows(list[tuple[Any, ...]]):
@@ -73,7 +62,7 @@ class PostgresConnection:
         epoch: the coordinator's, as in the table ``leaders``.
 
     Raises:
-        DatabaseFileError: see ``connect`` and ``prepare``.
+        DatabaseFileError: see ``place_of`` and ``prepare``.
         LostConnectionError: the server can't be reached.
         LostLeadershipError: another head leads.
     """
@@ -85,7 +74,6 @@ class PostgresConnection:
         self._number = 0
         """Rises with each connection, in the database too."""
         self._connection: Connection | None = None
-        self._is_kept = False
         self._attempt(lambda connection: None)
 
     def execute(self, statement: str, parameters: Sequence[Any] = (), /) -> Rows:
@@ -108,19 +96,6 @@ class PostgresConnection:
             else:
                 return
 
-    def stage(self, statement: Statement) -> None:
-        """Runs a statement that changes only temporary tables. They end with the connection."""
-        self._attempt(lambda connection: run(connection, *statement))
-
-    @contextmanager
-    def kept(self) -> Iterator[None]:
-        """Within this context, a broken connection is an error: its temporary tables are lost, too."""
-        self._is_kept = True
-        try:
-            yield
-        finally:
-            self._is_kept = False
-
     def close(self) -> None:
         """Closes the connection."""
         if self._connection is not None:
@@ -140,10 +115,11 @@ class PostgresConnection:
                     self._connection = self._connect()
                 return work(self._connection)
             except psycopg.Error as error:
-                lost = self._connection is None or self._connection.closed or (error.sqlstate or "").startswith(LOST)
+                closed = self._connection is None or self._connection.raw.closed
+                lost = closed or (error.sqlstate or "").startswith(LOST)
                 if lost:
                     self.close()
-                if is_new or not lost or self._is_kept:
+                if is_new or not lost:
                     raise self._explained(error, lost=lost) from None
 
     def _connect(self) -> Connection:
@@ -172,38 +148,17 @@ class _TooSlow(DatabaseFileError):
 
 
 def connect(url: str) -> Connection:
-    """A connection with the settings of ``SESSION``, on which each call is a transaction.
+    """A connection whose statements have no time limit.
 
     Raises:
-        DatabaseFileError: the URL is wrong, or there is no schema for the tables.
         psycopg.Error: the server can't be reached, or refuses the connection.
     """
-    place = place_of(url)
-    connection: Connection = psycopg.connect(
-        url,
-        autocommit=True,
-        cursor_factory=psycopg.ClientCursor,
-        connect_timeout=CONNECT_TIMEOUT,
-        client_encoding=ENCODING,
-        application_name="seamark coordinator database",
-        target_session_attrs=psycopg.conninfo.conninfo_to_dict(url).get("target_session_attrs") or WRITABLE,
-        tcp_user_timeout=SILENCE,
-        keepalives_idle=1,
-        keepalives_interval=1,
-        keepalives_count=3,
-    )
-    if not run(connection, SESSION):
-        connection.close()
-        raise DatabaseFileError(f"{place} has no schema of the search path: create it with CREATE SCHEMA")
-    return connection
+    return postgres.connect(url, "seamark coordinator database", time_limit=0, silence=SILENCE)
 
 
 def run(connection: Connection, text: str, parameters: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
     """Runs the statements in a text as one transaction. Returns the rows of the last one."""
-    with connection.cursor() as cursor:
-        cursor.execute(text.encode(), parameters or None)
-        while cursor.nextset():
-            pass
+    with connection.execute(text, parameters) as cursor:
         return cursor.fetchall() if cursor.description else []
 
 
@@ -239,17 +194,3 @@ def place_of(url: str) -> str:
         )
     places = [f"{host}:{ports[min(at, len(ports) - 1)] or 5432}" for at, host in enumerate(hosts)]
     return f"PostgreSQL at {','.join(places)}"
-
-
-def reason(error: psycopg.Error, url: str) -> str:
-    """What an error says and how to repair it, in one line and without the password."""
-    text = why_not(error, url)
-    if isinstance(error, errors.InsufficientPrivilege):
-        return f"{text}: give the user of coordinator.database the right to create tables in this schema"
-    if isinstance(error, errors.ReadOnlySqlTransaction):
-        return f"{text}: name the primary server in coordinator.database"
-    if isinstance(error, errors.DiskFull):
-        return f"{text}: free some space on the disk of the server"
-    if isinstance(error, psycopg.OperationalError):
-        return f"{text}: look at the server and the network to it"
-    return text

@@ -33,7 +33,7 @@ JOBS_AT_ONCE = 20
 """Records of jobs that are read together. Each may have a large environment."""
 ROWS_AT_ONCE = 20_000
 """Rows of shards that are in memory at a time, while a job is copied or adopted."""
-STAGED = "staged_shards"
+STAGED = "seamark_staged_shards"
 
 
 class PostgresDatabase(PostgresReader, Store):
@@ -101,18 +101,19 @@ class PostgresDatabase(PostgresReader, Store):
     def adopt(self, copy: Path, record: JobRecord, ahead: float) -> None:
         """Replaces the data of a job by those of a copy; see ``Store.adopt``.
 
-        The shards go to a temporary table first, because no other head can lead while a transaction runs.
+        The shards go to a table of their own first, in parts, because no other head can lead while a transaction runs.
         """
         changes = adoption_changes(self._connection, copy, record, ahead, STAGED)
-        stage = self._connection.stage
-        stage(Statement(f"DROP TABLE IF EXISTS {STAGED}; CREATE TEMP TABLE {STAGED} (LIKE shards)"))
-        with self._connection.kept():
-            with closing(connect_immutable(copy)) as file:
-                shards = file.execute("SELECT * FROM shards")
-                while rows := shards.fetchmany(ROWS_AT_ONCE):
-                    stage(insert("shards", rows, into=STAGED))
-            self._write(changes)
-        stage(Statement(f"DROP TABLE IF EXISTS {STAGED}"))
+        write, drop = self._connection.write, Statement(f"DROP TABLE IF EXISTS {STAGED}")
+        write([drop, Statement(f"CREATE TABLE {STAGED} (LIKE shards INCLUDING INDEXES)")])
+        with closing(connect_immutable(copy)) as file:
+            shards = file.execute("SELECT * FROM shards")
+            while rows := shards.fetchmany(ROWS_AT_ONCE):
+                text, parameters = insert("shards", rows, into=STAGED)
+                # After a broken connection, a part may arrive twice.
+                write([Statement(f"{text} ON CONFLICT DO NOTHING", parameters)])
+        self._write(changes)
+        write([drop])
 
     def temporary(self, name: str) -> Path:
         """The path of a file in a directory that only this user can read.

@@ -15,17 +15,19 @@ from seamarkd.common.json_records import to_json
 from seamarkd.coordinator.storage.environment_cleanup import used_by_first_release, without_old_environment
 from seamarkd.coordinator.storage.head_restore import Restored, prepare_copy
 from seamarkd.coordinator.storage.postgres.changes import storable
-from seamarkd.coordinator.storage.postgres.connection import Connection, connect, place_of, run
+from seamarkd.coordinator.storage.postgres.connection import connect, place_of, run
 from seamarkd.coordinator.storage.postgres.schema import prepare
 from seamarkd.coordinator.storage.reader import DatabaseReader
 from seamarkd.errors import DatabaseFileError
 from seamarkd.runtime.daemon_epoch import HIGHEST, epoch_of_new_head, last_epoch
 from seamarkd.runtime.leadership import TABLES
-from seamarkd.runtime.postgres import why_not
+from seamarkd.runtime.postgres import Connection, reason
 
 ROLES = ("coordinator", "lighthouse")
 UNCHANGED = ("incidents", "datasets", "shards", "replies", "decisions")
 """Tables that have the same rows in both databases."""
+SETTINGS = "SET LOCAL idle_in_transaction_session_timeout = 0; SET LOCAL standard_conforming_strings = on"
+"""Without the second one, psycopg's COPY would store the escaped form of bytes."""
 
 
 def import_database(path: Path, url: str) -> Restored:
@@ -50,14 +52,14 @@ def import_database(path: Path, url: str) -> Restored:
         try:
             with closing(connect(url)) as connection, closing(sqlite3.connect(local)) as file:
                 prepare(lambda text, parameters: run(connection, text, parameters), place)
-                run(connection, "SET idle_in_transaction_session_timeout = 0")
                 run(connection, TABLES)
-                with connection.transaction():
+                with connection.raw.transaction():
+                    run(connection, SETTINGS)
                     _refuse_used(connection, place)
                     _copy(connection, file)
                     _raise_epochs(connection, epoch, place)
         except psycopg.Error as error:
-            raise DatabaseFileError(f"{place}: {why_not(error, url)}") from None
+            raise DatabaseFileError(f"{place}: {reason(error, url)}") from None
     return restored
 
 
@@ -89,7 +91,7 @@ def _copy(connection: Connection, file: sqlite3.Connection) -> None:
 
 
 def _add(connection: Connection, table: str, rows: Iterable[Any]) -> None:
-    with connection.cursor() as cursor, cursor.copy(f"COPY {table} FROM STDIN".encode()) as copy:
+    with connection.raw.cursor() as cursor, cursor.copy(f"COPY {table} FROM STDIN".encode()) as copy:
         for row in rows:
             copy.write_row(storable(row))
 

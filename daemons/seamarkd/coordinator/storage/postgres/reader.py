@@ -8,10 +8,11 @@ from typing import Any
 
 import psycopg
 
-from seamarkd.coordinator.storage.postgres.connection import Connection, Rows, connect, place_of, query, reason, run
+from seamarkd.coordinator.storage.postgres.connection import Rows, connect, place_of, query
 from seamarkd.coordinator.storage.reader import DatabaseReader
 from seamarkd.coordinator.storage.schema import SCHEMA_VERSION
 from seamarkd.errors import DatabaseFileError
+from seamarkd.runtime.postgres import Connection, reason
 
 
 class PostgresReader(DatabaseReader):
@@ -34,7 +35,7 @@ class _Reading:
         self.close = connection.close
 
     def execute(self, statement: str, parameters: Sequence[Any] = (), /) -> Rows:
-        return query(self._connection, statement, parameters)
+        return query(self._connection, f"SET TRANSACTION READ ONLY; {statement}", parameters)
 
 
 @contextmanager
@@ -47,7 +48,6 @@ def open_postgres(url: str) -> Iterator[DatabaseReader]:
     place = place_of(url)
     try:
         with closing(connect(url)) as connection:
-            run(connection, "SET default_transaction_read_only = on")
             yield PostgresReader(_Reading(connection))
     except psycopg.errors.UndefinedTable:
         raise DatabaseFileError(f"{place} has no jobs: no coordinator has used it") from None

@@ -43,7 +43,7 @@ BEGIN
 END $$;
 """
 """The function lets one statement cancel all changes that were sent with it."""
-_OURS = ("seamark", "jobs", "incidents", "datasets", "shards", "replies", "decisions", "nodes", "time_accounts")
+OURS = ("seamark", "jobs", "incidents", "datasets", "shards", "replies", "decisions", "nodes", "time_accounts")
 _FOUND = "SELECT tablename::text FROM pg_tables WHERE schemaname = current_schema() AND tablename = ANY(%s)"
 
 
@@ -55,9 +55,22 @@ def prepare(run: Callable[[str, Sequence[Any]], list[Any]], place: str) -> None:
         place: the database, for errors.
 
     Raises:
-        DatabaseFileError: the tables are another program's, or a newer release's. Nothing was changed.
+        DatabaseFileError: see ``own_tables``. Nothing was changed.
     """
-    found = [name for (name,) in run(_FOUND, (list(_OURS),))]
+    found = own_tables(run, place)
+    if not found:
+        run(CREATE, ())
+    elif "time_accounts" not in found:
+        run(ACCOUNTS, ())
+
+
+def own_tables(run: Callable[[str, Sequence[Any]], list[Any]], place: str) -> list[str]:
+    """Those of the coordinator's tables that exist. The arguments are those of ``prepare``.
+
+    Raises:
+        DatabaseFileError: the tables are another program's, or a newer release's.
+    """
+    found = [name for (name,) in run(_FOUND, (list(OURS),))]
     if "seamark" in found:
         ((version,),) = run("SELECT value FROM seamark WHERE name = 'schema'", ()) or [(0,)]
         if version > SCHEMA_VERSION:
@@ -65,12 +78,9 @@ def prepare(run: Callable[[str, Sequence[Any]], list[Any]], place: str) -> None:
                 f"{place} has schema version {version}, this Seamark writes {SCHEMA_VERSION}: "
                 "start the Seamark that wrote it"
             )
-        if "time_accounts" not in found:
-            run(ACCOUNTS, ())
     elif found:
         raise DatabaseFileError(
             f"{place} has a table {found[0]} that is not Seamark's: name another database in coordinator.database, or "
             "another schema of this one (CREATE SCHEMA seamark, and ?options=-csearch_path%3Dseamark after the URL)"
         )
-    else:
-        run(CREATE, ())
+    return found
