@@ -31,8 +31,8 @@ class HeartbeatTimeouts:
 
     @property
     def are_valid(self) -> bool:
-        """Whether both are set: they always are."""
-        return True
+        """Whether the script has timeouts of its own. Scripts for NVRx calculate them only if it has none."""
+        return self.were_calculated
 
 
 @dataclass(frozen=True)
@@ -42,6 +42,12 @@ class SectionTimeouts:
     section: Mapping[str, float]
     out_of_section: None = None
     """The time between two sections has no limit."""
+    is_out_of_section_calculated: bool = False
+
+    @property
+    def calculated_sections(self) -> set[str]:
+        """The names of the sections."""
+        return set(self.section)
 
     @property
     def were_calculated(self) -> bool:

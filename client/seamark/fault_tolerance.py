@@ -31,6 +31,7 @@ from seamark.canaries import worker_page
 from seamark.environment import WorkerEnvironment
 from seamark.ignored_arguments import ignore
 from seamark.inprocess.exceptions import MissingEnvironmentError
+from seamark.notices import tell_user
 from seamark.progress import Phase, ProgressPage, Timeouts
 from seamark.sections import section
 
@@ -41,6 +42,15 @@ NEXT_HEARTBEAT = 2_700.0
 GRACE = 5.0
 """Seconds between SIGTERM and SIGKILL."""
 NEVER = 1e9
+
+NO_LIMIT_OUT_OF_SECTION = (
+    "RankMonitorClient does not limit the time between two sections, as NVRx would: to find a hang there, put that "
+    "code into a section, too, or send heartbeats"
+)
+WRAPPED = (
+    "the timeouts that RankMonitorClient has calculated do not count within a wrapped function: "
+    "use Wrapper(timeout_safety_factor=5.0)"
+)
 
 
 class RankMonitorClientError(Exception):
@@ -162,12 +172,16 @@ class RankMonitorClient:
     ) -> bool:
         """Do the same for sections: all that were closed so far, or the selected ones. It counts when one is opened.
 
-        ``calc_out_of_section`` is not used: the time between two sections has no limit.
+        The time between two sections has no limit. With ``calc_out_of_section``, the terminal says so.
         """
         self._watched()
+        if calc_out_of_section:
+            tell_user(NO_LIMIT_OUT_OF_SECTION)
         longest = self._longest()
         if selected_sections is None:
             kinds = longest.keys() - {FIRST, NEXT}
+        elif not selected_sections:
+            return True
         else:
             kinds = {section_kind(name) for name in selected_sections}
         return self._calculate(longest, kinds, skip_if_not_ready)
@@ -190,6 +204,8 @@ class RankMonitorClient:
                 "there is nothing yet to calculate timeouts from: send two heartbeats, or close each section once, "
                 "or set skip_if_not_ready=True"
             )
+        if self._watched().wrapped:
+            tell_user(WRAPPED)
         self._calculated = largest(self._calculated, timeouts_for({kind: longest[kind] for kind in kinds}))
         self._set_timeouts()
         return True

@@ -32,6 +32,14 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return made
 
 
+@pytest.fixture(autouse=True)
+def told(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """What the client has said on the terminal."""
+    texts: list[str] = []
+    monkeypatch.setattr("seamark.fault_tolerance.tell_user", texts.append)
+    return texts
+
+
 @pytest.fixture
 def client(monkeypatch: pytest.MonkeyPatch, clock: Clock) -> Iterator[RankMonitorClient]:
     for name, value in PLACE.items():
@@ -159,7 +167,7 @@ def test_timeouts_are_calculated_only_from_observed_heartbeats_and_sections(
 def test_a_script_can_read_the_timeouts(client: RankMonitorClient, clock: Clock) -> None:
     heartbeats, sections = client.hb_timeouts, client.section_timeouts
     assert (heartbeats.initial, heartbeats.subsequent) == (3_600.0, 2_700.0)
-    assert (heartbeats.are_valid, heartbeats.were_calculated) == (True, False)
+    assert (heartbeats.are_valid, heartbeats.were_calculated) == (False, False)
     assert (sections.section, sections.out_of_section) == ({}, None)
     assert (sections.are_valid, sections.were_calculated) == (False, False)
     client.start_section("step")
@@ -171,7 +179,39 @@ def test_a_script_can_read_the_timeouts(client: RankMonitorClient, clock: Clock)
     client.calculate_and_set_section_timeouts()
     assert (client.hb_timeouts.subsequent, client.hb_timeouts.were_calculated) == (50.0, True)
     assert client.section_timeouts.section == {"step": 100.0}
+    assert client.section_timeouts.calculated_sections == {"step"}
     assert client.section_timeouts.are_valid
+
+
+def test_a_script_that_calculates_timeouts_unless_they_are_valid_does_so_once(
+    client: RankMonitorClient, agent: Agent
+) -> None:
+    calculations = 0
+    for step in range(6):
+        if step >= 3 and not client.hb_timeouts.are_valid:
+            calculations += client.calculate_and_set_hb_timeouts()
+        client.send_heartbeat()
+        assert agent.verdict_within(2) == ""
+    assert calculations == 1
+    assert "(10 s are allowed)" in agent.verdict_within(10)
+    restarted = RankMonitorClient()
+    restarted.load_state_dict(client.state_dict())
+    assert restarted.hb_timeouts.are_valid
+
+
+def test_a_script_that_asks_for_a_limit_between_sections_goes_on_and_is_told_that_there_is_none(
+    client: RankMonitorClient, told: list[str]
+) -> None:
+    client.start_section("step")
+    client.end_section("step")
+    assert client.calculate_and_set_section_timeouts(["step"], calc_out_of_section=False)
+    before = client.state_dict()
+    assert told == []
+    assert client.calculate_and_set_section_timeouts([], calc_out_of_section=True)
+    assert client.state_dict() == before
+    assert not client.section_timeouts.is_out_of_section_calculated
+    (text,) = told
+    assert "does not limit the time between two sections" in text
 
 
 def test_a_loop_with_sections_needs_no_heartbeats(client: RankMonitorClient, agent: Agent) -> None:
@@ -196,7 +236,9 @@ def test_the_ranks_of_a_process_group_calculate_together(client: RankMonitorClie
     assert largest({FIRST: 1.0, NEXT: 3.0}, {NEXT: 2.0}, {}) == {FIRST: 1.0, NEXT: 3.0}
 
 
-def test_within_a_wrapped_function_the_timeouts_of_the_wrapper_count(client: RankMonitorClient, clock: Clock) -> None:
+def test_within_a_wrapped_function_the_timeouts_of_the_wrapper_count(
+    client: RankMonitorClient, clock: Clock, told: list[str]
+) -> None:
     page = client._page
     assert page is not None
     page.wrapped, page.timeouts = True, Timeouts(idle=60.0)
@@ -206,6 +248,7 @@ def test_within_a_wrapped_function_the_timeouts_of_the_wrapper_count(client: Ran
         client.start_section("step")
         client.end_section("step")
     assert client.calculate_and_set_hb_timeouts()
+    assert "do not count within a wrapped function" in told[0]
     assert client.calculate_and_set_section_timeouts()
     client.start_section("step")
     assert page.timeouts == Timeouts(idle=60.0)
