@@ -113,7 +113,7 @@ class Manager:
         lighthouse_addr: ``tcp://HOST:PORT``; if None, SEAMARK_LIGHTHOUSE_ADDRESS, or your own suite on this host.
         lighthouse_heartbeat_interval_seconds: the time between two heartbeats.
         lighthouse_join_timeout_seconds: how long a quorum waits for a replica group that sends heartbeats but does not
-            join.
+            join; if None, the lighthouse's join timeout.
         timeout: for collectives. quorum_timeout: for ``start_quorum``. connect_timeout: to reach stores and managers.
         init_sync: at step 0 all replica groups load the state of one.
         max_retries: how many steps in a row may fail to commit; None for any number.
@@ -275,10 +275,10 @@ class Manager:
 
     def start_quorum(
         self,
-        *,
         allow_heal: bool = True,
         shrink_only: bool = False,
         timeout: float | timedelta | None = None,
+        *,
         current_step: int | None = None,
         target_world_size: int = 0,
         target_min_world_size: int | None = None,

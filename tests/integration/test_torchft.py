@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import torch
 import torch.distributed as dist
@@ -17,6 +22,7 @@ from seamark import torchft
 from seamark.torchft.checkpointing.http_transport import HTTPTransport
 from seamark.torchft.manager import WorldSizeMode
 from support.standalone import wait_for
+from support.suite import free_ports
 
 pytestmark = pytest.mark.replicas
 
@@ -34,9 +40,8 @@ def manager(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., torchft.M
         def make(name: str, model: nn.Module | None = None, **options: Any) -> torchft.Manager:
             functions = (model.load_state_dict, model.state_dict) if model else (lambda state: None, dict)
             defaults = {"min_replica_size": 1, "timeout": LONG, "quorum_timeout": LONG, "rank": 0, "world_size": 1}
-            made = torchft.Manager(
-                torchft.ProcessGroupGloo(LONG), *functions, **(defaults | {"replica_id": name} | options)
-            )
+            group = options.pop("pg", None) or torchft.ProcessGroupGloo(LONG)
+            made = torchft.Manager(group, *functions, **(defaults | {"replica_id": name} | options))
             managers.callback(made.shutdown)
             return made
 
@@ -91,6 +96,71 @@ def test_too_few_replica_groups_commit_nothing(manager: Callable[..., torchft.Ma
     for _ in range(2):
         a.start_quorum()
         assert (a.num_participants(), a.should_commit(), a.current_step()) == (1, False, 0)
+
+
+def participants_while_one_group_is_late(make: Callable[..., torchft.Manager], **options: Any) -> list[int]:
+    """How many groups a and b find in their first step. The third one sends heartbeats, but asks for no quorum."""
+    managers = pair(make, {name: nn.Linear(1, 1) for name in ("a", "b", "late")}, **options)
+
+    def step(name: str) -> int:
+        managers[name].start_quorum(True, False, LONG / 2)
+        return managers[name].num_participants()
+
+    return together(step)
+
+
+def test_a_late_group_is_left_out_after_the_join_timeout_of_the_lighthouse(
+    manager: Callable[..., torchft.Manager], tmp_path: Path
+) -> None:
+    address, events = (f"tcp://127.0.0.1:{port}" for port in free_ports(2))
+    command = [sys.executable, "-c", "from seamarkd.lighthouse.main import main; main()", "--join-timeout", "0.1"]
+    places = {f"XDG_{name}": str(tmp_path) for name in ("RUNTIME_DIR", "STATE_HOME", "CONFIG_HOME")}
+    with subprocess.Popen([*command, "--address", address, "--events", events], env=os.environ | places) as lighthouse:
+        try:
+            assert participants_while_one_group_is_late(manager, lighthouse_addr=address) == [2, 2]
+        finally:
+            lighthouse.terminate()
+
+
+def test_the_join_timeout_of_the_managers_replaces_that_of_the_lighthouse(
+    manager: Callable[..., torchft.Manager],
+) -> None:
+    assert participants_while_one_group_is_late(manager, lighthouse_join_timeout_seconds=0.1) == [2, 2]
+
+
+def test_the_heartbeat_interval_has_two_names(manager: Callable[..., torchft.Manager]) -> None:
+    def interval(name: str, **options: Any) -> float:
+        thread = manager(name, **options)._manager_thread
+        assert thread is not None
+        return thread._core._settings.heartbeat_interval
+
+    assert interval("a", heartbeat_interval=0.3) == 0.3
+    assert interval("b", heartbeat_interval=0.3, lighthouse_heartbeat_interval_seconds=0.5) == 0.5
+    with pytest.raises(ValueError, match="lighthouse_heartbeat_interval_seconds is 9: it has to be between"):
+        manager("c", lighthouse_heartbeat_interval_seconds=9.0)
+
+
+def test_baby_gloo_averages_without_a_process_of_its_own(manager: Callable[..., torchft.Manager]) -> None:
+    def group(name: str) -> float:
+        value = torch.tensor([float("ab".index(name))])
+        managers[name].start_quorum()
+        managers[name].allreduce(value).wait()
+        assert managers[name].should_commit()
+        return value.item()
+
+    managers = {}
+    for name in "ab":
+        managers |= pair(manager, {name: nn.Linear(1, 1)}, pg=torchft.ProcessGroupBabyGloo(LONG))
+    children = psutil.Process().children()
+    assert together(group) == [0.5, 0.5]
+    assert set(psutil.Process().children()) <= set(children)
+
+
+@pytest.mark.parametrize("name", ["ProcessGroupXCCL", "ProcessGroupBabyXCCL"])
+def test_a_group_for_intel_gpus_can_be_imported_but_is_refused_when_it_is_made(name: str) -> None:
+    kind = getattr(torchft, name)
+    with pytest.raises(NotImplementedError, match=f"{name}: .* can't use XCCL. Use ProcessGroupGloo"):
+        kind(timeout=LONG)
 
 
 def test_all_registered_parts_of_the_state_are_healed(manager: Callable[..., torchft.Manager]) -> None:

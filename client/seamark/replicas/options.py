@@ -9,8 +9,8 @@ from seamark.replicas.plan import Mode
 
 HEARTBEAT_RANGE = (0.01, 1.0)
 """Seconds. By default a lighthouse gives a member up after 5 s, so a slower heartbeat would have no second chance."""
-JOIN_TIMEOUT = 60.0
-"""Seconds; torchft's default."""
+OF_THE_LIGHTHOUSE = -1.0
+"""The join timeout of a request that leaves it to the lighthouse."""
 LONGEST_TIMEOUT = 86_400.0
 """Seconds; a longer timeout is a mistake."""
 NAME_LIMIT = 200
@@ -35,15 +35,16 @@ def join_timeout(given: float | None, quorum_timeout: float) -> float:
     Raises:
         ValueError: it is negative, or longer than the whole quorum may take.
     """
-    found = min(JOIN_TIMEOUT, quorum_timeout) if given is None else given
-    if not found >= 0.0:
-        raise ValueError(f"lighthouse_join_timeout_seconds is {found:g}: it has to be 0 or more")
-    if found > quorum_timeout:
+    if given is None:
+        return OF_THE_LIGHTHOUSE
+    if not given >= 0.0:
+        raise ValueError(f"lighthouse_join_timeout_seconds is {given:g}: it has to be 0 or more")
+    if given > quorum_timeout:
         raise ValueError(
-            f"lighthouse_join_timeout_seconds={found:g} is longer than quorum_timeout={quorum_timeout:g}: "
+            f"lighthouse_join_timeout_seconds={given:g} is longer than quorum_timeout={quorum_timeout:g}: "
             "every wait for a late replica group would end in a timeout"
         )
-    return found
+    return given
 
 
 def check(

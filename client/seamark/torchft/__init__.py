@@ -28,8 +28,10 @@ if TYPE_CHECKING:
     from seamark.torchft.optim import Optimizer as Optimizer
     from seamark.torchft.process_group import ProcessGroupBabyGloo as ProcessGroupBabyGloo
     from seamark.torchft.process_group import ProcessGroupBabyNCCL as ProcessGroupBabyNCCL
+    from seamark.torchft.process_group import ProcessGroupBabyXCCL as ProcessGroupBabyXCCL
     from seamark.torchft.process_group import ProcessGroupGloo as ProcessGroupGloo
     from seamark.torchft.process_group import ProcessGroupNCCL as ProcessGroupNCCL
+    from seamark.torchft.process_group import ProcessGroupXCCL as ProcessGroupXCCL
 
 _HOMES = {
     "DiLoCo": "diloco",
@@ -40,8 +42,10 @@ _HOMES = {
     "Optimizer": "optim",
     "ProcessGroupBabyGloo": "process_group",
     "ProcessGroupBabyNCCL": "process_group",
+    "ProcessGroupBabyXCCL": "process_group",
     "ProcessGroupGloo": "process_group",
     "ProcessGroupNCCL": "process_group",
+    "ProcessGroupXCCL": "process_group",
     "WorldSizeMode": "manager",
 }
 _MODULES = ("checkpointing", "data", "ddp", "local_sgd", "manager", "optim", "process_group")

@@ -48,6 +48,7 @@ class Manager(seamark.manager.Manager):
         lighthouse_addr: the address of a Seamark lighthouse; if None, ``SEAMARK_LIGHTHOUSE_ADDRESS``,
             ``TORCHFT_LIGHTHOUSE``, or the lighthouse of the job or of your own suite on this host.
         port, checkpoint_transport, quorum_retries: accepted, and not used.
+        lighthouse_heartbeat_interval_seconds: replaces ``heartbeat_interval``.
 
     The other arguments are described at ``seamark.Manager``. ``TORCHFT_TIMEOUT_SEC``, ``TORCHFT_QUORUM_TIMEOUT_SEC``
     and ``TORCHFT_CONNECT_TIMEOUT_SEC`` replace the three timeouts.
@@ -79,6 +80,9 @@ class Manager(seamark.manager.Manager):
         init_sync: bool = True,
         max_retries: int | None = None,
         quorum_retries: int = 0,
+        *,
+        lighthouse_join_timeout_seconds: float | None = None,
+        lighthouse_heartbeat_interval_seconds: float | None = None,
     ) -> None:
         unused = {"port": port, "checkpoint_transport": checkpoint_transport, "quorum_retries": quorum_retries}
         ignore("Manager", *(name for name, value in unused.items() if value))
@@ -93,7 +97,10 @@ class Manager(seamark.manager.Manager):
             raise ValueError("give both state_dict and load_state_dict, or neither: one returns what the other loads")
         if load_state_dict is not None and state_dict is not None:
             self.register_state_dict_fn(FIRST, load_state_dict, state_dict)
-        shortest, longest = HEARTBEAT_RANGE
+        if lighthouse_heartbeat_interval_seconds is None:
+            shortest, longest = HEARTBEAT_RANGE
+            interval = seconds("heartbeat_interval", heartbeat_interval)
+            lighthouse_heartbeat_interval_seconds = min(longest, max(shortest, interval))
         super().__init__(
             pg,
             self._load_registered,
@@ -107,9 +114,8 @@ class Manager(seamark.manager.Manager):
             store_addr=store_addr,
             store_port=store_port,
             lighthouse_addr=lighthouse_addr or chosen_lighthouse(os.environ),
-            lighthouse_heartbeat_interval_seconds=min(
-                longest, max(shortest, seconds("heartbeat_interval", heartbeat_interval))
-            ),
+            lighthouse_heartbeat_interval_seconds=lighthouse_heartbeat_interval_seconds,
+            lighthouse_join_timeout_seconds=lighthouse_join_timeout_seconds,
             timeout=_timeout("TORCHFT_TIMEOUT_SEC", timeout),
             quorum_timeout=_timeout("TORCHFT_QUORUM_TIMEOUT_SEC", quorum_timeout),
             connect_timeout=_timeout("TORCHFT_CONNECT_TIMEOUT_SEC", connect_timeout),

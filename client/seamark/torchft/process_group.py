@@ -30,3 +30,21 @@ class ProcessGroupBabyGloo(ProcessGroupGloo):
 
 class ProcessGroupBabyNCCL(ProcessGroupNCCL):
     """The same as ``ProcessGroupNCCL``: Seamark can end its collectives, so they need no process of their own."""
+
+
+class ProcessGroupXCCL(ReconfigurableGroup):
+    """For Intel's GPUs, which replica groups don't support. A loop that also runs on other devices can import it.
+
+    Raises:
+        NotImplementedError: always.
+    """
+
+    def __init__(self, timeout: float | timedelta = MINUTE) -> None:
+        raise NotImplementedError(
+            f"{type(self).__name__}: Seamark's replica groups can't use XCCL. Use ProcessGroupGloo with tensors on the "
+            "CPU, or ProcessGroupNCCL"
+        )
+
+
+class ProcessGroupBabyXCCL(ProcessGroupXCCL):
+    """Can only be imported, like ``ProcessGroupXCCL``."""

@@ -12,6 +12,7 @@ import zmq
 from seamark.scheduling import go_first
 from seamarkd.config.addresses import check_database, heads_of
 from seamarkd.exit_codes import SUCCEEDED
+from seamarkd.lighthouse.replicas import ReplicaOptions
 from seamarkd.lighthouse.shell import LighthouseShell
 from seamarkd.metrics.reading import Finish
 from seamarkd.runtime import daemon
@@ -49,10 +50,19 @@ class _Served:
 @click.command()
 @click.option("--address", help="Address for requests, tcp://HOST:PORT.")
 @click.option("--events", help="Address where events are published, tcp://HOST:PORT.")
+@click.option(
+    "--join-timeout",
+    type=click.FloatRange(min=0.0),
+    default=ReplicaOptions().join_timeout,
+    show_default=True,
+    metavar="SECONDS",
+    help="How long a quorum of replica groups waits for one that lives but is late, unless their managers set it.",
+)
 @daemon.options
 def command(
     address: str | None,
     events: str | None,
+    join_timeout: float,
     config: Path | None,
     insecure: bool,
     log_level: str | None,
@@ -85,6 +95,7 @@ def command(
             own,
             own_events,
             epoch,
+            ReplicaOptions(join_timeout=join_timeout),
             agent_grace=asked.agent_grace,
             beat_interval=asked.beat_interval,
             authenticator=authenticator,

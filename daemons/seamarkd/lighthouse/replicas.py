@@ -248,7 +248,7 @@ class ReplicaGroup:
                 continue
             for name in ("min_members", "join_timeout"):
                 asked, theirs = getattr(request, name), getattr(other, name)
-                if asked != theirs:
+                if asked != theirs and min(asked, theirs) >= 0:
                     return (
                         f"replica_id {request.replica.replica_id} of job {self.job} asks for {name}={asked:g}, and "
                         f"{member}, which waits for the same quorum, for {theirs:g}: give all replicas the same"

@@ -365,3 +365,18 @@ def test_an_empty_group_is_forgotten_an_hour_after_its_last_failure() -> None:
     assert not bench.group.empty, "a failure is shown for an hour"
     bench.tick(3_700.0)
     assert bench.group.empty
+
+
+def test_a_group_that_sets_no_join_timeout_follows_one_that_does_but_two_values_are_refused() -> None:
+    bench = Bench()
+    bench.beat("a", "b", "c", "d", "late")
+    bench.join("a")
+    bench.join("b", join_timeout=1.0)
+    assert bench.sent(Refused) == []
+    bench.join("c", join_timeout=2.0)
+    assert len(bench.sent(Refused)) == 1
+    bench.join("d")
+    bench.tick(0.9)
+    assert bench.sent(ReplicaQuorum) == []
+    bench.tick(1.0)
+    assert [replica.replica_id for replica in bench.sent(ReplicaQuorum)[0].participants] == ["a", "b", "d"]

@@ -46,15 +46,18 @@ PUBLIC = {
     ),
     "seamark.torchft": (
         "DiLoCo DistributedDataParallel DistributedSampler LocalSGD Manager Optimizer ProcessGroupBabyGloo "
-        "ProcessGroupBabyNCCL ProcessGroupGloo ProcessGroupNCCL WorldSizeMode checkpointing data ddp local_sgd "
-        "manager optim process_group"
+        "ProcessGroupBabyNCCL ProcessGroupBabyXCCL ProcessGroupGloo ProcessGroupNCCL ProcessGroupXCCL WorldSizeMode "
+        "checkpointing data ddp local_sgd manager optim process_group"
     ),
     "seamark.torchft.data": "DistributedSampler",
     "seamark.torchft.ddp": "DistributedDataParallel",
     "seamark.torchft.local_sgd": "LocalSGD",
     "seamark.torchft.manager": "Manager WorldSizeMode chosen_lighthouse",
     "seamark.torchft.optim": "Optimizer OptimizerWrapper",
-    "seamark.torchft.process_group": "ProcessGroupBabyGloo ProcessGroupBabyNCCL ProcessGroupGloo ProcessGroupNCCL",
+    "seamark.torchft.process_group": (
+        "ProcessGroupBabyGloo ProcessGroupBabyNCCL ProcessGroupBabyXCCL ProcessGroupGloo ProcessGroupNCCL "
+        "ProcessGroupXCCL"
+    ),
     "seamarkd.lighthouse": "Served serve",
 }
 CHECK = """

@@ -57,8 +57,8 @@ class ReplicaJoin(Message, frozen=True):
     """A replica group asks the lighthouse for the next quorum, and waits. The request also counts as a heartbeat.
 
     ``quorum_id`` and ``quorum_members`` are of its last quorum, as in ``Join``. ``min_members`` and ``join_timeout``
-    (-1: the lighthouse's) must be the same in all requests for one quorum. The quorum waits for ``target_members`` (0:
-    no such number) up to the join timeout, and for no more than these.
+    must be the same in all requests for one quorum that set them; if all have the join timeout -1, the lighthouse's
+    counts. The quorum waits for ``target_members`` (0: no such number) up to the join timeout, and for no more.
     """
 
     type_id = 61
