@@ -45,6 +45,7 @@ _SECTIONS = range(32, 32 + _SECTION_WORDS * MAX_SECTIONS, _SECTION_WORDS)
 
 # The worker's identity, which the keeper writes before the worker runs: numbers, the length of a text, and the text.
 _PID, _START_TIME, _MARK, _NAMES_BYTES, _NAMES = range(160, 165)
+_WRITING = 506
 # Word 507 has the exit status, which a worker writes for its keeper.
 # The shard that the worker works on: its lease (0: none), the batch's number plus one (0: none), and the batch's
 # positions. The text above never gets this far.
@@ -206,6 +207,8 @@ class ProgressPage:
     """Whether the worker has initialised CUDA."""
     saving_ms = _Number(_SAVING)
     """Milliseconds in which the main thread saved checkpoints."""
+    is_writing = _Flag(_WRITING)
+    """Whether a thread of the worker writes a checkpoint of Seamark, and so waits for nothing but the storage."""
     pings_before = _Number(_PINGS_BEFORE)
     """The number of calls of `ping` before the present phase."""
     goodbye = _Flag(_GOODBYE)
@@ -238,6 +241,7 @@ class ProgressPage:
         page._words[_OWNER] = os.getpid()
         page._words[_INCARNATION] = incarnation_hash(incarnation)
         page._words[_GOODBYE] = 0
+        page._writers = set()
         _written_here.add(page)
         # Exit handlers run in reverse order. This one is registered early, so it is among the last.
         atexit.register(page.say_goodbye)
@@ -257,6 +261,18 @@ class ProgressPage:
         finally:
             began, self._saves_since = self._saves_since, None
             self.saving_ms += round((time.monotonic() - began) * 1_000)
+
+    _writers: set[int]
+
+    def set_writing(self, is_writing: bool) -> bool:
+        """Note whether the calling thread writes a checkpoint. Returns whether it did before."""
+        thread = threading.get_ident()
+        before = thread in self._writers
+        (self._writers.add if is_writing else self._writers.discard)(thread)
+        # An interrupt could leave a lock locked. So each thread repeats this until no other one has come between.
+        while self._words[_WRITING] != len(self._writers):
+            self._words[_WRITING] = len(self._writers)
+        return before
 
     at_ping: Callable[[], None] | None = None
     """Called once, by the next ``ping``, between two steps of the training."""
@@ -284,7 +300,8 @@ class ProgressPage:
         raise RuntimeError(f"ping() in process {os.getpid()}, a child of the worker: call it in the worker itself")
 
     def enter(self, phase: Phase) -> None:
-        """Begin a phase. This closes sections that an interrupt has left open."""
+        """Begin a phase. This ends the sections and the write that an interrupt has left open."""
+        self.set_writing(False)
         for section in _SECTIONS:
             self._words[section] = 0
         self._words[_PINGS_BEFORE] = self._words[_PINGS]

@@ -91,17 +91,34 @@ def save_behind(guard: Fence | None, directory: str | os.PathLike[str], step: in
     folder = Path(directory)
     path = path_of(folder, step)
     page = _page()
-    with page.saving() if page is not None else nullcontext():
+    with page.saving() if page is not None else nullcontext(), writing():
         _save(folder, path, payload, guard)
     if page is not None:
         page.checkpoint = max(page.checkpoint, step)
     try:
-        _remove_older(folder, step, keep - 1)
+        with writing():
+            _remove_older(folder, step, keep - 1)
     except OSError as error:
         _log.warning("Old checkpoints in %s stay: %s. That of step %d is saved.", folder, error, step)
     return path
 
 
+@contextmanager
+def writing(is_writing: bool = True) -> Iterator[None]:
+    """The time of this block counts for no hang, however slow the storage is. False suspends that in an inner block.
+
+    The block must not wait for other ranks, or nothing would notice that one of them hangs.
+    """
+    page = _page()
+    before = page is not None and page.set_writing(is_writing)
+    try:
+        yield
+    finally:
+        if page is not None:
+            page.set_writing(before)
+
+
+@writing()
 def remove(folder: Path, step: int) -> None:
     """Remove the checkpoint of a step, if Seamark has written it."""
     path = path_of(folder, step)
@@ -162,6 +179,7 @@ class Content:
     def sha256(self) -> str:
         return self._digest.hexdigest()
 
+    @writing()
     def write(self, data: bytes | memoryview) -> int:
         self._file.write(data)
         self._digest.update(data)
@@ -233,7 +251,9 @@ def _torch_save(payload: object, content: Content) -> None:
     handled = sys.exception()
     token = _is_saving.set(True)
     try:
-        torch.save(payload, content)
+        # Between its writes, torch waits for the GPU, which may be stuck in a collective.
+        with writing(False):
+            torch.save(payload, content)
     except RuntimeError as error:
         # If an error stops a write (disk full, an interrupt), torch's zip writer hides it under an "unexpected pos".
         cause: BaseException = error

@@ -28,6 +28,8 @@ try:
 except ModuleNotFoundError:
     from pytorch_lightning import Callback, LightningModule, Trainer
 
+from seamark import gpu
+from seamark.checkpointing.saving import writing
 from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.integrations.first_checkpoint import check_first_checkpoint, has_restarted
 from seamark.integrations.lightning_data import (
@@ -336,10 +338,29 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
             dist.all_gather_object(metrics, metrics[0])
         loop = {"restarting": trainer.fit_loop.restarting, "should_stop": trainer.should_stop}
         self._own = {OWN: {"seed": self._seed, "metrics": metrics, **loop}}
-        trainer.save_checkpoint(self._directory / f"step_{self._step:08}.ckpt")
+        with _write_is_no_hang(trainer.strategy):
+            trainer.save_checkpoint(self._directory / f"step_{self._step:08}.ckpt")
         self._own, self._saved = {}, self._step
         self._call.saved(self._step)
         if trainer.is_global_zero:
             report_save(self._directory, self._step)
-            for old in outdated_of_lightning(self._directory, KEEP):
-                trainer.strategy.remove_checkpoint(old)
+            with writing():
+                for old in outdated_of_lightning(self._directory, KEEP):
+                    trainer.strategy.remove_checkpoint(old)
+
+
+@contextmanager
+def _write_is_no_hang(strategy: Any) -> Iterator[None]:
+    """Exempts only the strategy's write from the limits for hangs: the script's hooks before it may really hang."""
+    save = strategy.save_checkpoint
+
+    def write(*args: Any, **kwargs: Any) -> None:
+        gpu.synchronize()
+        with writing():
+            save(*args, **kwargs)
+
+    strategy.save_checkpoint = write
+    try:
+        yield
+    finally:
+        strategy.save_checkpoint = save

@@ -23,7 +23,7 @@ import torch.distributed as dist
 from seamark import checkpoints
 from seamark.checkpointing.files import path_of, steps
 from seamark.checkpointing.reading import examine
-from seamark.checkpointing.saving import remove, save_behind
+from seamark.checkpointing.saving import remove, save_behind, writing
 from seamark.environment import SNAPSHOT_DIR
 from seamark.live.agreement import Shard
 from seamark.live.group import gather
@@ -117,6 +117,7 @@ class SavedStates:
             self.wait()
             threading.Thread(target=self._write, args=(step, jobs), name=WRITER).start()
 
+    @writing()
     def _write(self, step: int, jobs: list[tuple[Path, Any]]) -> None:
         for place, state in jobs:
             error = _write_part(place, step, state)
@@ -147,15 +148,18 @@ class SavedStates:
     def why_missing(self, step: int, attempt: str | None) -> str:
         """Why a part of this step is not on the disk; empty if all are. All ranks call this together."""
         self.wait()
-        part, why = self._parts[self._rank], ""
-        if place := self._own_disk:
-            try:
-                examine(path_of(place, step))
-            except checkpoints.CheckpointError as error:
-                why = self._last[1] or str(error)
-            if part and not why and ((saved := _saved_part(place, step)) is None or saved.get(ATTEMPT) != attempt):
-                why = self._last[1] or f"{path_of(place, step)} is of another attempt"
+        why = self._why_own_is_missing(self._own_disk, step, attempt) if self._own_disk else ""
         return next(filter(None, gather(why)), "")
+
+    @writing()
+    def _why_own_is_missing(self, place: Path, step: int, attempt: str | None) -> str:
+        try:
+            examine(path_of(place, step))
+        except checkpoints.CheckpointError as error:
+            return self._last[1] or str(error)
+        if self._parts[self._rank] and ((saved := _saved_part(place, step)) is None or saved.get(ATTEMPT) != attempt):
+            return self._last[1] or f"{path_of(place, step)} is of another attempt"
+        return ""
 
     def outcome(self, step: int, attempt: str | None) -> str:
         """Waits for the save of this step, and says what has become of it. All ranks call this together."""

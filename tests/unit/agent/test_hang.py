@@ -30,6 +30,7 @@ class Worker:
     traced: bool = False
     worked: bool = False
     given_up: int = -1
+    is_writing: bool = False
     now: float = 50.0
     watch: HangWatch = field(default_factory=HangWatch)
     said: list[tuple[float, str, str]] = field(default_factory=list)
@@ -56,6 +57,7 @@ class Worker:
             self.traced,
             self.worked,
             self.given_up,
+            self.is_writing,
         )
         verdict = self.watch.look(self.now, reading)
         if verdict is not None:
@@ -279,3 +281,46 @@ def test_a_worker_held_by_a_debugger_gets_no_verdict(limits: Timeouts) -> None:
     worker.go(60.0)
     worker.traced = False
     assert worker.go(0.75).said == []
+
+
+DEFAULT_RULE = Timeouts(idle=2.0, hard=3.0, stepless=10.0)
+
+
+@pytest.mark.parametrize("limits", [LIMITS, DEFAULT_RULE])
+@pytest.mark.parametrize("given_up", [-1, 0])
+def test_a_slow_write_of_a_checkpoint_is_no_hang_but_what_follows_it_may_be(limits: Timeouts, given_up: int) -> None:
+    worker = Worker(limits, given_up=given_up).go(1.0, pings=True)
+    worker.is_writing = True
+    assert worker.go(100.0).said == []
+    worker.is_writing = False
+    assert worker.go(1.5).said == []
+    assert worker.go(4.0).said != []
+
+
+def test_a_rank_that_was_idle_is_no_longer_reported_while_it_writes() -> None:
+    worker = Worker(DEFAULT_RULE).go(3.0)
+    before = list(worker.said)
+    worker.is_writing = True
+    assert worker.go(100.0).said == before != []
+
+
+def test_a_thread_that_saves_often_does_not_hide_a_hang() -> None:
+    worker = Worker(DEFAULT_RULE)
+    for _ in range(10):
+        worker.is_writing = not worker.is_writing
+        worker.go(1.0)
+    assert "idle" in worker.verdicts
+
+
+def test_the_timeout_of_a_section_holds_during_a_write() -> None:
+    worker = Worker(sections=(OpenSection(1, 5.0, "checkpoint"),), is_writing=True)
+    assert worker.go(5.5).verdicts == ["soft"]
+
+
+def test_writes_in_the_background_do_not_shorten_the_calculated_timeout() -> None:
+    worker = Worker(Timeouts(soft=100.0, safety=5.0), is_writing=True)
+    for _ in range(2 * WINDOW):
+        worker.go(10.0, signs=True).go(EVERY, pings=True)
+    worker.is_writing = False
+    assert worker.go(40.0, signs=True).said == []
+    assert worker.go(20.0, signs=True).said != []

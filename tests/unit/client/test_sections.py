@@ -6,6 +6,7 @@ import os
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
@@ -156,3 +157,17 @@ def test_saving_time_is_counted_once_and_only_in_the_main_thread(
     thread.start()
     thread.join()
     assert read.saving_ms == before
+
+
+def test_the_page_shows_a_write_until_the_last_thread_has_ended_its_own(
+    pages: tuple[ProgressPage, ProgressPage],
+) -> None:
+    written, read = pages
+    with ThreadPoolExecutor(1) as other_thread:
+        other_thread.submit(written.set_writing, True).result()
+        written.set_writing(True)
+        # The main thread begins a phase after an interrupt, which may have hit it before it could end its write.
+        written.enter(Phase.WORKING)
+        assert read.is_writing
+        assert other_thread.submit(written.set_writing, False).result()
+    assert not read.is_writing

@@ -134,6 +134,8 @@ class Reading(NamedTuple):
     """It has worked visibly since the last look."""
     given_up: int = -1
     """The last iteration that the job has given up."""
+    is_writing: bool = False
+    """It writes a checkpoint of Seamark."""
 
     @classmethod
     def of(cls, page: ProgressPage, *, stopped: bool, traced: bool, worked: bool, given_up: int) -> Reading:
@@ -151,6 +153,7 @@ class Reading(NamedTuple):
             traced=traced,
             worked=worked,
             given_up=given_up,
+            is_writing=page.is_writing,
         )
 
 
@@ -163,6 +166,8 @@ class HangWatch:
         self._sign = 0.0
         self._ping = 0.0
         self._work = 0.0
+        self._written = 0.0
+        """Seconds since the last ``ping()`` that don't count, because a checkpoint was written."""
         self._given_up: float | None = None
         self._outside = 0.0
         self._opened: dict[int, float] = {}
@@ -199,13 +204,14 @@ class HangWatch:
         last, paused = self._last, now - self._looked if self._looked >= 0 else 0.0
         self._last, self._looked = reading, now
         if paused > PAUSE or reading.traced:
-            self._sign += paused
-            self._ping += paused
-            self._work += paused
+            self._leave_out(paused)
             self._given_up = None
-            self._outside += paused
             self._opened = {number: at + paused for number, at in self._opened.items()}
             self._stopped = None
+        elif reading.is_writing:
+            # The clocks only stand still. If they began again, a thread that saves often would hide a hang for ever.
+            self._leave_out(paused)
+            self._written += paused
         fresh = last is None or (last.phase, last.iteration) != (reading.phase, reading.iteration)
         if fresh or reading.pings_before != getattr(last, "pings_before", -1):
             self._sign = self._ping = self._work = self._outside = now
@@ -215,8 +221,9 @@ class HangWatch:
             self._sign = now
         if last is not None and reading.pings != last.pings:
             if not fresh and last.pings != last.pings_before:
-                self._pings.add(now - self._ping)
+                self._pings.add(now - self._ping + self._written)
             self._ping = self._sign = self._work = now
+            self._written = 0.0
         if reading.worked:
             self._work = now
         if reading.iteration > reading.given_up:
@@ -236,6 +243,15 @@ class HangWatch:
         self._names = open_now
         self._opened = {number: self._opened.get(number, now) for number in open_now}
         self._stopped = (now if self._stopped is None else self._stopped) if reading.stopped else None
+
+    def _leave_out(self, seconds: float) -> None:
+        """Takes this time out of all clocks but those of the sections."""
+        self._sign += seconds
+        self._ping += seconds
+        self._work += seconds
+        self._outside += seconds
+        if self._given_up is not None:
+            self._given_up += seconds
 
     def _judge(self, now: float, reading: Reading) -> Verdict | None:
         if self._stopped is not None and now - self._stopped >= STOPPED_TIMEOUT - UNEVEN:
@@ -265,6 +281,9 @@ class HangWatch:
             for seconds, limit, what in clocks
             if 0 < limit <= seconds
         ]
+        if not late and reading.is_writing:
+            # A rank that was idle before the write must not be reported again: the others may wait for it now.
+            return None
         if not late:
             given_up = now - self._given_up if self._given_up is not None else 0.0
             return judge(limits, Clocks(now - self._work, 0.0 if first else now - self._ping, given_up))
