@@ -225,7 +225,7 @@ def test_commands_without_a_key_say_what_is_missing(cluster: Suite) -> None:
     public, secret = new_pair()
     assert write(stranger, Key("mallory", "operator", public, secret, own(cluster.keys, "operator").daemon))
     said = cluster.command("status", code=2, SEAMARK_SECURITY_KEYS=str(stranger))
-    assert "with the key mallory: does seamark keys list on the head still show it?" in " ".join(said.split())
+    assert "the head's port answers, but the key mallory is not accepted" in " ".join(said.split())
 
 
 def test_daemons_whose_keys_are_missing_are_not_started_and_it_is_said_what_to_do(tmp_path: Path) -> None:

@@ -27,7 +27,7 @@ from seamarkd.config.directories import private
 from seamarkd.config.settings import SettingsError
 from seamarkd.config.slots import agent_gpus
 from seamarkd.errors import StateError
-from seamarkd.exit_codes import TERMINATED
+from seamarkd.exit_codes import CONFIGURATION, TERMINATED
 from seamarkd.metrics.reading import Finish
 from seamarkd.runtime import daemon
 from seamarkd.runtime.unexpected import report_unexpected
@@ -57,6 +57,7 @@ class _Served:
         self, shell: AgentShell, notice: str, read_key: Callable[[], Key | None], disks: Mapping[str, Path]
     ) -> None:
         self._shell = shell
+        shell.name_taken.add_done_callback(self._on_name_taken)
         self._disks = disks
         self._read_key = read_key
         self._key = read_key()
@@ -75,6 +76,10 @@ class _Served:
         log.warning("%s: this agent ends its workers and itself", why)
         self._why = why
         # SIGTERM to the agent means the same as a notice.
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    def _on_name_taken(self, why: asyncio.Future[str]) -> None:
+        log.error("%s", why.result())
         os.kill(os.getpid(), signal.SIGTERM)
 
     def _check_key(self) -> None:
@@ -98,6 +103,9 @@ class _Served:
 
     async def leave(self) -> int:
         self._stop_checking_key()
+        if self._shell.name_taken.done():
+            await self._shell.give_way()
+            return CONFIGURATION
         await self._shell.leave(self._why)
         return TERMINATED
 

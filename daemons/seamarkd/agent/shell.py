@@ -125,6 +125,7 @@ class AgentShell:
             coordinator=coordinator,
             key=key,
         )
+        self.name_taken = sockets.name_taken
         self._log_answers = LogAnswers(node, logs.jobs_directory, sockets.send_to_coordinator)
         parts = AgentContext(core, self._jobs, self._tasks, self._perform)
         oom_kills = OomKills(own_counter(Path("/proc/self/cgroup").read_text()))
@@ -188,6 +189,12 @@ class AgentShell:
             await asyncio.wait_for(_until(lambda: not self.core.node.busy), PREEMPTION_GRACE)
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._until_reported(), REPORT_TIMEOUT)
+        self._availability.forget()
+        await self.shut_down(0.0)
+
+    async def give_way(self) -> None:
+        """Another host has this node's name, and with it the node's ranks: ends those here without a report."""
+        self._sockets.close()
         self._availability.forget()
         await self.shut_down(0.0)
 

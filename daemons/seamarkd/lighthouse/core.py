@@ -239,6 +239,8 @@ class Lighthouse:
     # --- handlers ------------------------------------------------------------------------------------------
 
     def _hello(self, now: float, route: bytes, hello: NodeHello) -> list[Effect]:
+        if self.nodes.is_taken(now, hello):
+            return []
         self.nodes.hello(now, route, hello)
         effects: list[Effect] = [Send(route, Welcome(self.epoch, self.nodes.beat_interval))]
         for group in self.groups.values():

@@ -14,6 +14,7 @@ from itertools import count, islice
 
 from msgspec import Struct
 
+from seamark.interfaces import host_of
 from seamark.protocol.messages import NodeHello, NodesProbed, ProbeNodes
 from seamarkd.common.effects import Effect, Probe, ProbeResult, Send, Wake
 from seamarkd.lighthouse.suspicion import (
@@ -94,6 +95,13 @@ class NodeWatch:
     def beat_interval(self) -> float:
         """Seconds between two beats of a node in a cluster of this size."""
         return beat_interval(len(self.nodes), self._shortest_interval)
+
+    def is_taken(self, now: float, hello: NodeHello) -> bool:
+        """Whether an agent on another host beats under this name. The coordinator tells the second one to end."""
+        node = self.nodes.get(hello.node)
+        if node is None or node.is_of_a_client or node.incarnation == hello.incarnation:
+            return False
+        return host_of(node.address) != host_of(hello.address) and self.beats(now, hello.node)
 
     def hello(self, now: float, route: bytes, hello: NodeHello) -> None:
         """An agent introduces itself: a new session replaces an older one."""

@@ -29,6 +29,7 @@ from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
 from seamarkd.config.shared_suite import no_permission, owner_of
 from seamarkd.remote.errors import RefusedError, UnreachableError
+from seamarkd.remote.key_handshake import KEY_ADVICE, key_refusal
 from seamarkd.remote.zmtp_greeting import security_mechanism
 from seamarkd.views.text import user_name
 
@@ -79,7 +80,8 @@ class DaemonClient:
         if self._has_several_heads and not security_mechanism(self._address, LEADER_TIMEOUT):
             return " (no head leads: seamark doctor on a head says whether it reaches the database)"
         if self._key is not None:
-            return f" (with the key {self._key.name}: does seamark keys list on the head still show it?)"
+            refusal = key_refusal(self._address, self._key)
+            return f" ({refusal}: {KEY_ADVICE})" if refusal else ""
         if why := no_permission(self._address):
             return f" ({why})"
         if security_mechanism(self._address) == "CURVE":

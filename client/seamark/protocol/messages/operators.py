@@ -224,6 +224,8 @@ class NodeStatus(Part, frozen=True):
     """Those of them that no rank has."""
     problems: list[Text] = []
     """What is wrong on the node at this moment. Unlike ``unhealthy``, this does not keep jobs away."""
+    host: Short = ""
+    """The IP address of its agent."""
 
 
 class GpuUse(Part, frozen=True):
@@ -314,7 +316,18 @@ class CoordinatorStatus(Message, frozen=True):
         """Its ``seamark status`` reports each node without a heartbeat, so the lost ones are among the others."""
         nodes = [*self.nodes, *(node for node in self.absent_nodes if node.state == "lost")]
         old = [
-            replace(node, software="", state="", reason="", since=-1.0, faults=0, gpus=[], free_gpus=[], problems=[])
+            replace(
+                node,
+                software="",
+                state="",
+                reason="",
+                since=-1.0,
+                faults=0,
+                gpus=[],
+                free_gpus=[],
+                problems=[],
+                host="",
+            )
             for node in sorted(nodes, key=lambda node: node.node)
         ]
         jobs = [job.for_first_release() for job in self.jobs]

@@ -122,6 +122,8 @@ class AgentSockets:
         """When the last message of the lighthouse came, by the loop's clock; None before the first one."""
         self.on_coordinator: Callable[[Message], None] = lambda _: None
         """Gets each message of the coordinator, before the rules do."""
+        self.name_taken: asyncio.Future[str] = self._loop.create_future()
+        """Gets the reason if the coordinator refuses this agent, because another host has the node's name."""
         self._workers = Channel(make_socket(context, zmq.ROUTER), self._on_worker, _check_worker)
         self._lighthouse = Channel(
             self._connect(context, lighthouse), self._on_lighthouse, server=lighthouse, one_leader=True
@@ -293,6 +295,8 @@ class AgentSockets:
                     self.introduce()
             case Refused(code="NOT_ALLOWED"):
                 self._not_allowed(message)
+            case Refused(code="NAME_TAKEN", job="") if not self.name_taken.done():
+                self.name_taken.set_result(message.reason)
             case Welcome(tell_jobs=True):
                 self._perform(self._core.tell_jobs())
                 self._introduce_to(self._coordinator, told_jobs=True)

@@ -22,6 +22,7 @@ from seamarkd.config.shared_suite import no_permission
 from seamarkd.config.validation import WILDCARDS
 from seamarkd.remote.addresses import on_this_host
 from seamarkd.remote.client import ask_one
+from seamarkd.remote.key_handshake import KEY_ADVICE, key_refusal
 from seamarkd.remote.zmtp_greeting import security_mechanism
 from seamarkd.views.text import duration
 
@@ -55,9 +56,20 @@ def addresses(settings: Settings) -> list[Check]:
         events_check(events, lighthouse, *obstacles("lighthouse", events)),
         address_check("coordinator", jobs, coordinator, *obstacles("coordinator", jobs)),
     ]
+    if not isinstance(coordinator, str) and key is not None and key.role != "node":
+        checks += _node_key(settings)
     if not isinstance(lighthouse, str) and not on_this_host(settings.lighthouse.address):
         checks.append(clock_check(lighthouse.wall_clock, asked_at, answered_at))
     return checks
+
+
+def _node_key(settings: Settings) -> list[Check]:
+    """The agent has another key than this command, and the head may accept only one of them."""
+    try:
+        refusal = key_refusal(connectable(settings.coordinator.address), settings.key("node", settings.node))
+    except SettingsError:
+        return []  # the check of the keys reports it
+    return [Check("problem", f"node {settings.node}: {refusal}", KEY_ADVICE)] if refusal else []
 
 
 def clock_check(head: float, asked_at: float, answered_at: float) -> Check:
@@ -156,6 +168,8 @@ def address_check(
     """
     if not isinstance(answer, str):
         return Check("ok", f"{role} at {address}: answers, pid {answer.pid}, up for {duration(answer.uptime)}")
+    if KEY_ADVICE in answer:
+        return Check("problem", f"{role}: {answer.replace(f': {KEY_ADVICE}', '')}", KEY_ADVICE)
     if error == UNKNOWN_HOST:
         return Check("problem", f"{role} at {address}: this host can't resolve the name", NAME_ADVICE)
     if len(each_address(address)) > 1:
@@ -183,7 +197,7 @@ def events_check(address: str, lighthouse: LighthouseStatus | str, error: int | 
                 "compare lighthouse.events with the configuration that the lighthouse was started with",
             )
         return Check("ok", f"events at {address}: the lighthouse's")
-    if error is None or error == UNKNOWN_HOST:
+    if error is None or error == UNKNOWN_HOST or KEY_ADVICE in lighthouse:
         return Check("ok", f"events at {address}: can't be checked from this host")
     return _local_port("events", address, error, mismatch)
 

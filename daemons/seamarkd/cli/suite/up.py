@@ -8,13 +8,14 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import click
 
-from seamark.interfaces import PEER, each_address
+from seamark.interfaces import PEER, bracketed, each_address
 from seamark.protocol.authority import KeyRole
-from seamark.protocol.messages import CoordinatorStatus
+from seamark.protocol.messages import CoordinatorStatus, NodeStatus
 from seamark.shortening import listed
 from seamark.system_calls import why_unsupported
 from seamarkd.cli.checks.config_mismatch import address_mismatch, key_mismatch, listens_on
@@ -47,9 +48,10 @@ from seamarkd.config.shared_suite import no_permission, owner_of
 from seamarkd.config.web_address import page_at, web_endpoint
 from seamarkd.errors import StateError
 from seamarkd.exit_codes import CONFIGURATION, UNREACHABLE
-from seamarkd.remote.addresses import accepts_connections
+from seamarkd.remote.addresses import accepts_connections, on_this_host
 from seamarkd.remote.client import ask_one
 from seamarkd.remote.errors import CommandError
+from seamarkd.remote.key_handshake import KEY_ADVICE, key_refusal
 from seamarkd.remote.zmtp_greeting import security_mechanism
 from seamarkd.views.text import user_name
 
@@ -118,7 +120,7 @@ def up(
     Exit codes:
       0    the daemons run
       1    a daemon does not start; the end of its log is printed
-      78   a setting, file or directory can't be used, or the running daemons have other keys
+      78   a setting, file or directory can't be used, a key is not accepted, or the node's name is in use
     """
     given = {
         "security.insecure": insecure or None,
@@ -148,11 +150,14 @@ def up(
     began = time.monotonic()
     with installed(chosen_values(config, os.environ, given) if save or boot else None, boot) as service:
         by_systemd = service is not None and service.start() and running is None
-        _start(settings, roles, agents, _environment(settings, roles, agents, insecure, config), by_systemd)
+        started = _start(settings, roles, agents, _environment(settings, roles, agents, insecure, config), by_systemd)
     if "coordinator" in roles and len(each_address(settings.coordinator.address)) > 1:
         _wait_for_head(settings, roles, began)
     if "agent" in roles:
-        _wait_for_agents(settings, agents, has_head="coordinator" in roles)
+        _check_keys_are_accepted(settings, agents)
+        _wait_for_agents(
+            settings, agents, has_head="coordinator" in roles, check=lambda: _undo_if_refused(settings, started)
+        )
     return 0
 
 
@@ -173,8 +178,8 @@ def _running(settings: Settings) -> Settings | None:
 
 def _start(
     settings: Settings, roles: tuple[str, ...], agents: int, environment: dict[str, str], by_systemd: bool
-) -> None:
-    """Starts the daemons that do not run, and waits until all answer.
+) -> list[Program] | None:
+    """Starts the daemons that do not run, and waits until all answer. Returns them in the form that ``_undo`` takes.
 
     Args:
         settings, roles, agents: what to start.
@@ -209,6 +214,7 @@ def _start(
                 if program.group == "web":
                     where = page_at(settings.web.address, settings.agent.host)
                 click.echo(f"{program.name:<12} pid {program.pid:<8} {where}")
+    return started
 
 
 def _wait_for_head(settings: Settings, roles: tuple[str, ...], began: float) -> None:
@@ -239,27 +245,57 @@ def _wait_for_head(settings: Settings, roles: tuple[str, ...], began: float) -> 
         time.sleep(POLL)
 
 
-def _wait_for_agents(settings: Settings, agents: int, *, has_head: bool) -> None:
+def _check_keys_are_accepted(settings: Settings, agents: int) -> None:
+    """Raises CommandError if the coordinator runs, but does not accept the key of an agent."""
+    address = connectable(settings.coordinator.address)
+    for instance in range(agents):
+        if refusal := key_refusal(address, settings.key("node", settings.node_of(instance))):
+            raise CommandError(
+                f"coordinator at {address}: {refusal}: {KEY_ADVICE}. The agent runs, and joins once its key is right",
+                CONFIGURATION,
+            )
+
+
+def _undo_if_refused(settings: Settings, started: list[Program] | None) -> None:
+    """Raises CommandError if an agent has given up, as it does when another host has its node's name."""
+    with contextlib.suppress(NotRunningError), supervisor_of(settings) as supervisor:
+        for program in supervisor.programs():
+            if program.group == "agent" and program.ended and program.exitstatus == CONFIGURATION:
+                _undo(supervisor, started)
+                raise failure_of(program, UP_TIMEOUT)
+
+
+def _wait_for_agents(
+    settings: Settings, agents: int, *, has_head: bool, check: Callable[[], None] = lambda: None
+) -> None:
     """Waits until the coordinator knows the agents: commands that follow can use or drain all of them.
 
-    A coordinator on another host may be started later, so nothing waits for its first answer.
+    A coordinator on another host may be started later, so nothing waits for its first answer. ``check`` raises an error
+    if an agent will not come.
     """
     try:
-        key = settings.key("operator")
+        key = settings.key_for_questions()
     except SettingsError:
         return  # This host can't ask the coordinator.
     needed = {settings.node_of(instance) for instance in range(agents)}
     deadline = time.monotonic() + AGENTS_TIMEOUT
     while True:
         status = ask_one(settings.coordinator.address, CoordinatorStatus, key=key)
-        missing = needed if isinstance(status, str) else needed - {node.node for node in status.nodes}
+        nodes = [] if isinstance(status, str) else status.nodes
+        missing = needed - {node.node for node in nodes if node.node in needed and _is_here(node)}
         if not missing:
             return
+        check()
         if time.monotonic() > deadline or (isinstance(status, str) and not has_head):
             reason = status if isinstance(status, str) else "see seamark status"
             click.echo(f"seamark: {listed(sorted(missing))} did not reach the coordinator yet: {reason}", err=True)
             return
         time.sleep(POLL)
+
+
+def _is_here(node: NodeStatus) -> bool:
+    """Another host may have the node's name. A coordinator of an earlier release names no hosts."""
+    return not node.host or on_this_host(f"tcp://{bracketed(node.host)}:1")
 
 
 def _check_shared_suite(settings: Settings, agents: int) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
+from seamark.interfaces import host_of
 from seamark.protocol.messages import (
     Acknowledged,
     Beat,
@@ -29,6 +30,7 @@ from seamarkd.coordinator.handlers.tcp_store import TcpStores
 from seamarkd.coordinator.model.cluster import Cluster, Node
 from seamarkd.coordinator.model.effects import Effect
 from seamarkd.coordinator.model.job import Job, slots_by_node
+from seamarkd.coordinator.model.name_claims import NameClaims, in_use
 from seamarkd.coordinator.model.placement import fill
 
 SILENT_KEPT = 3_600.0
@@ -66,12 +68,17 @@ class Nodes:
         self._reconnected: set[str] = set()
         """Nodes that may have a new connection and were not yet asked to introduce themselves."""
         self._asked_at = -math.inf
+        self._claims = NameClaims()
 
     def hello(self, now: float, route: bytes, hello: NodeHello, guest: str = "") -> list[Effect]:
         """An agent introduces its node: the node is new, or the agent or this coordinator was restarted."""
         cluster = self._cluster
-        self._reconnected.discard(hello.node)
         before = cluster.nodes.get(hello.node)
+        verdict = self._claims.decide(now, hello.node, before, route, hello.address)
+        if before is not None and verdict != "accept":
+            refusal = Refused(0, "NAME_TAKEN", in_use(hello.node, before, host_of(hello.address)))
+            return [Send(route, refusal)] if verdict == "refuse" else []
+        self._reconnected.discard(hello.node)
         cluster.nodes[hello.node] = Node(
             route=route,
             slots=hello.slots,
@@ -161,7 +168,7 @@ class Nodes:
                 self._reconnected.discard(beat.node)
                 known = False
             node.last_beat = now
-            node.problems = beat.problems
+            node.problems = [*self._claims.problems(now, beat.node, node), *beat.problems]
             order = self._repeat_drain_order(beat.node)
         return [Send(route, BeatAnswer(self._cluster.epoch, beat.sequence, known)), *order]
 

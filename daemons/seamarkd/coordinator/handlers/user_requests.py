@@ -13,6 +13,7 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
+from seamark.interfaces import host_of
 from seamark.protocol.codec import MAX_BODY
 from seamark.protocol.messages import (
     CoordinatorStatus,
@@ -214,6 +215,7 @@ def _node_status(now: float, name: str, node: Node, used: int, gpus: GpuUses) ->
         gpus=names,
         free_gpus=[gpu for gpu in names if not gpus.jobs(name, gpu)],
         problems=node.problems,
+        host=host_of(node.address),
     )
 
 

@@ -59,7 +59,7 @@ NEW = {
     *("ProbeNodes", "NodesProbed", "PrepareFailed.unexpected"),
     *("ListLogs", "LogList", "RankLog", "ReadLog", "LogPiece"),
     *("ShardDecision.unix",),
-    *("Beat.problems", "NodeStatus.problems"),
+    *("Beat.problems", "NodeStatus.problems", "NodeStatus.host"),
     *("NodeHello.gpus", "NodeGpus", "Roster.gpus"),
     *("CoordinatorStatus.gpus", "GpuUse", "NodeStatus.gpus", "NodeStatus.free_gpus"),
     *("SharedState.notice",),  # if 0.1.0 drops it, the rank's log still has the warning
