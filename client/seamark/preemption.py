@@ -3,7 +3,7 @@
     seamark.on_preemption(lambda: seamark.checkpoints.save("ckpt", step, state()))
 
 The agent of such a host (after a preemption notice, ``seamark drain``, or at the end of an allocation) sends SIGTERM to
-every worker and gives it half a minute. A signal handler could run in the middle of an optimizer's step, so the
+every worker and gives it half a minute or more. A signal handler could run in the middle of an optimizer's step, so the
 function runs at the next ``call.ping()``, between two steps.
 """
 
@@ -40,7 +40,7 @@ def on_preemption(save: Callable[[], object]) -> None:
     """Save an emergency checkpoint when this process's host goes away.
 
     ``save`` is called once, in the main thread, at the first ``call.ping()`` after SIGTERM. Then the process exits with
-    code 143. No restart interrupts it, but the agent kills the process after 30 s.
+    code 143. No restart interrupts it, but the agent kills the process after 30 s, or as a cloud's notice allows.
 
     A rank that waits in a collective for a rank that has left can't save. If your state is spread over ranks, let them
     decide together: share ``preempted()`` with an ``all_reduce``.

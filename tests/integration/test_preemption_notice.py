@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
+import re
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -10,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from support.mock_clouds import mock_cloud
+from support.proofs import size
 from support.standalone import wait_for
 from support.suite import Suite, suite
 
@@ -29,6 +34,9 @@ with open(HERE / "began", "a") as file:
 while not (HERE / "finish").exists():
     time.sleep(0.01)
 """
+SAVE = size(1, 50)
+"""Seconds. The long form takes more than a worker gets without a notice."""
+SAVES_SLOWLY = f"    time.sleep({SAVE}); (HERE / 'saved').touch(); sys.exit(143)"
 
 
 @pytest.fixture
@@ -102,3 +110,32 @@ def test_a_file_drains_the_node_and_ends_its_agent(start: Callable[[str], Suite]
         assert run.finish() == 0, run.text() + run.logs()
     finally:
         run.close()
+
+
+@pytest.mark.proof
+def test_status_shows_a_cloud_that_refuses_and_a_worker_gets_the_time_of_its_notice(
+    start: Callable[[str], Suite], tmp_path: Path
+) -> None:
+    (tmp_path / "script.py").write_text(SCRIPT.replace("    sys.exit(143)", SAVES_SLOWLY))
+    with mock_cloud("aws") as cloud:
+        cloud.refusal = 403
+        daemons = start(cloud.source)
+
+        def problems() -> list[str]:
+            return list(json.loads(daemons.call("status", "--json").stdout)["problems"])
+
+        wait_for("the problem", lambda: any("with status 403" in problem for problem in problems()))
+        cloud.refusal = 0
+        wait_for("the end of the problem", lambda: not problems())
+        run = daemons.run(tmp_path / "job", "--preload", "none", script=tmp_path / "script.py")
+        try:
+            wait_for("its worker", (tmp_path / "began").exists)
+            cloud.interrupt_spot(time.time() + 120.0)
+            wait_for("its checkpoint", (tmp_path / "saved").exists, SAVE + 60.0)
+            log = daemons.state / "log" / "supervisord.log"
+            wait_for("its exit", lambda: "exited: agent-0 (exit status 143; expected)" in log.read_text())
+        finally:
+            run.close()
+    said = re.search(r"spot instance: terminate: .* have (\d+) s", (daemons.state / "log/agent-0.log").read_text())
+    assert said is not None
+    assert 90 < int(said[1]) <= 115

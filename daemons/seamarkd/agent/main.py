@@ -7,6 +7,7 @@ import logging
 import os
 import signal
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +23,7 @@ from seamarkd.agent.host.log_limits import LogLimits
 from seamarkd.agent.host.state_directory import StateDirectory, state_directory_of
 from seamarkd.agent.measures import measure
 from seamarkd.agent.shell import AgentShell
+from seamarkd.common.worker_exits import PREEMPTION_GRACE
 from seamarkd.config.default_suite import lasting_name
 from seamarkd.config.directories import private
 from seamarkd.config.settings import SettingsError
@@ -33,7 +35,7 @@ from seamarkd.runtime import daemon
 from seamarkd.runtime.unexpected import report_unexpected
 
 if TYPE_CHECKING:
-    from seamarkd.agent.host.preemption_notice import NoticeWatch
+    from seamarkd.agent.host.preemption_notice import Notice, NoticeWatch
 
 log = logging.getLogger(__name__)
 
@@ -64,17 +66,19 @@ class _Served:
         self._loop = asyncio.get_running_loop()
         self._key_timer = self._loop.call_later(KEY_INTERVAL, self._check_key) if self._key is not None else None
         self._why = "its agent was told to end (SIGTERM)"
+        self._grace = PREEMPTION_GRACE
         self._notice_watch = self._watch_for(notice) if notice else None
 
     def _watch_for(self, notice: str) -> NoticeWatch:
         # It imports an HTTP client, which takes a tenth of the time of an agent's start.
         from seamarkd.agent.host.preemption_notice import NoticeWatch
 
-        return NoticeWatch(notice, self._on_notice)
+        on_problem = partial(self._shell.core.node.set_problem, "preemption notice")
+        return NoticeWatch(notice, self._on_notice, on_problem, has_gpus=bool(agent_gpus(os.environ).names))
 
-    def _on_notice(self, why: str) -> None:
-        log.warning("%s: this agent ends its workers and itself", why)
-        self._why = why
+    def _on_notice(self, notice: Notice) -> None:
+        log.warning("%s: this agent ends its workers and itself; they have %.0f s to save", notice.why, notice.grace)
+        self._why, self._grace = notice
         # SIGTERM to the agent means the same as a notice.
         os.kill(os.getpid(), signal.SIGTERM)
 
@@ -106,7 +110,7 @@ class _Served:
         if self._shell.name_taken.done():
             await self._shell.give_way()
             return CONFIGURATION
-        await self._shell.leave(self._why)
+        await self._shell.leave(self._why, self._grace)
         return TERMINATED
 
     async def close(self) -> None:

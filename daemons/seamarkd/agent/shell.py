@@ -182,11 +182,11 @@ class AgentShell:
         if self._availability.has_checks:
             self._tasks.spawn(self._availability.check())
 
-    async def leave(self, why: str) -> None:
-        """This host goes away: asks the workers to end, and stops serving when they have."""
-        self._perform(self.core.node.drain(why))
+    async def leave(self, why: str, grace: float = PREEMPTION_GRACE) -> None:
+        """This host goes away: asks the workers to end within ``grace`` seconds, and stops serving when they have."""
+        self._perform(self.core.node.drain(why, grace))
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(_until(lambda: not self.core.node.busy), PREEMPTION_GRACE)
+            await asyncio.wait_for(_until(lambda: not self.core.node.busy), self.core.node.grace)
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._until_reported(), REPORT_TIMEOUT)
         self._availability.forget()

@@ -13,6 +13,8 @@ ABORT_EXIT_CODE = 130
 """The worker raised RestartAbort: the job ends without a restart."""
 PREEMPTION_GRACE = 30.0
 """Seconds that workers have for an emergency checkpoint when their host is taken away."""
+LONGEST_GRACE = 300.0
+"""The most seconds that they get when a cloud announces this earlier. Until then they go on with their work."""
 
 UNKNOWN_STATUS = -1_000
 """The worker ended without a keeper or agent that could read its status. No signal has this number."""

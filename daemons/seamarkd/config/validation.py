@@ -12,6 +12,7 @@ from seamark.protocol.sockets import check_address
 from seamark.value_checks import range_problem, suggest
 from seamarkd.config.hostnames import is_loopback, normalized, problem_of
 from seamarkd.config.metrics_address import metrics_endpoint
+from seamarkd.config.notice_source import METADATA_SERVICES, cloud_of
 from seamarkd.config.settings import ADDRESSES, CHOICES, DIRECTORIES, HEALTH_CHECKS, KEYS, METRICS, ROLES
 from seamarkd.config.shared_suite import group_id
 from seamarkd.config.web_address import web_endpoint
@@ -141,8 +142,9 @@ def _value_problem(key: str, value: object) -> str:
         return ""
     if key in DIRECTORIES:
         return f"must be an absolute path, not {value}"
-    if key == "agent.preemption_notice" and not is_url(value):
-        return f"must be the absolute path of a file or an http:// address, not {value}"
+    if key == "agent.preemption_notice" and not is_url(cloud[1] if (cloud := cloud_of(value)) else value):
+        clouds = ", ".join(METADATA_SERVICES)
+        return f"must be the absolute path of a file, an http:// address, or one of {clouds}, not {value}"
     return ""
 
 

@@ -706,6 +706,13 @@ def test_a_later_stop_order_discards_a_pending_roster() -> None:
     assert started(bench.agent.stopped(NOW, "job", final=True)) == []
 
 
+def test_workers_keep_the_time_of_a_notice_when_their_job_is_stopped() -> None:
+    bench = Bench()
+    assert EndWorker("job", "i0", 115.0) in bench.agent.node.drain("spot", 115.0)
+    effects = bench.agent.from_coordinator(NOW, StopWorkers(9, "job", 0, 5.0, True))
+    assert [effect.grace for effect in effects if isinstance(effect, StopJobHere)] == [115.0]
+
+
 def test_a_draining_node_asks_its_workers_to_end_and_replaces_none() -> None:
     bench = Bench()
     effects = bench.agent.node.drain("spot")

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from seamarkd.agent.host import preemption_notice
-from seamarkd.agent.host.preemption_notice import NoticeWatch, fetch, is_notice, read, sentence
+from seamarkd.agent.host import metadata_services, preemption_notice
+from seamarkd.agent.host.metadata_services import fetch
+from seamarkd.agent.host.preemption_notice import Notice, NoticeWatch, is_notice, read, sentence
 from support.standalone import wait_for
 
 
@@ -57,7 +58,7 @@ def test_an_empty_file_and_a_directory_are_notices_too(tmp_path: Path) -> None:
 
 
 def test_a_new_file_is_reported_once(tmp_path: Path) -> None:
-    told: list[str] = []
+    told: list[Notice] = []
     watch = NoticeWatch(str(tmp_path / "notice"), told.append)
     assert told == []
     (tmp_path / "soon").write_text("in two minutes")
@@ -66,7 +67,7 @@ def test_a_new_file_is_reported_once(tmp_path: Path) -> None:
     (tmp_path / "notice").write_text("changed")
     watch.close()
     wait_for("the thread to end", lambda: not any(thread.name == "seamark-notice" for thread in threading.enumerate()))
-    assert told == [f"preemption notice {tmp_path}/notice: in two minutes"]
+    assert told == [Notice(f"preemption notice {tmp_path}/notice: in two minutes", 30.0)]
 
 
 @pytest.fixture
@@ -83,7 +84,7 @@ def answers(
 ) -> Iterator[tuple[str, list[tuple[int, bytes]], list[str]]]:
     """A metadata service: its address, its answers (it repeats the last one), and the headers that it got."""
     monkeypatch.setattr(preemption_notice, "URL_INTERVAL", 0.01)
-    monkeypatch.setattr(preemption_notice, "URL_TIMEOUT", 0.5)
+    monkeypatch.setattr(metadata_services, "TIMEOUT", 0.5)
     monkeypatch.setenv("http_proxy", closed_url)
     will: list[tuple[int, bytes]] = []
     got: list[str] = []
@@ -111,11 +112,11 @@ def answers(
 def test_a_page_is_requested_until_it_has_a_notice(answers: tuple[str, list[tuple[int, bytes]], list[str]]) -> None:
     url, will, got = answers
     will += [(404, b"Not Found"), (500, b"x"), (200, b""), (200, b"FALSE"), (200, b"TRUE")]
-    told: list[str] = []
+    told: list[Notice] = []
     watch = NoticeWatch(url, told.append)
     wait_for("the notice", lambda: told)
     watch.close()
-    assert told == [f"preemption notice {url}: TRUE"]
+    assert told == [Notice(f"preemption notice {url}: TRUE", 30.0)]
     assert got == ["Google"] * 5
 
 
@@ -126,14 +127,14 @@ def test_a_service_that_does_not_answer_is_logged_once_and_asked_again(
     will.append((200, b"TRUE"))
     asked = 0
 
-    def with_faults(address: str) -> tuple[int, str]:
+    def with_faults(address: str, headers: dict[str, str]) -> tuple[int, str]:
         nonlocal asked
         asked += 1
-        return fetch(address if asked > 5 else closed_url)
+        return fetch(address if asked > 5 else closed_url, headers)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(preemption_notice, "fetch", with_faults)
-        told: list[str] = []
+        told: list[Notice] = []
         watch = NoticeWatch(url, told.append)
         wait_for("the notice", lambda: told)
         watch.close()
@@ -142,4 +143,19 @@ def test_a_service_that_does_not_answer_is_logged_once_and_asked_again(
         silent.bind(("127.0.0.1", 0))
         silent.listen()
         with pytest.raises(OSError, match="timed out"):
-            fetch(f"http://127.0.0.1:{silent.getsockname()[1]}/")
+            fetch(f"http://127.0.0.1:{silent.getsockname()[1]}/", {})
+
+
+@pytest.mark.parametrize("status", [400, 401, 403, 503])
+def test_a_page_that_refuses_is_a_problem_until_it_answers(
+    answers: tuple[str, list[tuple[int, bytes]], list[str]], status: int
+) -> None:
+    url, will, _ = answers
+    will += [(status, b"")] * 2 + [(404, b"")] + [(status, b"")] * 3 + [(404, b""), (200, b"TRUE")]
+    told: list[Notice] = []
+    problems: list[str] = []
+    NoticeWatch(url, told.append, problems.append)
+    wait_for("the notice", lambda: told)
+    problem, over = problems
+    assert f'status {status} (in a cloud, write "aws", "google" or "azure")' in problem
+    assert over == ""

@@ -150,6 +150,12 @@ def test_invalid_health_checks_are_refused(tmp_path: Path, text: str, problem: s
         ("/run/preempted", True),
         ("http://169.254.169.254/latest/meta-data/spot/instance-action", True),
         ("https://metadata:8080/x", True),
+        ("aws", True),
+        ("google", True),
+        ("azure+http://127.0.0.1:8080", True),
+        ("aws+", False),
+        ("aws+127.0.0.1", False),
+        ("gcp", False),
         ("preempted", False),
         ("ftp://host/x", False),
         ("http://", False),
@@ -157,7 +163,7 @@ def test_invalid_health_checks_are_refused(tmp_path: Path, text: str, problem: s
         ("http://[::1/", False),
     ],
 )
-def test_a_preemption_notice_is_a_file_or_a_page(notice: str, valid: bool) -> None:
+def test_a_preemption_notice_is_a_file_a_page_or_a_cloud(notice: str, valid: bool) -> None:
     environ = {"SEAMARK_AGENT_PREEMPTION_NOTICE": notice}
     if valid:
         assert load(None, environ, {}).agent.preemption_notice == notice

@@ -1531,6 +1531,20 @@ def test_the_status_counts_the_messages_that_agents_refused_until_they_reconnect
     assert [node.refused for node in bench.core.status(0.0, 1).nodes] == [{}], "it says so again"
 
 
+@pytest.mark.parametrize(("draining", "waited"), [("", 20), ("spot", 320)])
+def test_a_stop_waits_for_a_draining_node_as_long_as_a_notice_lets_workers_save(draining: str, waited: int) -> None:
+    bench = Bench()
+    bench.run()
+    bench.send(StopJob(5, "job", "Ctrl-C"), b"operator")
+    began = bench.now
+    while bench.job.state == "STOPPING":
+        assert bench.now <= began + waited
+        bench.now += 1.0
+        bench.send(NodeHello("n0", "i", "ipc:///a", 8, draining=draining))
+        bench.core.tick(bench.now)
+    assert bench.now > began + waited - 20
+
+
 def test_a_drained_node_that_ends_silently_is_no_longer_waited_for() -> None:
     bench = Bench()
     bench.run()

@@ -2,4 +2,5 @@
 
 ``state_directory`` has the records for the next agent, and ``leftovers`` finds processes without a record.
 ``availability`` says whether the node takes workers, ``binding`` and ``gpus`` what a rank gets of it.
+``preemption_notice`` finds out when the host is taken away, in a cloud through ``metadata_services``.
 """

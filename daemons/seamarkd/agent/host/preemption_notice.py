@@ -1,49 +1,77 @@
-"""Watches for a notice that this host will be taken away: a new file, or a page of a cloud's metadata service.
+"""Watches for a notice that this host will be taken away: a new file, a page, or an event of a cloud.
 
 The watch has its own thread, because a network file system or a metadata service may not answer.
 """
 
 from __future__ import annotations
 
-import http.client
 import logging
 import threading
-import urllib.error
-import urllib.request
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
+from seamark.passwords import without_passwords
 from seamark.shortening import shortened
+from seamarkd.agent.host.metadata_services import AnswerError, Aws, Azure, Event, Google, fetch
+from seamarkd.common.worker_exits import LONGEST_GRACE, PREEMPTION_GRACE
+from seamarkd.config.notice_source import cloud_of
 from seamarkd.config.validation import is_url
 
 log = logging.getLogger(__name__)
 
 FILE_INTERVAL = 0.1
 URL_INTERVAL = 5.0
-"""Seconds between two requests, as clouds advise. A notice comes 30 to 120 seconds ahead."""
-URL_TIMEOUT = 2.0
+CLOUD_INTERVAL = 1.0
+"""Seconds between two looks. A cloud's notice may come only 30 seconds ahead."""
+FAILURES = 3
+"""Failed looks in a row that make a problem. Metadata services are restarted now and then."""
+TIME_TO_LEAVE = 5.0
+"""Seconds before an event at which the workers must have ended, so that the agent can still report that."""
 LONGEST_BODY = 4_096
 LONGEST_REASON = 100
 HEADERS = {"Metadata-Flavor": "Google"}
 """Google's metadata service requires it, and others ignore it."""
+
+Look = Callable[[float], Iterable[Event]]
+"""Returns the events that are announced at this Unix time."""
+
+
+class Notice(NamedTuple):
+    """The host has to drain now. ``why`` is a sentence, and ``grace`` the seconds that its workers have to save."""
+
+    why: str
+    grace: float
 
 
 class NoticeWatch:
     """Waits for one notice.
 
     Args:
-        source: the path of a file, or an http or https address.
-        on_notice: called in the watch's thread with a sentence that describes the notice.
+        source: the value of ``agent.preemption_notice``.
+        on_notice: called once, in the watch's thread.
+        on_problem: called in that thread with the reason why no notice can be read, and with nothing when it is over.
+        has_gpus: whether this host has GPUs, for which Google announces maintenance earlier.
     """
 
-    def __init__(self, source: str, on_notice: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        source: str,
+        on_notice: Callable[[Notice], None],
+        on_problem: Callable[[str], None] = lambda problem: None,
+        *,
+        has_gpus: bool = False,
+    ) -> None:
         self._source = source
         self._on_notice = on_notice
+        self._on_problem = on_problem
         self._closed = threading.Event()
-        self._warned = False
-        self._look, self._interval = (
-            (self._request, URL_INTERVAL) if is_url(source) else (lambda: read(Path(source)), FILE_INTERVAL)
-        )
+        self._look, self._interval = _look_at(source, has_gpus=has_gpus)
+        self._began = time.time()
+        self._failures = 0
+        self._logged: set[Event] = set()
         threading.Thread(target=self._run, name="seamark-notice", daemon=True).start()
 
     def close(self) -> None:
@@ -52,22 +80,85 @@ class NoticeWatch:
 
     def _run(self) -> None:
         while not self._closed.is_set():
-            text = self._look()
-            if text is not None and not self._closed.is_set():
-                self._on_notice(sentence(self._source, text))
-                return
+            try:
+                notice = self._due_notice()
+            except Exception as error:  # no answer, however strange, may end the watch
+                self._failed(error)
+            else:
+                self._answered()
+                if notice is not None and not self._closed.is_set():
+                    self._on_notice(notice)
+                    return
             self._closed.wait(self._interval)
 
-    def _request(self) -> str | None:
-        try:
-            status, body = fetch(self._source)
-        except (OSError, http.client.HTTPException) as error:
-            if not self._warned:
-                log.warning("can't ask %s for a preemption notice: %s", self._source, error)
-            self._warned = True
-            return None
-        self._warned = False
-        return body if is_notice(status, body) else None
+    def _due_notice(self) -> Notice | None:
+        for event in self._look(time.time()):
+            why = sentence(self._source, event.what)
+            grace = time_to_save(event.at, now=time.time(), since=self._began)
+            if grace is not None:
+                return Notice(why, grace)
+            if event not in self._logged:
+                self._logged.add(event)
+                log.warning("%s: its time is %s, so this node does not drain now", why, time.ctime(event.at))
+        return None
+
+    def _failed(self, error: Exception) -> None:
+        self._failures += 1
+        if self._failures < FAILURES:
+            return
+        problem = without_passwords(
+            f"can't ask {self._source} for a preemption notice: {error}: check agent.preemption_notice"
+        )
+        if self._failures == FAILURES:
+            log.warning("%s", problem)
+        self._on_problem(problem)
+
+    def _answered(self) -> None:
+        if self._failures >= FAILURES:
+            self._on_problem("")
+        self._failures = 0
+
+
+def time_to_save(at: float | None, *, now: float, since: float) -> float | None:
+    """The seconds that workers get if an event makes the node drain now; None if the node goes on.
+
+    Workers never get less than after SIGTERM: an event may come late, and to kill them sooner would save nothing.
+
+    Args:
+        at: the time of the event; None if it is not known.
+        now: the present time.
+        since: when the watch began. An event before that is over, although it may still be listed after a reboot.
+    """
+    if at is None:
+        return PREEMPTION_GRACE
+    left = at - now - TIME_TO_LEAVE
+    return max(left, PREEMPTION_GRACE) if at >= since and left <= LONGEST_GRACE else None
+
+
+def _look_at(source: str, *, has_gpus: bool) -> tuple[Look, float]:
+    """How to look at this source, and the seconds between two looks."""
+    match cloud_of(source):
+        case "aws", address:
+            return Aws(address).events, CLOUD_INTERVAL
+        case "azure", address:
+            return Azure(address).events, CLOUD_INTERVAL
+        case "google", address:
+            return Google(address, has_gpus=has_gpus).events, CLOUD_INTERVAL
+    if is_url(source):
+        return partial(_look_at_page, source), URL_INTERVAL
+    return partial(_look_at_file, Path(source)), FILE_INTERVAL
+
+
+def _look_at_file(path: Path, now: float) -> list[Event]:
+    text = read(path)
+    return [] if text is None else [Event(text)]
+
+
+def _look_at_page(url: str, now: float) -> list[Event]:
+    status, body = fetch(url, HEADERS)
+    if status >= 300 and status != 404:
+        raise AnswerError(f'it answers with status {status} (in a cloud, write "aws", "google" or "azure")')
+    return [Event(body)] if is_notice(status, body) else []
 
 
 def is_notice(status: int, body: str) -> bool:
@@ -92,22 +183,3 @@ def read(path: Path) -> str | None:
         return None
     except OSError:
         return "" if path.exists() else None
-
-
-def fetch(url: str) -> tuple[int, str]:
-    """The status and the beginning of the body.
-
-    Raises:
-        OSError: there is no answer.
-        http.client.HTTPException: the answer is not HTTP.
-    """
-    # Without proxy: a proxy would answer for its own host.
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    request = urllib.request.Request(url, headers=HEADERS)
-    try:
-        with opener.open(request, timeout=URL_TIMEOUT) as response:
-            # Only one read: a server that sends byte by byte could delay the notice without end.
-            return response.status, response.read1(LONGEST_BODY).decode(errors="replace")
-    except urllib.error.HTTPError as error:
-        error.close()
-        return error.code, ""

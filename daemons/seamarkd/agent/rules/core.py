@@ -65,7 +65,6 @@ from seamarkd.agent.rules.state import Job, Node, ProcessId, Worker
 from seamarkd.agent.rules.stops import Stops
 from seamarkd.agent.rules.stores import Stores
 from seamarkd.agent.rules.workers import Workers
-from seamarkd.common.worker_exits import PREEMPTION_GRACE
 
 
 class Agent:
@@ -270,7 +269,7 @@ class Agent:
             elif worker.incarnation not in known:
                 effects += self._start_again(now, job, worker)
             elif self.node.draining:
-                effects.append(EndWorker(job.name, worker.incarnation, PREEMPTION_GRACE))
+                effects.append(EndWorker(job.name, worker.incarnation, self.node.grace))
         if job.store_incarnation and not job.store.port and job.store_incarnation not in known:
             effects.append(StartStore(job.name, job.store_incarnation, job.spec.master_port))
         if job.stopping is not None and not stopping:

@@ -105,6 +105,8 @@ class Node:
         self.jobs: dict[str, Job] = {}
         self.draining = ""
         """Why the node drains; empty while it takes workers."""
+        self.grace = PREEMPTION_GRACE
+        """While the node drains: the seconds that its workers have between SIGTERM and SIGKILL."""
         self.unhealthy = ""
         """Which health check failed; empty while the node may get new jobs."""
         self._has_checks = False
@@ -160,17 +162,18 @@ class Node:
         """Whether a job is being stopped here, and the coordinator does not know yet that it has stopped."""
         return any(job.stopping is not None for job in self.jobs.values())
 
-    def drain(self, reason: str) -> list[Effect]:
-        """Asks all workers to end within ``PREEMPTION_GRACE``; their places go to other nodes."""
+    def drain(self, reason: str, grace: float = PREEMPTION_GRACE) -> list[Effect]:
+        """Asks all workers to end within ``grace`` seconds; their places go to other nodes."""
         drained_before, self.draining = bool(self.draining), reason or "no reason was given"
         effects: list[Effect] = [Introduce()]
         if drained_before:
             # The workers were asked already, and their time is running.
             return effects
+        self.grace = grace
         for job in self.jobs.values():
             for worker in job.workers.values() if not job.ended else ():
                 if not worker.lost and not worker.end_ordered:
-                    effects.append(EndWorker(job.name, worker.incarnation, PREEMPTION_GRACE))
+                    effects.append(EndWorker(job.name, worker.incarnation, grace))
         return effects
 
     def undrain(self) -> list[Effect]:

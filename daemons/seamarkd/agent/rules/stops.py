@@ -7,7 +7,6 @@ from msgspec.structs import replace
 from seamark.protocol.messages import JobAborted, Message, PrepareJob, Roster, StopWorkers, WorkersStopped
 from seamarkd.agent.rules.effects import Effect, Remember, StopJobHere, TellWorkers, ToCoordinator
 from seamarkd.agent.rules.state import Job, Node
-from seamarkd.common.worker_exits import PREEMPTION_GRACE
 
 ABORT_PATIENCE = 3.0
 """Seconds that workers of an aborted job have to end by themselves, with the exit code that says why."""
@@ -45,7 +44,7 @@ class Stops:
             # The coordinator repeats an order after a restart. It gets its answer when the job has stopped.
             return [Remember(job.name)]
         # Workers of a node that drains were asked before, and keep the time that they were given.
-        grace = PREEMPTION_GRACE if self._node.draining and job.workers else order.grace
+        grace = self._node.grace if self._node.draining and job.workers else order.grace
         if order.abort and self._node.listening(job.name):
             told = TellWorkers(job.name, JobAborted(job.name, order.abort))
             stop = StopJobHere(job.name, order.generation, grace, order.final, ABORT_PATIENCE)

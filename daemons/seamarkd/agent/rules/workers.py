@@ -46,7 +46,7 @@ from seamarkd.agent.rules.reports import Reports
 from seamarkd.agent.rules.state import Job, Node, ProcessId, Worker
 from seamarkd.agent.rules.stops import Stops
 from seamarkd.agent.rules.stores import Stores
-from seamarkd.common.worker_exits import ABORT_EXIT_CODE, PREEMPTION_GRACE, UNKNOWN_STATUS, discarded_cause, exit_cause
+from seamarkd.common.worker_exits import ABORT_EXIT_CODE, UNKNOWN_STATUS, discarded_cause, exit_cause
 
 
 def successor(incarnation: str) -> str:
@@ -166,7 +166,7 @@ class Workers:
             effects.append(_kill(job, worker))
         elif self._node.draining and not worker.lost:
             # The node began to drain while it was being started.
-            effects.append(EndWorker(job_name, incarnation, PREEMPTION_GRACE))
+            effects.append(EndWorker(job_name, incarnation, self._node.grace))
         return effects
 
     def announce(self, now: float, job: Job, worker: Worker) -> Effect:

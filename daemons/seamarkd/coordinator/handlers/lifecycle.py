@@ -18,7 +18,7 @@ from seamark.failures.backoff import SHORT_LIFE, pause
 from seamark.protocol.messages import JobEnded, PrepareJob, StopWorkers, StoreAddress, StoreReady, WorkersStopped
 from seamark.shortening import listed
 from seamarkd.common.jobs import ENDED
-from seamarkd.common.worker_exits import PREEMPTION_GRACE
+from seamarkd.common.worker_exits import LONGEST_GRACE, PREEMPTION_GRACE
 from seamarkd.coordinator.handlers.job_details import in_use, out_of_use
 from seamarkd.coordinator.handlers.node_history import NodeHistory
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
@@ -278,7 +278,7 @@ class Lifecycle:
         cluster = self._cluster
         job.request = cluster.next_request()
         job.roster_request = 0
-        job.stop_deadline = now + (PREEMPTION_GRACE if cluster.drains(job) else _grace(job)) + NODE_SILENT
+        job.stop_deadline = now + _grace(job) + NODE_SILENT
         nodes = {slot.node for slot in job.slots}
         job.nodes_to_stop = {node for node in nodes if node in cluster.nodes or now < cluster.settles_at}
         effects: list[Effect] = []
@@ -322,7 +322,11 @@ class Lifecycle:
 
     def stop_waiting(self, now: float, job: Job, gone: set[str]) -> list[Effect]:
         """Stops waiting for nodes that are ``gone``, and for all nodes once the deadline is over."""
-        late = job.nodes_to_stop if now >= job.stop_deadline else job.nodes_to_stop & gone
+        late = job.nodes_to_stop & gone
+        if now >= job.stop_deadline:
+            # The workers of a node that drains keep the time to save that their agent gave them.
+            nodes, may_save = self._cluster.nodes, now < job.stop_deadline + LONGEST_GRACE
+            late |= {name for name in job.nodes_to_stop if not (may_save and name in nodes and nodes[name].draining)}
         if not late:
             return []
         job.former_nodes |= late

@@ -1,0 +1,234 @@
+"""Asks a cloud's metadata service when this virtual machine stops, by the protocol of its provider.
+
+Only events that take the machine's memory away count. A pause or a live migration ends no process.
+"""
+
+from __future__ import annotations
+
+import http.client
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Iterator, Mapping
+from datetime import datetime
+from email.utils import parsedate_to_datetime
+from typing import NamedTuple, TypeVar
+
+import msgspec
+
+TIMEOUT = 2.0
+LONGEST_ANSWER = 1 << 20
+
+T = TypeVar("T")
+
+
+class Event(NamedTuple):
+    """Something that stops this host. ``at`` is its Unix time; None means that it may happen at any moment."""
+
+    what: str
+    at: float | None = None
+
+
+class AnswerError(Exception):
+    """The service has refused a request, or its answer can't be understood."""
+
+
+class Aws:
+    """EC2: interruptions of spot instances and scheduled events, with the session tokens of IMDSv2."""
+
+    STOPPING = ("instance-reboot", "system-reboot", "instance-stop", "instance-retirement")
+
+    class _Action(msgspec.Struct):
+        action: str
+        time: str = ""
+
+    class _Scheduled(msgspec.Struct, rename="pascal"):
+        code: str
+        not_before: str = ""
+        state: str = "active"
+
+    def __init__(self, address: str) -> None:
+        self._address = f"{address}/latest"
+        self._token = ""
+        self._is_ec2 = False
+
+    def events(self, now: float) -> Iterator[Event]:
+        """The events, the most urgent kind first, so that an error about another kind does not hide it."""
+        if not self._is_ec2:
+            self._renew_token()
+            # Status 404 means "no event" below, but any other web server would answer that, too.
+            _body("instance-id", *self._get("instance-id"))
+            self._is_ec2 = True
+        if spot := self._optional("spot/instance-action", self._Action):
+            yield Event(f"spot instance: {spot.action}", _time_or_none(spot.time))
+        for event in self._optional("events/maintenance/scheduled", list[Aws._Scheduled]) or ():
+            if event.code in self.STOPPING and event.state == "active":
+                yield Event(event.code, _time(event.not_before))
+
+    def _optional(self, page: str, kind: type[T]) -> T | None:
+        status, body = self._get(page)
+        return None if status == 404 else _decoded(page, _body(page, status, body), kind)
+
+    def _get(self, page: str) -> tuple[int, str]:
+        def ask() -> tuple[int, str]:
+            headers = {"X-aws-ec2-metadata-token": self._token} if self._token else {}
+            return fetch(f"{self._address}/meta-data/{page}", headers)
+
+        status, body = ask()
+        if status != 401:
+            return status, body
+        if why_not := self._renew_token():
+            raise AnswerError(
+                f"it needs a token and gives none ({why_not}); in a container, raise the instance's "
+                "HttpPutResponseHopLimit to 2"
+            )
+        return ask()
+
+    def _renew_token(self) -> str:
+        """Returns why there is no token, or nothing. An instance that allows IMDSv1 answers without one."""
+        self._token = ""
+        try:
+            status, body = fetch(f"{self._address}/api/token", {"X-aws-ec2-metadata-token-ttl-seconds": "21600"}, "PUT")
+        except (OSError, http.client.HTTPException) as error:
+            return str(error)
+        if status != 200:
+            return f"status {status}"
+        self._token = body.strip()
+        return ""
+
+
+class Google:
+    """Compute Engine: preemption, and host maintenance that stops the machine. Neither notice has a time."""
+
+    PREEMPTION = 150.0
+    """Seconds that a preempted machine has at most: 120 if it was created with this notice, and 30 to shut down."""
+    MAINTENANCE = 60.0
+    MAINTENANCE_WITH_GPUS = 3_600.0
+
+    def __init__(self, address: str, *, has_gpus: bool) -> None:
+        self._address = f"{address}/computeMetadata/v1/instance"
+        self._ahead = self.MAINTENANCE_WITH_GPUS if has_gpus else self.MAINTENANCE
+        self._earliest_stop: float | None = None
+        """Counted from the last answer without maintenance. Before such an answer, the age of a notice is unknown."""
+
+    def events(self, now: float) -> Iterator[Event]:
+        """See ``Aws.events``."""
+        preempted = self._get("preempted")
+        if preempted == "TRUE":
+            yield Event("preempted", now + self.PREEMPTION)
+        elif preempted != "FALSE":
+            raise AnswerError("the page preempted says neither TRUE nor FALSE")
+        maintenance = self._get("maintenance-event")
+        if maintenance.startswith("TERMINATE"):
+            yield Event(maintenance, self._earliest_stop)
+        else:
+            self._earliest_stop = now + self._ahead
+
+    def _get(self, page: str) -> str:
+        return _body(page, *fetch(f"{self._address}/{page}", {"Metadata-Flavor": "Google"}))
+
+
+class Azure:
+    """Scheduled Events. The list also has the events of other machines of the same scale set or availability set."""
+
+    STOPPING = ("Preempt", "Terminate", "Redeploy", "Reboot")
+    """The most urgent kind is first."""
+    FIRST_TIMEOUT = 130.0
+    """Seconds. The first request turns the service on, which may take two minutes."""
+
+    class _Scheduled(msgspec.Struct, rename="pascal"):
+        event_id: str
+        event_type: str
+        event_status: str
+        resources: list[str]
+        not_before: str = ""
+
+    def __init__(self, address: str) -> None:
+        self._address = f"{address}/metadata"
+        self._name = ""
+        self._over: set[str] | None = None
+        """Events that had started before the first answer. A reboot is still listed for a while after it."""
+
+    def events(self, now: float) -> Iterator[Event]:
+        """See ``Aws.events``."""
+        # Events name the machine as Azure does, which need not be its host name.
+        self._name = self._name or self._get("instance/compute/name", "api-version=2021-02-01&format=text")
+        body = self._get("scheduledevents", "api-version=2020-07-01", self.FIRST_TIMEOUT if self._over is None else 0.0)
+        listed = _decoded("scheduledevents", body, _AzureDocument).events
+        if self._over is None:
+            self._over = {event.event_id for event in listed if event.event_status == "Started"}
+        own = [event for event in listed if self._name.lower() in map(str.lower, event.resources)]
+        for event in (event for kind in self.STOPPING for event in own if event.event_type == kind):
+            if event.event_status == "Scheduled":
+                read = _time_or_none if event.event_type == "Preempt" else _time
+                yield Event(event.event_type, read(event.not_before))
+            elif event.event_status == "Started" and event.event_id not in self._over:
+                yield Event(event.event_type)
+
+    def _get(self, page: str, query: str, timeout: float = 0.0) -> str:
+        return _body(page, *fetch(f"{self._address}/{page}?{query}", {"Metadata": "true"}, timeout=timeout))
+
+
+class _AzureDocument(msgspec.Struct, rename="pascal"):
+    events: list[Azure._Scheduled]
+
+
+def fetch(url: str, headers: Mapping[str, str], method: str = "GET", *, timeout: float = 0.0) -> tuple[int, str]:
+    """The status and the body, as far as it arrives within ``timeout`` seconds (by default ``TIMEOUT``).
+
+    Raises:
+        OSError: there is no answer.
+        http.client.HTTPException: the answer is not HTTP.
+    """
+    # No proxy is used, because it would answer for its own host.
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    request = urllib.request.Request(url, headers=dict(headers), method=method)
+    try:
+        with opener.open(request, timeout=timeout or TIMEOUT) as response:
+            return response.status, _read(response).decode(errors="replace")
+    except urllib.error.HTTPError as error:
+        error.close()
+        return error.code, ""
+
+
+def _read(response: http.client.HTTPResponse) -> bytes:
+    """A server that sends byte by byte, or never ends its answer, must not delay a notice without end."""
+    deadline = time.monotonic() + TIMEOUT
+    body = response.read1(LONGEST_ANSWER)
+    try:
+        while time.monotonic() < deadline and (more := response.read1(LONGEST_ANSWER - len(body))):
+            body += more
+    except TimeoutError:
+        pass
+    return body
+
+
+def _body(page: str, status: int, body: str) -> str:
+    if status != 200:
+        raise AnswerError(f"it answers {page} with status {status}")
+    return body.strip()
+
+
+def _decoded(page: str, body: str, kind: type[T]) -> T:
+    try:
+        return msgspec.json.decode(body, type=kind)
+    except msgspec.DecodeError as error:
+        raise AnswerError(f"its answer to {page} can't be read ({error})") from None
+
+
+def _time_or_none(text: str) -> float | None:
+    """The Unix time of ``2027-01-21T09:00:43Z`` or ``Thu, 21 Jan 2027 09:00:43 GMT``; None for other texts."""
+    for parse in (datetime.fromisoformat, parsedate_to_datetime):
+        try:
+            return float(parse(text).timestamp())
+        except ValueError:
+            continue
+    return None
+
+
+def _time(text: str) -> float:
+    """The time of an event that may be weeks away, and so must not count as imminent."""
+    at = _time_or_none(text)
+    if at is None:
+        raise AnswerError(f"the time of an event can't be read: {text!r}")
+    return at
