@@ -47,6 +47,10 @@ NO_LIMIT_OUT_OF_SECTION = (
     "RankMonitorClient does not limit the time between two sections, as NVRx would: to find a hang there, put that "
     "code into a section, too, or send heartbeats"
 )
+TOO_EARLY = (
+    "RankMonitorClient has seen too little since the script loaded its checkpoint, and calculates no timeouts now: "
+    "a hang may last until the default timeout, 45 minutes for heartbeats and no limit for sections"
+)
 WRAPPED = (
     "the timeouts that RankMonitorClient has calculated do not count within a wrapped function: "
     "use Wrapper(timeout_safety_factor=5.0)"
@@ -67,6 +71,8 @@ class RankMonitorClient:
         self._calculated: dict[Kind, float] = {}
         """The timeouts that were calculated or loaded."""
         self._has_sections = self._has_heartbeats = False
+        self._is_resumed = False
+        """Whether the script has loaded a state."""
 
     @property
     def is_initialized(self) -> bool:
@@ -156,10 +162,10 @@ class RankMonitorClient:
         only raise the timeout. The first heartbeat of a restarted process still has an hour or more.
 
         Returns:
-            Whether it was set. With ``skip_if_not_ready``, False if no rank has sent two heartbeats.
+            Whether it was set: False if no rank has sent two heartbeats.
 
         Raises:
-            RankMonitorClientError: the same without ``skip_if_not_ready``.
+            RankMonitorClientError: instead of False, unless ``skip_if_not_ready`` is set or a state was loaded.
         """
         self._watched()
         return self._calculate(self._longest(), {FIRST, NEXT}, skip_if_not_ready)
@@ -200,6 +206,10 @@ class RankMonitorClient:
         if not kinds or any(kind not in longest for kind in kinds):
             if skip:
                 return False
+            if self._is_resumed:
+                # The script calculates at a fixed step, and would fail there after each restart from this checkpoint.
+                tell_user(TOO_EARLY)
+                return False
             raise RankMonitorClientError(
                 "there is nothing yet to calculate timeouts from: send two heartbeats, or close each section once, "
                 "or set skip_if_not_ready=True"
@@ -221,6 +231,7 @@ class RankMonitorClient:
             ValueError: a timeout is not a number of seconds.
         """
         loaded = from_checkpoint(state)
+        self._is_resumed = True
         # A step that takes long just now is no hang.
         present = {kind: s for kind, s in self._durations.unfinished(time.monotonic()).items() if kind in loaded}
         self._calculated = largest(self._calculated, loaded, timeouts_for(present))

@@ -199,6 +199,17 @@ def test_a_script_that_calculates_timeouts_unless_they_are_valid_does_so_once(
     assert restarted.hb_timeouts.are_valid
 
 
+def test_a_script_that_resumes_just_before_the_step_at_which_it_calculates_goes_on_with_a_note(
+    client: RankMonitorClient, told: list[str]
+) -> None:
+    client.load_state_dict(RankMonitorClient().state_dict())
+    client.send_heartbeat()
+    assert not client.calculate_and_set_hb_timeouts()
+    (text,) = told
+    assert "calculates no timeouts now" in text
+    assert not client.hb_timeouts.are_valid
+
+
 def test_a_script_that_asks_for_a_limit_between_sections_goes_on_and_is_told_that_there_is_none(
     client: RankMonitorClient, told: list[str]
 ) -> None:
