@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import subprocess
 import sys
@@ -96,6 +97,43 @@ def test_too_few_replica_groups_commit_nothing(manager: Callable[..., torchft.Ma
     for _ in range(2):
         a.start_quorum()
         assert (a.num_participants(), a.should_commit(), a.current_step()) == (1, False, 0)
+
+
+def test_the_arguments_of_the_manager_have_the_names_and_the_order_of_torchft() -> None:
+    def positional(function: Callable[..., Any]) -> str:
+        found = inspect.signature(function).parameters.values()
+        return " ".join(argument.name for argument in found if argument.kind is argument.POSITIONAL_OR_KEYWORD)
+
+    assert positional(torchft.Manager) == (
+        "pg load_state_dict state_dict min_replica_size use_async_quorum timeout quorum_timeout connect_timeout rank "
+        "world_size world_size_mode store_addr store_port lighthouse_addr replica_id port hostname heartbeat_interval "
+        "checkpoint_transport init_sync max_retries quorum_retries"
+    )
+    assert positional(torchft.Manager.start_quorum) == "self allow_heal shrink_only timeout"
+    assert positional(torchft.Manager.allreduce) == "self tensor should_quantize reduce_op"
+    assert positional(torchft.Manager.should_commit) == "self timeout"
+
+
+def test_the_optimizer_skips_failed_steps_until_there_are_more_than_max_retries(
+    manager: Callable[..., torchft.Manager],
+) -> None:
+    model = nn.Linear(1, 1)
+    a = manager("a", model, max_retries=1)
+    optimizer = torchft.Optimizer(a, torch.optim.SGD(model.parameters(), lr=1.0))
+    before = parameters(model)
+
+    def failed_step() -> None:
+        optimizer.zero_grad()
+        model(torch.ones(1)).sum().backward()
+        a.report_error(error := OSError("a collective has failed"))
+        assert a.errored() is error
+        optimizer.step()
+
+    failed_step()
+    with pytest.raises(RuntimeError, match="max_retries"):
+        failed_step()
+    assert a.current_step() == 0
+    assert torch.equal(parameters(model), before)
 
 
 def participants_while_one_group_is_late(make: Callable[..., torchft.Manager], **options: Any) -> list[int]:

@@ -107,5 +107,7 @@ def check_ranks(command: Command, scripts: Path, line: list[str]) -> None:
         assert env["ROLE_NAME"] == ("rank" if "--role rank" in command.line else "default")
         assert env["TORCHELASTIC_USE_AGENT_STORE"] == "False"
         assert env.keys() >= {"MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_ERROR_FILE", "TORCHELASTIC_RUN_ID"}
+        if ports := [word.partition("=")[2] for word in line if word.startswith("--master_port=")]:
+            assert [env["MASTER_PORT"]] == ports
         if command.job and "rdzv_id" in command.line:
             assert env["TORCHELASTIC_RUN_ID"] == command.job

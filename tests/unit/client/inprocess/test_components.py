@@ -178,6 +178,9 @@ def test_the_exception_hierarchy_matches_that_of_nvrx():
     assert issubclass(TimeoutError, RestartError)
     assert issubclass(inprocess.exceptions.RankDiscarded, RestartError)
     assert not issubclass(RestartAbort, Exception)
+    assert issubclass(inprocess.exception.InternalError, RestartError)
+    for name in ("RestartError", "RestartAbort", "HealthCheckError", "InternalError", "TimeoutError"):
+        assert getattr(inprocess.exception, name) is getattr(inprocess.exceptions, name)
 
 
 def test_the_abort_frees_the_buffers_and_fp8_state_of_transformer_engine(monkeypatch: pytest.MonkeyPatch) -> None:
