@@ -93,7 +93,7 @@ def _busy() -> float:
 @contextlib.contextmanager
 def _job(env: dict[str, str], home: Path, workers: int) -> Iterator[None]:
     """A job of so many workers, all of them alive; its agent ends it."""
-    command = [sys.executable, "-m", "seamarkd.cli", "run", "--name", "rest", "--nproc-per-node", str(workers)]
+    command = [sys.executable, "-m", "seamarkd.cli", "run", "-q", "--name", "rest", "--nproc-per-node", str(workers)]
     with (home / "run.log").open("wb") as output:
         follower = subprocess.Popen([*command, str(TRAINING / "rest.py")], env=env, stdout=output, stderr=output)
     try:

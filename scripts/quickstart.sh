@@ -36,7 +36,7 @@ say() { printf '\n== %s\n' "$*"; }
 # start NAME: starts the example as job NAME in the background.
 start() {
     seamark run --name "$1" --nnodes 2 --nproc-per-node 2 --checkpoint-dir "$place/$1" --log-dir "$place/logs-$1" \
-        examples/train_bytes.py --cpu --steps "$steps" >"$place/$1.out" 2>&1 &
+        --quiet examples/train_bytes.py --cpu --steps "$steps" >"$place/$1.out" 2>&1 &
     run_pid=$!
 }
 

@@ -134,6 +134,7 @@ class Standalone:
                 host="127.0.0.1",
                 epoch=EPOCH,
                 linger=0.0,
+                stdin=True,
                 logs=LogLimits(jobs_directory=str(self._state.parent)),
             )
             await agent.start()

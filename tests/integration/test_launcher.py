@@ -24,6 +24,7 @@ here = pathlib.Path(__file__).parent
 (here / f"up-{os.environ['RANK']}").touch()
 while not (here / "finish").exists():
     time.sleep(0.01)
+print("more than a pipe holds\\n" * 10_000)
 """
 SAVES = """
 import os, pathlib, sys, time
@@ -91,8 +92,8 @@ def test_a_job_outlives_the_output_of_its_launcher(
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)
     target, lose = lost(tmp_path)
-    prefix = ("sh", "-c", f'exec "$@" 2>{target}', "sh")
-    with standalone(tmp_path, *PLAIN, script=script, prefix=prefix) as run:
+    prefix = ("sh", "-c", f'exec "$@" >{target} 2>{target}', "sh")
+    with standalone(tmp_path, *PLAIN, script=script, prefix=prefix, quiet=False) as run:
         wait_for("the rank", (tmp_path / "up-0").exists)
         lose()
         # Its end is an error that the daemons log.

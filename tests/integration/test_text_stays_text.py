@@ -62,7 +62,7 @@ def test_hostile_text_is_plain_text_everywhere(tmp_path: Path) -> None:
             "--preload",
             "none",
         )
-        said = made.command("run", *options, str(script), HOSTILE, code=1)
+        said = made.command("run", "--quiet", *options, str(script), HOSTILE, code=1)
         assert "ValueError" in said
         assert not set(STEERS) & set(said)
         made.command("drain", "host", "--reason", HOSTILE)

@@ -91,6 +91,7 @@ def test_a_running_suite_outlives_the_upgrade(installation: Installation, tmp_pa
         env=installation.env,
         prefix=installation.prefix,
         script=Path(script),
+        quiet=False,
         arguments=("--out", str(tmp_path / "out"), "--steps", "1000000", "--pause", "0.05"),
     )
     try:

@@ -50,8 +50,8 @@ def given(home: Path, kind: str) -> dict[str, object]:
     return {"name": home.name, "script": SCRIPT, "arguments": (kind, str(home / "out"))}
 
 
-def start(stack: ExitStack, made: Suite, home: Path, kind: str, *options: str) -> Run:
-    return stack.enter_context(closing(made.run(home, *options, **given(home, kind))))
+def start(stack: ExitStack, made: Suite, home: Path, kind: str, *options: str, quiet: bool = True) -> Run:
+    return stack.enter_context(closing(made.run(home, *options, quiet=quiet, **given(home, kind))))
 
 
 def lives(pid: int) -> bool:
@@ -111,7 +111,10 @@ def test_jobs_of_an_earlier_release_run_on_until_a_fault_and_then_restart_on_the
     made = stack.enter_context(suite(tmp_path / "s", agents=1, slots=6, prefix=installation.prefix))
     # One restart is for the kill, so none is left for the upgrade.
     options = (*TWO_RANKS, "--max-restarts", "1")
-    runs = {kind: start(stack, made, tmp_path / kind, kind, *options, *TORCH * (kind != "live")) for kind in kinds}
+    runs = {
+        kind: start(stack, made, tmp_path / kind, kind, *options, *TORCH * (kind != "live"), quiet=False)
+        for kind in kinds
+    }
     before = {kind: paused(run, 15) for kind, run in runs.items()}
 
     installation.install(wheel)

@@ -77,7 +77,7 @@ class Mixed(Suite):
     def train(self, home: Path, *arguments: str, old: bool, **more: Any) -> Run:
         """A training on two ranks; ``old``: its launcher and its ranks' library are of release 0.1.0."""
         env = self.of_release() if old else self.env
-        return Run(home, "--nproc-per-node", "2", env=env, arguments=arguments, **more)
+        return Run(home, "--nproc-per-node", "2", env=env, arguments=arguments, quiet=not old, **more)
 
     def logs(self) -> str:
         """All of them, whole."""

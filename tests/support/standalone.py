@@ -53,7 +53,10 @@ async def until(condition: Callable[[], bool], what: str, deadline: float = 30.0
 
 
 class Run:
-    """One job, the process of its ``seamark run``, and its ranks' reports."""
+    """One job, the process of its ``seamark run``, and its ranks' reports.
+
+    With ``quiet``, ``text`` has only Seamark's own lines. The commands of earlier releases don't have this option.
+    """
 
     def __init__(
         self,
@@ -64,6 +67,7 @@ class Run:
         script: Path = TRAINING,
         arguments: tuple[str, ...] = (),
         prefix: tuple[str, ...] = (),
+        quiet: bool = True,
     ) -> None:
         self.home = home
         self.out = home / "out"
@@ -73,7 +77,16 @@ class Run:
         if script == TRAINING:
             options = options if "--ddp" in arguments else (*TORCH, *options)
             arguments = ("--out", str(self.out), *arguments)
-        command = [*prefix, *SEAMARK, "run", "--name", self.name, *options, str(script)]
+        command = [
+            *prefix,
+            *SEAMARK,
+            "run",
+            "--name",
+            self.name,
+            *(["--quiet"] if quiet else []),
+            *options,
+            str(script),
+        ]
         self._read: dict[int, tuple[int, list[dict[str, Any]]]] = {}
         self.output = (home / "output").open("w+")
         self.process = subprocess.Popen(

@@ -95,7 +95,7 @@ COMMANDS = [
         "--redirects 3 --log-dir logs main.py --experiment-name gpt2",
         *(4, 8, (2, 2)),
         job="slurm-4711",
-        notes=("--rdzv-backend", "--redirects"),
+        notes=("--rdzv-backend",),
     ),
     Command("--no_python --standalone --nproc_per_node=2 ./program.sh data_fp=train val_size=6", 2, 2),
     Command("--no_python --nproc_per_node 4 ./program.sh --prepared-data prepared", 4, 4, often=True),
@@ -116,7 +116,7 @@ COMMANDS = [
     Command(
         "--standalone --nproc-per-node 2 -r 3 -t 0:1,1:2 --monitor-interval 5 --start-method spawn main.py",
         *(2, 2),
-        notes=("--redirects", "--monitor-interval", "--start-method"),
+        notes=("--monitor-interval", "--start-method"),
     ),
     Command("--nproc-per-node 2 --numa-binding node --virtual-local-rank train.py", 2, 2, often=True),
     Command(

@@ -82,6 +82,7 @@ class AgentShell:
         logs: how much of the workers' output is kept.
         health: the checks that must pass before this node takes workers.
         gpus: the GPUs that jobs get; by default each job's own environment decides.
+        stdin: rank 0 gets the standard input of this process.
     """
 
     def __init__(
@@ -103,6 +104,7 @@ class AgentShell:
         logs: LogLimits = LogLimits(),  # noqa: B008 - frozen
         health: HealthChecks = HealthChecks(),  # noqa: B008 - frozen
         gpus: AgentGpus = AgentGpus(),  # noqa: B008 - frozen
+        stdin: bool = False,
     ) -> None:
         self.core = core = Agent(node, lambda: secrets.token_hex(8))
         self._host = host
@@ -143,6 +145,7 @@ class AgentShell:
             leftovers=leftovers,
             gpus=gpus,
             code_directory=records.code,
+            stdin=stdin,
         )
         self._code = CodeChecks(parts, records.code, sockets.send_to_coordinator)
         sockets.on_coordinator = self._code.heard

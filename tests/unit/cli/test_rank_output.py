@@ -1,49 +1,50 @@
-"""``seamark run --tee`` prints what the ranks of its job write, and not what an earlier run has left."""
+"""``seamark run`` prints what the ranks of its job write, and not what an earlier run has left."""
 
 from __future__ import annotations
 
 import os
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
-from seamark.protocol.messages import JobStatus
-from seamarkd.cli.run.rank_output import RankOutput
+from seamark.protocol.messages import JobStatus, ReadLog
+from seamark.protocol.messages.logs import STREAM_CHANGES
+from seamarkd.agent.host.log_files import stderr_copy
+from seamarkd.agent.host.log_limits import BLOCK, punch_hole
+from seamarkd.agent.host.log_reading import read_piece
+from seamarkd.agent.host.log_streams import stream_changes
+from seamarkd.cli.run import rank_output
+from seamarkd.cli.run.rank_logs import RankLogs
+from seamarkd.cli.run.rank_output import Lines, RankOutput
 from seamarkd.cli.run.shown_ranks import ShownRanks, Streams
+from support.job_status import job_status
 
-SHOWN = ShownRanks(Streams(None), None, workers=2, role="r", hostname="a")
+PLAIN = ShownRanks(Streams(), Streams(), None, workers=2, role="r", hostname="a")
+TEE = ShownRanks(Streams(3), Streams(), None, workers=2, role="r", hostname="a")
+PENDING = job_status("PENDING")
 
 
-def status(state: str, running_for: float) -> JobStatus:
-    return JobStatus(
-        request=1,
-        job="job",
-        state=state,  # type: ignore[arg-type]
-        generation=0,
-        iteration=0,
-        alive=0,
-        world_size=2,
-        restarts=0,
-        process_restarts=0,
-        step=0,
-        pids={},
-        sentence="",
-        notice="",
-        result="",
-        log_tail=[],
-        incidents=0,
-        running_for=running_for,
-    )
+@contextmanager
+def printing(directory: Path, shown: ShownRanks = PLAIN, first: JobStatus | None = PENDING) -> Iterator[None]:
+    """The job runs during the block. Without a first status, it is refused."""
+    output = RankOutput(RankLogs("job", directory, None), shown)
+    output.prepare(ask_nodes=False)
+    if first is not None:
+        output.begin(first, lambda: None)
+    yield
+    assert output.finish(lambda: False) == []
 
 
 @pytest.mark.parametrize(
     ("first", "expected"),
     [
-        (status("PENDING", 0.0), ["[r1]:new"]),
+        (PENDING, ["[r1]:new"]),
         # Another host's command submitted the job, and a rank has failed since.
-        (status("RUNNING", 30.0), ["[r0]:early", "[r1]:new"]),
-        (status("FAILED", 1.0), ["[r0]:early", "[r1]:new"]),
+        (job_status("RUNNING", running_for=30.0), ["[r0]:early", "[r1]:new"]),
+        (job_status("FAILED", running_for=1.0), ["[r0]:early", "[r1]:new"]),
     ],
 )
 def test_lines_since_the_beginning_of_the_job_are_printed(
@@ -53,15 +54,103 @@ def test_lines_since_the_beginning_of_the_job_are_printed(
         log = tmp_path / f"rank_{rank}.log"
         log.write_text(f"{text}\n")
         os.utime(log, (time.time() - age,) * 2)
-    with RankOutput(tmp_path, SHOWN) as output:
-        output.begin(first)
-        with (tmp_path / "rank_1.log").open("a") as file:
-            file.write("new\n")
+    with printing(tmp_path, TEE, first), (tmp_path / "rank_1.log").open("a") as file:
+        file.write("new\n")
     assert sorted(capfd.readouterr().out.splitlines()) == expected
 
 
 def test_nothing_is_printed_if_the_job_is_refused(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "rank_0.log").write_text("old\n")
-    with RankOutput(tmp_path, SHOWN):
+    with printing(tmp_path, first=None):
         pass
     assert capfd.readouterr().out == ""
+
+
+def test_long_logs_are_printed_unchanged(tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
+    text = b"".join(b"\x1b[1m%d\xff\r\n" % step for step in range(30_000)) + b"x" * 200_000
+    with printing(tmp_path):
+        (tmp_path / "rank_0.log").write_bytes(text)
+    assert capfdbinary.readouterr() == (text, b"")
+
+
+def test_an_unfinished_line_waits_for_one_look(tmp_path: Path) -> None:
+    logs = RankLogs("job", tmp_path, None)
+
+    def look(added: bytes) -> bytes:
+        with (tmp_path / "rank_0.log").open("ab") as file:
+            file.write(added)
+        return b"".join(piece.data for _, _, piece in logs.new_pieces(lambda _: True, last=False))
+
+    added = [b"a\nloss", b" 1\n", b"", b"(Pdb) ", b"", b"\r1%", b"\r2%"]
+    assert [*map(look, added)] == [b"a\n", b"loss 1\n", b"", b"", b"(Pdb) ", b"", b"\r1%\r2%"]
+
+
+def test_the_command_says_how_much_was_deleted_before_it_was_printed(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    with (tmp_path / "new").open("wb", buffering=0) as file:
+        file.write(b"x" * BLOCK + b"cut\nkept\n")
+        punch_hole(file.fileno(), BLOCK)
+    with printing(tmp_path):
+        (tmp_path / "new").rename(tmp_path / "rank_0.log")
+    printed = capfd.readouterr()
+    assert printed.out == "kept\n"
+    assert printed.err.startswith("seamark: 4,100 bytes of rank 0 are left out")
+
+
+def test_the_command_ends_if_its_output_is_not_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rank_output, "STALLED_AFTER", 0.2)
+    reader, writer = os.pipe()
+    stdout = os.dup(1)
+    os.dup2(writer, 1)
+    output = RankOutput(RankLogs("job", tmp_path, None), PLAIN)
+    try:
+        output.begin(PENDING, lambda: None)
+        (tmp_path / "rank_0.log").write_bytes(b"line\n" * 300_000)
+        assert output.finish(lambda: False) == ["printing it took too long"]
+    finally:
+        os.close(reader)
+        while output.finish(lambda: False):
+            pass
+        os.dup2(stdout, 1)
+        os.close(stdout)
+        os.close(writer)
+
+
+@pytest.mark.parametrize(
+    ("texts", "expected"),
+    [
+        ([(0, b"", b"\r1%"), (1, b"", b"a\n"), (0, b"", b"\r2%")], b"\r1%a\n\r2%"),
+        ([(0, b"0:", b"a"), (0, b"0:", b"b\n\nc\r\n")], b"0:ab\n0:\n0:c\r\n"),
+        ([(0, b"0:", b"\r1%"), (0, b"0:", b"\r2%")], b"\r0:1%\r0:2%"),
+        ([(0, b"0:", b"a"), (1, b"", b"b"), (0, b"0:", b"c")], b"0:a\nb\n0:c"),
+    ],
+)
+def test_a_prefix_begins_each_line_and_each_state_of_a_progress_bar(
+    texts: list[tuple[int, bytes, bytes]], expected: bytes
+) -> None:
+    lines = Lines()
+    assert b"".join(lines.add(*text) for text in texts) == expected
+
+
+@pytest.mark.parametrize(
+    ("block", "copy", "expected"),
+    [
+        (b"out\nerr\nerr\nout\n", b"\0\0\0\0err\nerr\n", [4, 12]),
+        (b"\r1%out\n\r2%", b"\r1%\0\0\0\0\r2%", [0, 3, 7, 10]),
+        # Another thread has written between the first copy and the write to the log.
+        (b"a\nerror\n", b"ererror\n", [2, 8]),
+        (b"of this run\n", b"an old copy\n", []),
+        (b"a\n[rank1]:[W226 10:00:01.123 socket.cpp:7] b\n", b"", [2, 45]),
+    ],
+)
+def test_stderr_is_what_the_copy_has_at_the_same_place(block: bytes, copy: bytes, expected: list[int]) -> None:
+    assert stream_changes(block, copy) == expected
+
+
+def test_a_piece_for_another_host_ends_before_it_has_too_many_changes(tmp_path: Path) -> None:
+    (tmp_path / "rank_0.log").write_bytes(b"oe" * STREAM_CHANGES)
+    stderr_copy(tmp_path / "rank_0.log").write_bytes(b"\0e" * STREAM_CHANGES)
+    piece = read_piece(tmp_path, ReadLog(1, "job", 0, offset=0), "node")
+    assert piece.stream_changes == list(range(1, STREAM_CHANGES + 1))
+    assert piece.text == "oe" * (STREAM_CHANGES // 2) + "o"

@@ -10,12 +10,12 @@ from pathlib import Path
 import click
 import pytest
 from click.testing import CliRunner
-from torch.distributed.run import get_args_parser
+from torch.distributed.run import config_from_args, get_args_parser
 
 from seamark.inprocess import nccl
 from seamarkd.cli.main import cli
 from seamarkd.cli.run.command import run
-from seamarkd.cli.run.shown_ranks import ShownRanks, Streams
+from seamarkd.cli.run.shown_ranks import STDERR, STDOUT, ShownRanks, Streams
 from seamarkd.cli.run.torchrun_options import TorchrunOptions, common_name, full_name, given_options, notes
 from seamarkd.cli.run.workers import on_nodes, on_this_host, worker_environment
 from seamarkd.config.slots import Gpus
@@ -72,7 +72,7 @@ def test_the_pet_variables_of_torchrun_are_the_defaults_of_options(monkeypatch: 
     assert (context.params["max_restarts"], context.params["master_port"]) == (7, 23456)
     assert not context.params["standalone"]
     assert given == TorchrunOptions(
-        tee=Streams(None), master_addr="head-0", node_rank=1, ignored=("master_addr", "node_rank")
+        tee=Streams(3), master_addr="head-0", node_rank=1, ignored=("master_addr", "node_rank")
     )
 
 
@@ -176,13 +176,32 @@ def test_a_job_of_a_suite_gets_as_many_workers_as_enough_nodes_have_slots(
 def test_tee_and_the_filter_choose_the_printed_ranks_and_their_prefix() -> None:
     def shown(tee: str, only: frozenset[int] | None = None, **more: str) -> list[str | None]:
         streams = Streams.TYPE.convert(tee, None, None)
-        ranks = ShownRanks(streams, only, workers=2, role="trainer", hostname="a", **more)
-        return [ranks.prefix(rank) for rank in range(4)]
+        ranks = ShownRanks(streams, Streams(3), only, workers=2, role="trainer", hostname="a", **more)
+        return [ranks.prefix(rank, STDOUT) for rank in range(4)]
 
     assert shown("3") == ["[trainer0]:", "[trainer1]:", "[trainer0]:", "[trainer1]:"]
     assert shown("0:3,1:0") == ["[trainer0]:", None, "[trainer0]:", None]
     assert shown("3", frozenset({1}), template="${hostname}:${rank}: ${x}") == [None, "a:1: ${x}", None, "a:3: ${x}"]
     assert shown("0") == [None] * 4
+
+
+@pytest.mark.parametrize(
+    "options",
+    ["", "-t 1", "-r 2", "-r 3 -t 0:1,1:2", "-r 1:1", "--local-ranks-filter 1", "-t 3 --local-ranks-filter 0,2"],
+)
+def test_the_same_streams_are_printed_as_by_torchrun(options: str, tmp_path: Path) -> None:
+    words = [*options.split(), "--log-dir", str(tmp_path), "--nproc-per-node", "3", "x.py"]
+    logs = config_from_args(get_args_parser().parse_args(words))[0].logs_specs
+    assert logs is not None
+    theirs = logs.reify({rank: {} for rank in range(3)})
+    with run.make_context("run", words):
+        ours = given_options().shown_ranks(3)
+    for stream, files, tee in (
+        (STDOUT, theirs.stdouts, theirs.tee_stdouts),
+        (STDERR, theirs.stderrs, theirs.tee_stderrs),
+    ):
+        expected = [f"[default{rank}]:" if rank in tee else None if files[rank] else "" for rank in range(3)]
+        assert [ours.prefix(rank, stream) for rank in range(3)] == expected
 
 
 def test_workers_get_the_variables_that_torchrun_sets() -> None:

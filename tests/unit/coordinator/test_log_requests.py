@@ -23,7 +23,7 @@ from seamark.protocol.messages import (
     Refused,
     Slot,
 )
-from seamarkd.cli.show import remote_logs
+from seamarkd.cli import remote_logs
 from seamarkd.common.effects import Send
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.handlers.log_requests import BURST, BYTES_PER_SECOND, FIRST_RELEASE, PATIENCE

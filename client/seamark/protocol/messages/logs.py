@@ -13,6 +13,8 @@ from seamark.protocol.messages.base import Count, Duration, Message, Moment, Nam
 
 LOG_PIECE = 49_152
 """Most bytes of a log in one message."""
+STREAM_CHANGES = 2_048
+"""Most changes between stdout and stderr in one message."""
 Output = Annotated[str, Meta(max_length=LOG_PIECE)]
 """Bytes of a log as text: those that are not UTF-8 are surrogate escapes, so ``encode(errors="surrogateescape")``
 returns the bytes."""
@@ -108,3 +110,5 @@ class LogPiece(Message, frozen=True):
     """Why the agent can't read the log. The operator gets it as ``Refused``."""
     pause: Duration = 0.0
     """If it is not 0, nothing was read, because many logs are read now: ask again after so many seconds."""
+    stream_changes: Annotated[list[Count], Meta(max_length=STREAM_CHANGES)] = []
+    """Positions in the bytes of ``text`` at which stderr begins and ends, in turn, as far as that is known."""

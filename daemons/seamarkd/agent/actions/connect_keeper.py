@@ -50,6 +50,7 @@ async def start_keeper(
     linger: float | None = None,
     preload: Sequence[str] | None = None,
     code_directory: str = "",
+    stdin: bool = False,
 ) -> KeeperClient:
     """Starts a keeper, which outlives this process.
 
@@ -67,6 +68,7 @@ async def start_keeper(
         linger: seconds without an agent after which the keeper ends all processes and itself; None: never.
         preload: the modules to import before workers start; None: the keeper's own list.
         code_directory: for the job's copy of Seamark. If the copy is there already, the keeper is started from it.
+        stdin: the keeper gets the standard input of this process, for one of its workers.
 
     Raises:
         KeeperError: the keeper could not be started, or was not ready in time. The code is "killed" if another process
@@ -85,7 +87,7 @@ async def start_keeper(
                 command,
                 env=with_huge_pages({**env, DIRECTORY: code_directory}),
                 cwd=cwd,
-                stdin=subprocess.DEVNULL,
+                stdin=None if stdin else subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
                 start_new_session=True,

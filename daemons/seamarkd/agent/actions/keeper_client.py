@@ -49,6 +49,7 @@ class KeeperClient:
         num_threads: int,
         module: bool = False,
         cpus: Sequence[int] = (),
+        stdin: bool = False,
     ) -> ProcessHandle:
         """Starts a worker, which waits for ``release``. If the keeper is killed before that, the worker ends.
 
@@ -65,6 +66,7 @@ class KeeperClient:
             num_threads: the threads of torch and of numpy's linear algebra.
             module: runs the module as ``python -m`` does.
             cpus: the processors that the worker is bound to; none: all that the keeper has.
+            stdin: the worker gets the keeper's standard input instead of /dev/null.
         """
         return await self._start(
             {
@@ -79,6 +81,7 @@ class KeeperClient:
                 "num_threads": num_threads,
                 "module": module,
                 "cpus": list(cpus),
+                "stdin": stdin,
                 "held": True,
             }
         )

@@ -38,6 +38,7 @@ class Keepers:
         leftovers: processes without a record, which have to end before a job's first keeper starts.
         gpus: the agent's GPUs.
         code_directory: where a job's keepers have its copy of Seamark.
+        stdin: the keepers get the standard input of this process.
     """
 
     def __init__(
@@ -51,12 +52,14 @@ class Keepers:
         leftovers: Leftovers,
         gpus: AgentGpus,
         code_directory: Callable[[str], Path],
+        stdin: bool = False,
     ) -> None:
         self._core, self._jobs, _, self._perform = context
         self._exits = exits
         self._directory = directory
         self._epoch = epoch
         self._linger = linger
+        self._stdin = stdin
         self._leftovers = leftovers
         self._gpus = gpus
         self._code_directory = code_directory
@@ -116,6 +119,7 @@ class Keepers:
                 cwd=spec.cwd,
                 log=str(keeper_log),
                 linger=self._linger,
+                stdin=self._stdin,
                 preload=spec.preload,
                 code_directory=str(self._code_directory(job)),
                 **self._callbacks(job),

@@ -15,6 +15,7 @@ from seamarkd.agent.actions.keeper_answers import KeeperError, ProcessHandle
 from seamarkd.agent.actions.keeper_client import KeeperClient
 from seamarkd.agent.actions.orphans import Orphan
 from seamarkd.agent.actions.worker_watch import WorkerWatch
+from seamarkd.agent.host.log_files import stderr_copy
 from seamarkd.agent.host.log_limits import LogWatch
 from seamarkd.agent.host.own_logs import create_log
 from seamarkd.agent.host.state_directory import JobRecord, JobRecords
@@ -156,7 +157,8 @@ class RunningJobs:
 
     def watch_logs(self, job: str) -> None:
         """Limits the size of the files that the job writes here."""
-        self._log_watch.watch(job, (*other_logs(self._node.spec(job)), *self._running[job].logs.values()))
+        logs = self._running[job].logs.values()
+        self._log_watch.watch(job, (*other_logs(self._node.spec(job)), *logs, *map(stderr_copy, logs)))
 
     def let_go(self) -> None:
         """Closes all connections and descriptors; keepers and workers live on."""

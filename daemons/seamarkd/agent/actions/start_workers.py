@@ -29,7 +29,7 @@ from seamarkd.agent.host.binding import cpu_sets, host_topology, with_visible_gp
 from seamarkd.agent.host.error_files import make_room
 from seamarkd.agent.host.gpus import job_environment, with_single_gpu
 from seamarkd.agent.host.log_directories import record_log_directory
-from seamarkd.agent.host.log_files import log_path, remove_outdated
+from seamarkd.agent.host.log_files import log_path, remove_outdated, stderr_copy
 from seamarkd.agent.host.log_limits import LogLimits
 from seamarkd.agent.host.own_logs import create_log
 from seamarkd.agent.host.processors import usable_processors
@@ -168,6 +168,8 @@ class WorkerStarter:
         variables = environment(roster, slot, order.incarnation, self._address, self._digests(order.job), self._gpus)
         variables[names.SNAPSHOT_DIR] = str(self._snapshots(order.job))
         variables[names.ERROR_FILE] = str(make_room(self._errors(order.job, order.incarnation)))
+        if names.SEPARATE_STDERR in variables:
+            variables[names.STDERR_COPY] = str(create_log(stderr_copy(path)))
         handle = await keeper.start_worker(
             order.member,
             order.incarnation,
@@ -178,6 +180,7 @@ class WorkerStarter:
             num_threads=threads_per_worker(roster.spec, usable_processors()),
             module=roster.spec.module,
             cpus=cpus(roster, slot, self._gpus),
+            stdin=slot.rank == 0,
         )
         ended = handle.process.status is not None or order.incarnation in running.early_exits
         if ended or order.incarnation in running.workers:

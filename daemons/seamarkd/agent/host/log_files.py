@@ -24,6 +24,11 @@ def log_path(spec: JobSpec, slot: Slot, generation: int) -> Path:
     return find_log(Path(spec.log_dir) / name)
 
 
+def stderr_copy(log: Path) -> Path:
+    """The file that tells which parts of a log were written to stderr (``log_streams.py``), if the job needs that."""
+    return log.with_name(f".{log.name}.stderr")
+
+
 def log_tail(path: Path) -> list[str]:
     """The last lines of a log file, without passwords; empty if the file can't be read."""
     try:
@@ -56,3 +61,4 @@ def remove_outdated(path: Path, generations: int) -> None:
     """Removes the oldest files of a rank, before the rank writes to ``path``."""
     for name in outdated(os.listdir(path.parent), path.name, generations):
         remove_log(path.with_name(name))
+        remove_log(stderr_copy(path.with_name(name)))

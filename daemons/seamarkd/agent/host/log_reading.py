@@ -17,7 +17,9 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from seamark.protocol.messages import ListLogs, LogPiece, RankLog, ReadLog
-from seamarkd.agent.host.log_files import FILE_NAME
+from seamark.protocol.messages.logs import STREAM_CHANGES
+from seamarkd.agent.host.log_files import FILE_NAME, stderr_copy
+from seamarkd.agent.host.log_streams import stream_changes
 from seamarkd.agent.host.own_logs import has_marks, identity, is_own, is_own_open
 
 BLOCK = 1 << 16
@@ -32,6 +34,20 @@ class LogFile:
     rank: int
     generation: int
     path: Path
+
+
+@dataclass(frozen=True, slots=True)
+class Piece:
+    """Bytes of a log, with the same meaning as in ``LogPiece``."""
+
+    offset: int
+    size: int
+    data: bytes
+    stream_changes: list[int]
+
+    def first(self, length: int) -> Piece:
+        """The first so many bytes of this piece."""
+        return Piece(self.offset, self.size, self.data[:length], [at for at in self.stream_changes if at < length])
 
 
 class OfRank(Protocol):
@@ -100,8 +116,31 @@ def read_piece(directory: Path, order: ReadLog, node: str) -> LogPiece:
             raise FileNotFoundError(errno.ENOENT, f"{newest.path.name} on node {node} was replaced")
         size = os.fstat(file.fileno()).st_size
         offset, block = read_block(file, _beginning(file, order, size), size)
-    text = block[: order.most].decode(errors="surrogateescape")
-    return LogPiece(order.request, order.job, node, order.rank, newest.generation, offset, size, text)
+    block = block[: order.most]
+    changes = _stream_changes(newest.path, offset, block)
+    if len(changes) > STREAM_CHANGES:
+        block, changes = block[: changes[STREAM_CHANGES]], changes[:STREAM_CHANGES]
+    text, generation = block.decode(errors="surrogateescape"), newest.generation
+    return LogPiece(order.request, order.job, node, order.rank, generation, offset, size, text, stream_changes=changes)
+
+
+def read_from(path: Path, offset: int) -> Piece:
+    """The next block of a log of this host. If the file has become shorter than the offset, it begins at 0.
+
+    Raises:
+        OSError: the file can't be read.
+    """
+    with closing(_open(path)) as file:
+        size = os.fstat(file.fileno()).st_size
+        offset, block = (offset, b"") if offset == size else read_block(file, offset if offset < size else 0, size)
+    return Piece(offset, size, block, _stream_changes(path, offset, block) if block else [])
+
+
+def _stream_changes(log: Path, offset: int, block: bytes) -> list[int]:
+    """Without a copy of stderr, all of a log counts as stdout."""
+    with suppress(OSError), closing(_open(stderr_copy(log))) as copy:
+        return stream_changes(block, os.pread(copy.fileno(), len(block), offset))
+    return []
 
 
 def _beginning(file: FileIO, order: ReadLog, size: int) -> int:

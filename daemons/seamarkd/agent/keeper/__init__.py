@@ -11,7 +11,7 @@ descriptor comes with a short packet.
     request                                         answer, with the request's id
     hello {epoch}                                   ready {pid, modules, forks, culprit, reason, code, ...}
     start {slot, incarnation, kind, env, log, ...}  started {pid, start_time, ...} + pidfd, progress page
-      kind worker: {argv, module, cwd, num_threads, cpus, held}
+      kind worker: {argv, module, cwd, num_threads, cpus, held, stdin}
       kind store: {host, port}
     release {slot, incarnation}                     released; a worker started as held waits for it, and each worker
                                                     waits until earlier ones have left no processes (`cleanup`)
@@ -44,6 +44,7 @@ never uses a GPU. On SIGHUP, it creates its socket again if that was removed.
     code_copy       making that copy; a link to `seamark._base.code_copy`
     source_files    writing that log; a link to `seamark._base.source_files`
     worker          running a script as `__main__`
+    stderr_copy     noting which parts of a worker's log are its stderr
     endings         workers whose script is over, while their destructors run
     huge_pages      pages of 2 MiB for what a worker allocates
     first_import    thread counts and variables that a script sets before it imports torch

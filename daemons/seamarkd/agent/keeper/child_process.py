@@ -32,6 +32,8 @@ class ChildSpec:
     log: int
     page: int
     gate: int | None
+    stdin: bool = False
+    """Whether it keeps the keeper's standard input."""
 
 
 def fork() -> int:
@@ -68,11 +70,12 @@ class ForkedChild:
         signal.signal(signal.SIGINT, signal.default_int_handler)
         close_keeper()
         spec = self.wait_for_spec()
-        null = os.open("/dev/null", os.O_RDONLY)
-        os.dup2(null, 0)
+        if not spec.stdin:
+            null = os.open("/dev/null", os.O_RDONLY)
+            os.dup2(null, 0)
+            os.close(null)
         os.dup2(spec.log, 1)
         os.dup2(spec.log, 2)
-        os.close(null)
         os.close(spec.log)
         # A script that executes itself again keeps its page.
         os.set_inheritable(spec.page, True)
@@ -119,11 +122,12 @@ def spawn(spec: ChildSpec, program: str) -> int:
     """
     # In the keeper, 3 and 4 are its own sockets. So none of these descriptors is overwritten before it is duplicated.
     actions: list[tuple[Any, ...]] = [
-        (os.POSIX_SPAWN_OPEN, 0, "/dev/null", os.O_RDONLY, 0),
         (os.POSIX_SPAWN_DUP2, spec.log, 1),
         (os.POSIX_SPAWN_DUP2, spec.log, 2),
         (os.POSIX_SPAWN_DUP2, spec.page, 3),
     ]
+    if not spec.stdin:
+        actions.append((os.POSIX_SPAWN_OPEN, 0, "/dev/null", os.O_RDONLY, 0))
     if isinstance(spec.task, Store):
         actions.append((os.POSIX_SPAWN_DUP2, spec.task.listener, 4))
     if spec.gate is not None:

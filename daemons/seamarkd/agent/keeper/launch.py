@@ -115,7 +115,7 @@ class Launcher:
             )
             self.code.restore()
             env |= self.code.variables(env)
-            spec = ChildSpec(task, env, log, page, gate)
+            spec = ChildSpec(task, env, log, page, gate, flag(request, "stdin"))
             forked_at = time.monotonic()
             pid = self._take_spare(spec) or fork() if why_exec is None else spawn(spec, self.code.program)
             if pid == 0:

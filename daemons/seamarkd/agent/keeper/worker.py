@@ -22,6 +22,7 @@ from .first_import import hide_torch, use_threads
 from .processes import has_runnable_thread
 from .records import PROGRESS_FD, write_status
 from .source_files import SOURCE_FILES
+from .stderr_copy import copy_stderr
 
 # As in seamark.environment.
 CHECKPOINT_DIR = "SEAMARK_CHECKPOINT_DIR"
@@ -49,6 +50,7 @@ class Worker:
         return [sys.executable, *(["-m"] if self.module else []), *self.argv]
 
     def run(self) -> None:
+        copy_stderr()
         try:
             os.chdir(self.cwd)
         except OSError as error:

@@ -10,21 +10,23 @@ import signal
 import socket
 import sys
 from collections.abc import Callable
-from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar, get_args
+from typing import TypeVar, get_args
 
 import click
 import msgspec
 from click.core import ParameterSource
 
+from seamark.environment import SEPARATE_STDERR
 from seamark.protocol.messages import CpuBinding, FailurePattern, GpuBinding, JobSpec, Policy, Resume
 from seamark.runtime_config import RuntimeConfig
 from seamarkd.agent.keeper.preload import PRELOAD
 from seamarkd.cli.options import config_option
 from seamarkd.cli.run.follower import Follower
 from seamarkd.cli.run.nonblocking_output import make_stderr_nonblocking
-from seamarkd.cli.run.shown_ranks import ShownRanks
+from seamarkd.cli.run.rank_logs import RankLogs
+from seamarkd.cli.run.rank_output import RankOutput, streams_are_joined
 from seamarkd.cli.run.torchrun_options import (
     common_name,
     full_name,
@@ -34,7 +36,7 @@ from seamarkd.cli.run.torchrun_options import (
     print_completion_option,
     torchrun_options,
 )
-from seamarkd.cli.run.workers import Counted, WorkerCount, count_workers, worker_environment
+from seamarkd.cli.run.workers import MAX_WORKERS, Counted, WorkerCount, count_workers, worker_environment
 from seamarkd.common.failure_patterns import job_patterns
 from seamarkd.config.addresses import connectable
 from seamarkd.config.default_suite import never_had_suite
@@ -45,12 +47,11 @@ from seamarkd.config.text_files import read_text
 from seamarkd.config.toml_files import read_toml
 from seamarkd.remote.client import DaemonClient, first_request
 
-if TYPE_CHECKING:
-    from seamarkd.cli.run.rank_output import RankOutput
-
 T = TypeVar("T")
 PROGRAM = "seamark.program"
 """The module that a worker runs for ``--no-python``. It starts the user's program."""
+ONE_STREAM = "seamark: with --no-python, what the ranks write to stderr counts as their stdout"
+ONLY_THIS_HOST = "seamark: this command prints the ranks whose logs are on this host; seamark logs -f {} prints all"
 
 
 class NodeRange(click.ParamType[tuple[int, int]]):
@@ -212,6 +213,7 @@ class NodeRange(click.ParamType[tuple[int, int]]):
 )
 @click.option("-m", "--module", is_flag=True, envvar=pet("--module"), help="SCRIPT is a module, as in python -m.")
 @click.option("--attach", metavar="JOB", help="Follow this running job of the suite instead of starting one.")
+@click.option("-q", "--quiet", is_flag=True, help="Print only Seamark's own lines, not what the ranks write.")
 @config_option
 @torchrun_options
 @print_completion_option
@@ -240,6 +242,7 @@ def run(
     python: str,
     module: bool,
     attach: str | None,
+    quiet: bool,
     config: Path | None,
     script: str | None,
     arguments: tuple[str, ...],
@@ -264,9 +267,9 @@ def run(
 
     A command line of torchrun works as it is, with "seamark run" in the place of "torchrun" (docs/porting.md).
 
-    Write the options of seamark run before SCRIPT, and the options of the script after it. The command shows the job's
-    progress and exits with its result (seamark --help lists the exit codes). seamark logs shows the output of the
-    ranks. A job of the suite keeps running if the terminal is closed.
+    Write the options of seamark run before SCRIPT, and the options of the script after it. The command shows what the
+    ranks print and the job's progress, and exits with its result (seamark --help lists the exit codes). With
+    --standalone, rank 0 has the command's input. A job of the suite keeps running if the terminal is closed.
 
     \b
     Signals to this command:
@@ -274,13 +277,17 @@ def run(
       Ctrl-C            stops the job: each rank gets 10 s; on a terminal, press it twice within 5 s
       SIGUSR1, SIGUSR2  go to each rank whose script has a handler for them, as in srun
     """
+    given = given_options()
     if attach is not None:
         if script is not None or standalone:
             raise click.UsageError("--attach JOB follows a running job of the suite: remove SCRIPT and --standalone")
         suite = load(config, os.environ, {})
         make_stderr_nonblocking()
-        with DaemonClient(connectable(suite.coordinator.address), suite.key("operator")) as coordinator:
-            return Follower(coordinator, attach).attach()
+        connect = _connector(suite)
+        # The size of the job's nodes is not known here, so the options name ranks instead of local ranks.
+        output = None if quiet else RankOutput(RankLogs(attach, None, connect), given.shown_ranks(MAX_WORKERS))
+        with connect() as coordinator:
+            return Follower(coordinator, attach, output).attach()
     if independent and policy != "replace":
         raise click.UsageError("--independent works only with --restart-policy replace")
     if script is None:
@@ -291,7 +298,6 @@ def run(
         master_port = None if _source("master_port") is ParameterSource.ENVIRONMENT else master_port
     if standalone and nnodes[0] > 1:
         raise click.UsageError(f"--standalone has one node, but --nnodes asks for at least {nnodes[0]}")
-    given = given_options()
     if given.no_python and module:
         raise click.UsageError("--no-python and --module contradict each other: remove one of them")
     if not module and not Path(script).is_file() and not (given.no_python and shutil.which(script)):
@@ -322,13 +328,22 @@ def run(
         workers = count_workers(nproc_per_node, nnodes[0], config, python, standalone=standalone)
     runtime, patterns = _runtime(runtime_config) if runtime_config else ("", [])
     home = job_directory(job) if settings is None else settings.state_directory / "jobs" / job
+    make_stderr_nonblocking()
+    shown = given.shown_ranks(workers)
+    separate = not quiet and (shown.streams_differ or not streams_are_joined())
+    variables = worker_environment(os.environ, env, role=given.role, virtual_local_rank=given.virtual_local_rank)
+    if separate:
+        variables[SEPARATE_STDERR] = "1"
+    if not quiet and sys.stdout is not None and sys.stdout.isatty():
+        # As under torchrun, a person sees also a text that the script has neither ended with a newline nor flushed.
+        variables.setdefault("PYTHONUNBUFFERED", "1")
     spec = JobSpec(
         name=job,
         argv=argv,
         module=module,
         python=python,
         cwd=str(Path.cwd()),
-        env=worker_environment(os.environ, env, role=given.role, virtual_local_rank=given.virtual_local_rank),
+        env=variables,
         min_nodes=nnodes[0],
         max_nodes=nnodes[1],
         nproc_per_node=workers,
@@ -350,30 +365,24 @@ def run(
     name_option = "" if name or common or copies or standalone else f"--name {job}"
     resume_option = "" if resume_mode == "always" or (independent and not resume_mode) else "--resume"
     continue_options = " ".join(option for option in (name_option, resume_option) if option)
-    make_stderr_nonblocking()
     for note in notes(given.ignored, common_job=bool(common)):
         click.echo(note, err=True)
     if last_run and resume is None and not continues:
         click.echo(f"{last_run}, the last run of this command, left shards: --resume continues with them", err=True)
-    shown = given.shown_ranks(workers)
+    if separate and given.no_python:
+        click.echo(ONE_STREAM, err=True)
+    if common and not quiet:
+        click.echo(ONLY_THIS_HOST.format(job), err=True)
 
     def follow(coordinator: DaemonClient, host: str = "") -> int:
-        output = _output(spec, shown)
-        follower = Follower(
-            coordinator,
-            job,
-            grace=given.shutdown_timeout,
-            live=output is None,
-            on_begin=output.begin if output else None,
-        )
-        with output or nullcontext():
-            return follower.run(spec, resume_mode, str(copies.resolve()) if copies else "", continue_options, host)
+        # If each host has a command, as under torchrun, each prints the ranks of its host.
+        logs = RankLogs(job, Path(spec.log_dir), None if settings is None or common else _connector(settings))
+        follower = Follower(coordinator, job, None if quiet else RankOutput(logs, shown), grace=given.shutdown_timeout)
+        return follower.run(spec, resume_mode, str(copies.resolve()) if copies else "", continue_options, host)
 
     if settings is not None:
-        host = f"{socket.gethostname()}/{given.node_rank or 0}" if common else ""
-        address, key = connectable(settings.coordinator.address), settings.key("operator")
-        with DaemonClient(address, key) as coordinator:
-            return follow(coordinator, host)
+        with _connector(settings)() as coordinator:
+            return follow(coordinator, f"{socket.gethostname()}/{given.node_rank or 0}" if common else "")
     # Imported only here: it imports all daemons, which takes time.
     from seamarkd.standalone import Standalone
 
@@ -400,12 +409,8 @@ def _source(option: str) -> ParameterSource | None:
     return click.get_current_context().get_parameter_source(option)
 
 
-def _output(spec: JobSpec, shown: ShownRanks | None) -> RankOutput | None:
-    if shown is None:
-        return None
-    from seamarkd.cli.run.rank_output import RankOutput
-
-    return RankOutput(Path(spec.log_dir), shown)
+def _connector(settings: Settings) -> Callable[[], DaemonClient]:
+    return partial(DaemonClient, connectable(settings.coordinator.address), settings.key("operator"))
 
 
 def _modules(names: str) -> list[str]:

@@ -7,7 +7,7 @@ import secrets
 import signal
 import time
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING
@@ -32,6 +32,8 @@ from seamark.shortening import listed
 from seamark.timers import next_beat
 from seamarkd.cli.run.job_signals import JobSignals
 from seamarkd.cli.run.nonblocking_output import in_background
+from seamarkd.cli.run.rank_output import Lines, RankOutput
+from seamarkd.cli.run.restart_warning import RestartWarning
 from seamarkd.cli.run.shard_progress import ShardProgress
 from seamarkd.common.jobs import ENDED
 from seamarkd.exit_codes import ABORTED, CONFIGURATION, FAILED, INTERRUPTED, SUCCEEDED, TERMINATED
@@ -58,29 +60,32 @@ RESULT_CODES = {"SUCCEEDED": SUCCEEDED, "FAILED": FAILED, "ABORTED": ABORTED, "C
 class Follower:
     """Follows one job to its end: with a live line on a terminal, else with a line for each change.
 
+    The live line ends when a rank prints to the same terminal, because each would overwrite the other.
+
     Args:
         coordinator: the connection to it.
         job: the job's name.
+        output: prints what the ranks write; None if that is not wanted.
         grace: seconds that the ranks have to end after a signal; None for the defaults.
-        live: allows the live line. Other output on the same terminal would break it.
-        on_begin: called with the first status of the job.
     """
 
     def __init__(
         self,
         coordinator: DaemonClient,
         job: str,
+        output: RankOutput | None,
         *,
         grace: float | None = None,
-        live: bool = True,
-        on_begin: Callable[[JobStatus], None] | None = None,
     ) -> None:
         self._coordinator = coordinator
         self._job = job
         self._submission = secrets.token_hex(8)
         self._console = Console(stderr=True)
-        self._live = live
-        self._on_begin = on_begin
+        self._live: Live | None = None
+        self._output = output
+        self._screen = output.screen if output else Lines()
+        self._told_to_end = False
+        self._restart_warning = RestartWarning()
         self._signals = JobSignals(job, terminal=self._console.is_terminal, grace=grace)
         self._shards = ShardProgress()
         self._continue_hint = ""
@@ -115,6 +120,7 @@ class Follower:
         newer = takes_new_fields(self._coordinator.release)
         if not newer and (resume == "always" or copies):
             raise RefusedError("the coordinator has release 0.1.0, which can't continue an earlier run: upgrade it")
+        self._prepare_output()
         submit = partial(
             SubmitJob,
             spec=spec,
@@ -128,8 +134,16 @@ class Follower:
 
     def attach(self) -> int:
         """Follows a job that another command submitted; returns the command's exit code."""
-        follow = partial(FollowJob, job=self._job)
-        return self._to_the_end(lambda: self._coordinator.ask(follow, JobStatus, ANSWER_TIMEOUT), "")
+        return self._to_the_end(self._find_job, "")
+
+    def _find_job(self) -> JobStatus:
+        status = self._coordinator.ask(partial(FollowJob, job=self._job), JobStatus, ANSWER_TIMEOUT)
+        self._prepare_output()
+        return status
+
+    def _prepare_output(self) -> None:
+        if self._output is not None:
+            self._output.prepare(ask_nodes=takes_new_fields(self._coordinator.release))
 
     def _to_the_end(self, begin: Callable[[], JobStatus], note: str) -> int:
         previous = {signum: signal.signal(signum, self._on_signal) for signum in SIGNALS}
@@ -138,15 +152,20 @@ class Follower:
         woken_before = signal.set_wakeup_fd(signals, warn_on_full_buffer=False)
         try:
             status = begin()
-            if self._on_begin is not None:
-                self._on_begin(status)
             self._print(f"job {self._job}{note}")
+            if self._console.is_terminal and not in_background():
+                self._live = _live_line(self._console)
+                self._live.start()
+            if self._output is not None:
+                self._output.begin(status, self._end_live_line)
             status = self._follow(status)
         except RefusedError as error:
             for text in f"seamark: {error}".split("\n"):
                 self._print(text)
             return CONFIGURATION
         finally:
+            self._end_live_line()
+            self._finish_output()
             signal.set_wakeup_fd(woken_before)
             for signum, handler in previous.items():
                 # From now on Ctrl-C ends this command, and the other signals have no effect.
@@ -155,42 +174,47 @@ class Follower:
             os.close(self._signal_fd)
         return self._conclude(status)
 
+    def _end_live_line(self) -> None:
+        if self._live is not None:
+            self._live.stop()
+
+    def _finish_output(self) -> None:
+        if self._output is not None and (missing := self._output.finish(lambda: self._told_to_end)):
+            self._print(f"output of the ranks may be missing here ({listed(missing)}): seamark logs {self._job}")
+
     def _follow(self, status: JobStatus) -> JobStatus:
-        terminal = self._live and self._console.is_terminal and not in_background()
-        live = _live_line(self._console) if terminal else None
-        with live or nullcontext():
-            heard_at = time.monotonic()
-            ask_at = next_beat(heard_at, FOLLOW_INTERVAL)
-            while status.state not in ENDED:
-                silent = time.monotonic() - heard_at > ANSWER_TIMEOUT
-                self._show(without_coordinator(status) if silent else status, live)
-                message = self._coordinator.receive(ask_at - time.monotonic(), self._signal_fd)
-                with suppress(BlockingIOError):
-                    os.read(self._signal_fd, signal.NSIG)
-                if message is not None:
-                    heard_at = time.monotonic()
-                elif self._signals.stopping and time.monotonic() - heard_at > ANSWER_TIMEOUT:
-                    raise UnreachableError(
-                        f"the coordinator was asked to stop {self._job} and has not answered for {ANSWER_TIMEOUT:g} s"
-                    )
-                if isinstance(message, JobStatus) and message.job == self._job:
-                    status = message
-                if isinstance(message, JobSignalled):
-                    self._print(self._signals.answered(message))
-                if isinstance(message, Refused):
-                    raise RefusedError(message.reason)
-                if time.monotonic() >= ask_at:
-                    ask_at = next_beat(time.monotonic(), FOLLOW_INTERVAL)
-                    self._coordinator.send(lambda n: FollowJob(n, self._job))
-                older = not takes_new_fields(self._coordinator.release)
-                requests, notes = self._signals.due(time.monotonic(), heard_at, older=older)
-                for request in requests:
-                    self._coordinator.send(request)
-                for note in notes:
-                    self._print(note)
+        heard_at = time.monotonic()
+        ask_at = next_beat(heard_at, FOLLOW_INTERVAL)
+        while status.state not in ENDED:
+            silent = time.monotonic() - heard_at > ANSWER_TIMEOUT
+            self._show(without_coordinator(status) if silent else status)
+            message = self._coordinator.receive(ask_at - time.monotonic(), self._signal_fd)
+            with suppress(BlockingIOError):
+                os.read(self._signal_fd, signal.NSIG)
+            if message is not None:
+                heard_at = time.monotonic()
+            elif self._signals.stopping and time.monotonic() - heard_at > ANSWER_TIMEOUT:
+                raise UnreachableError(
+                    f"the coordinator was asked to stop {self._job} and has not answered for {ANSWER_TIMEOUT:g} s"
+                )
+            if isinstance(message, JobStatus) and message.job == self._job:
+                status = message
+            if isinstance(message, JobSignalled):
+                self._print(self._signals.answered(message))
+            if isinstance(message, Refused):
+                raise RefusedError(message.reason)
+            if time.monotonic() >= ask_at:
+                ask_at = next_beat(time.monotonic(), FOLLOW_INTERVAL)
+                self._coordinator.send(lambda n: FollowJob(n, self._job))
+            older = not takes_new_fields(self._coordinator.release)
+            requests, notes = self._signals.due(time.monotonic(), heard_at, older=older)
+            for request in requests:
+                self._coordinator.send(request)
+            for note in notes:
+                self._print(note)
         return status
 
-    def _show(self, status: JobStatus, live: Live | None) -> None:
+    def _show(self, status: JobStatus) -> None:
         if status.state == "RUNNING" and not self._pids_printed and len(status.pids) == status.world_size:
             self._pids_printed = True
             ranks = sorted((int(member.rpartition("/")[2]), pid) for member, pid in status.pids.items())
@@ -198,9 +222,13 @@ class Follower:
         self._show_notes(status)
         now = time.monotonic()
         shards = self._shards.text(status.running_for, status.datasets)
-        if live is not None:
-            live.update(progress_line(status, shards), refresh=True)
-        elif status.sentence != self._printed or now - self._printed_at >= PRINT_INTERVAL:
+        # Repeating the line would break up a rank's progress bar, or what a person types at its prompt.
+        is_due = now - self._printed_at >= PRINT_INTERVAL and not (
+            self._console.is_terminal and self._screen.unfinished
+        )
+        if self._live is not None and self._live.is_started:
+            self._live.update(progress_line(status, shards), refresh=True)
+        elif status.sentence != self._printed or is_due:
             self._printed, self._printed_at = status.sentence, now
             self._print(progress_line(status, shards))
 
@@ -213,12 +241,17 @@ class Follower:
             if note not in self._notes:
                 self._notes.add(note)
                 self._print(f"note: {note}")
+        if warning := self._restart_warning.take(status):
+            self._print(styled((warning, "yellow")))
 
     def _print(self, text: str | Text) -> None:
         if text:
+            if self._screen.end():
+                self._console.line()
             self._console.print(styled(text) if isinstance(text, str) else text, soft_wrap=True)
 
     def _on_signal(self, signum: int, frame: FrameType | None) -> None:
+        self._told_to_end |= signum in (signal.SIGINT, signal.SIGTERM)
         self._print(self._signals.received(time.monotonic(), signum))
 
     def _conclude(self, status: JobStatus) -> int:

@@ -65,15 +65,17 @@ class NonBlockingFile(io.RawIOBase):
                 continue
             # An error drops only this piece: a full disk may have room for the next one.
             with suppress(OSError):
-                self._write_out(piece)
+                write_all(self._fd, piece)
 
-    def _write_out(self, text: bytes) -> None:
-        while text:
-            try:
-                text = text[os.write(self._fd, text) :]
-            except BlockingIOError:
-                # Another process with the same terminal or pipe made it non-blocking.
-                select.select([], [self._fd], [])
+
+def write_all(descriptor: int, text: bytes) -> None:
+    """Writes the whole text, and waits for a slow reader."""
+    while text:
+        try:
+            text = text[os.write(descriptor, text) :]
+        except BlockingIOError:
+            # Another process with the same terminal or pipe made it non-blocking.
+            select.select([], [descriptor], [])
 
 
 def in_background() -> bool:
@@ -91,6 +93,12 @@ def make_stderr_nonblocking() -> None:
     output = NonBlockingFile(STDERR)
     sys.stderr = io.TextIOWrapper(output, encoding, "backslashreplace", write_through=True)
     atexit.register(output.drain, EXIT_TIMEOUT)
+
+
+def drain_stderr() -> None:
+    """Waits a short time until all that this process has printed to stderr is written."""
+    if isinstance(output := getattr(sys.stderr, "buffer", None), NonBlockingFile):
+        output.drain(EXIT_TIMEOUT)
 
 
 def open_standard_files() -> None:

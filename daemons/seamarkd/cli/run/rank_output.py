@@ -1,102 +1,136 @@
-"""Prints what the ranks on this host write while ``seamark run`` follows their job.
+"""Prints what the ranks write while ``seamark run`` follows their job, byte by byte as torchrun would.
 
-A thread reads the log files. So a slow reader of the output delays neither the ranks nor the daemons.
+A thread reads the logs. So a slow reader of the output delays neither the ranks nor the daemons.
 """
 
 from __future__ import annotations
 
+import itertools
 import os
+import re
 import select
-import sys
 import threading
 import time
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
-from pathlib import Path
-from typing import Self
+from collections.abc import Callable
+from contextlib import closing, suppress
 
 from seamark.protocol.messages import JobStatus
-from seamarkd.agent.host.log_reading import LogFile, log_files
-from seamarkd.cli.log_tail import Tail
-from seamarkd.cli.run.shown_ranks import ShownRanks
+from seamarkd.agent.host.log_reading import Piece
+from seamarkd.cli.run.nonblocking_output import drain_stderr, write_all
+from seamarkd.cli.run.rank_logs import Log, RankLogs
+from seamarkd.cli.run.shown_ranks import STDERR, STDOUT, ShownRanks
 from seamarkd.common.jobs import ENDED, LATE
-from seamarkd.views.text import printable_log_line
 
 POLL = 0.1
-LAST_LINES_TIMEOUT = 3.0
-"""Seconds that the command waits at its end for a slow reader."""
-STDOUT = 1
+POLL_PER_LOG = 0.002
+"""Further seconds between two looks at the logs, for each of them."""
+STALLED_AFTER = 10.0
+"""Seconds without any output after which the command ends without the rest of it."""
+AFTER_SIGNAL = 3.0
+"""Seconds for the rest of the output if the command was told to end."""
+LINE_START = re.compile(rb"(?<=\n)(?=[^\r])|(?<=\r)(?=[^\r\n])")
+
+
+class Lines:
+    """Puts the texts of several ranks into one file or terminal, with their prefixes."""
+
+    def __init__(self) -> None:
+        self._last = b"\n"
+        self._writer = (0, b"")
+
+    @property
+    def unfinished(self) -> bool:
+        """Whether the last line has no end yet, like a progress bar or a prompt."""
+        return self._last != b"\n"
+
+    def end(self) -> bool:
+        """Another writer needs a line of its own; returns whether it has to write a newline first."""
+        unfinished, self._last = self.unfinished, b"\n"
+        return unfinished
+
+    def add(self, rank: int, prefix: bytes, text: bytes) -> bytes:
+        """What to write for the next text of a rank. A line with a prefix has only the text of that rank."""
+        before, self._writer = self._writer, (rank, prefix)
+        newline = b"\n" if before != self._writer and (prefix or before[1]) and self.end() else b""
+        last, self._last = self._last, text[-1:]
+        return newline + (LINE_START.sub(lambda _: prefix, last + text)[1:] if prefix else text)
 
 
 class RankOutput:
-    """Prints the lines of a job's logs to stdout, from ``begin`` to the end of the ``with`` block.
+    """Prints the logs of a job, from ``begin`` to ``finish``.
 
-    The command of another host may have submitted the job before. So a file that exists already is printed from its
-    beginning if a rank has written to it since the job began. Otherwise its lines belong to an earlier run.
+    Attributes:
+        screen: the lines on stderr, where the command's own lines go, too.
     """
 
-    def __init__(self, directory: Path, shown: ShownRanks) -> None:
-        self._directory = directory
+    def __init__(self, logs: RankLogs, shown: ShownRanks) -> None:
+        self._logs = logs
         self._shown = shown
-        self._terminal = sys.stdout.isatty()
-        self._tails: dict[LogFile, Tail] = {}
-        self._existing: dict[LogFile, os.stat_result] = {}
+        self.screen = Lines()
+        self._lines = {STDERR: self.screen, STDOUT: self.screen if streams_are_joined() else Lines()}
+        self._before_first: Callable[[], None] | None = None
+        self._printed_at = 0.0
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._print, name="seamark-rank-output", daemon=True)
 
-    def __enter__(self) -> Self:
-        for file in log_files(self._directory):
-            with suppress(FileNotFoundError):
-                self._existing[file] = file.path.stat()
-        return self
+    def prepare(self, *, ask_nodes: bool) -> None:
+        """Call it before the job is submitted: what the logs have now belongs to an earlier run."""
+        self._logs.skip_existing(ask_nodes=ask_nodes)
 
-    def begin(self, status: JobStatus) -> None:
-        """Starts printing. Call it when the coordinator has accepted the job."""
-        began_at = time.time() - status.running_for - (LATE if status.state in ENDED else 0.0)
-        for file, found in self._existing.items():
-            self._tails[file] = Tail(file.path, offset=found.st_size if found.st_mtime < began_at else 0)
+    def begin(self, status: JobStatus, before_first: Callable[[], None]) -> None:
+        """Starts printing. ``before_first`` is called, by another thread, before the first text on the screen."""
+        self._before_first = before_first
+        self._logs.begin(time.time() - status.running_for - (LATE if status.state in ENDED else 0.0))
         self._thread.start()
 
-    def __exit__(self, *exception: object) -> None:
+    def finish(self, in_a_hurry: Callable[[], bool]) -> list[str]:
+        """Prints the rest, as long as a reader takes it. Returns why output may be missing."""
+        if self._thread.ident is None:
+            self._logs.close()
+            return []
+        began = time.monotonic()
         self._ended.set()
-        if self._thread.ident is not None:
-            self._thread.join(LAST_LINES_TIMEOUT)
+        while self._thread.is_alive():
+            limit = began + AFTER_SIGNAL if in_a_hurry() else max(began, self._printed_at) + STALLED_AFTER
+            if time.monotonic() > limit:
+                return ["printing it took too long"]
+            self._thread.join(POLL)
+        return self._logs.missing
 
     def _print(self) -> None:
-        # The reader of the output may have ended.
+        with closing(self._logs):
+            last = False
+            while not last:
+                last = self._ended.wait(POLL + POLL_PER_LOG * len(self._logs))
+                for log, deleted, piece in self._logs.new_pieces(self._shown.includes, last=last):
+                    self._print_piece(log, deleted, piece)
+
+    def _print_piece(self, log: Log, deleted: int, piece: Piece) -> None:
+        if deleted:
+            note = f"{deleted:,} bytes of rank {log.rank} are left out: its log was shortened before they were printed"
+            self._write(STDERR, log.rank, "seamark: ", f"{note} (log.worker_max_bytes)\n".encode())
+        parts = itertools.pairwise([0, *piece.stream_changes, len(piece.data)])
+        for stream, (begin, end) in zip(itertools.cycle((STDOUT, STDERR)), parts):
+            prefix = self._shown.prefix(log.rank, stream)
+            if prefix is not None and begin < end:
+                self._write(stream, log.rank, prefix, piece.data[begin:end])
+
+    def _write(self, stream: int, rank: int, prefix: str, text: bytes) -> None:
+        lines = self._lines[stream]
+        if lines is self.screen and self._before_first is not None:
+            self._before_first()
+            self._before_first = None
+            drain_stderr()
+        text = lines.add(rank, os.fsencode(prefix), text)
+        # The reader of this stream may have ended, or its disk may be full. The other stream goes on.
         with suppress(OSError):
-            while not self._ended.wait(POLL):
-                self._print_new()
-            self._print_new(last=True)
-
-    def _print_new(self, *, last: bool = False) -> None:
-        for file in log_files(self._directory):
-            prefix = self._shown.prefix(file.rank)
-            if prefix is None:
-                continue
-            tail = self._tails.setdefault(file, Tail(file.path))
-            self._write(prefix, tail.read())
-            if last:
-                self._write(prefix, tail.rest())
-
-    def _write(self, prefix: str, lines: Iterable[bytes]) -> None:
-        start = os.fsencode(prefix)
-        for line in lines:
-            for part in self._parts(line):
-                write_all(STDOUT, start + part + b"\n")
-
-    def _parts(self, line: bytes) -> Iterator[bytes]:
-        if not self._terminal:
-            yield line
-            return
-        for part in printable_log_line(line.decode(errors="replace")):
-            yield part.encode()
+            while text:
+                # Small writes show that a slow reader still reads. They end with a line, because others write here too.
+                size = text.rfind(b"\n", 0, select.PIPE_BUF) + 1 or select.PIPE_BUF
+                write_all(stream, text[:size])
+                text, self._printed_at = text[size:], time.monotonic()
 
 
-def write_all(descriptor: int, text: bytes) -> None:
-    """Writes the whole text, also to a descriptor that another process has made non-blocking."""
-    while text:
-        try:
-            text = text[os.write(descriptor, text) :]
-        except BlockingIOError:
-            select.select([], [descriptor], [])
+def streams_are_joined() -> bool:
+    """Whether stdout and stderr of this command are the same terminal, pipe or file."""
+    return os.path.sameopenfile(STDOUT, STDERR)

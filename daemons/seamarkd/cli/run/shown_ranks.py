@@ -1,4 +1,4 @@
-"""Which ranks' output ``seamark run`` prints, by torchrun's ``--tee`` and ``--local-ranks-filter``."""
+"""Which output of the ranks is printed, by torchrun's ``--redirects``, ``--tee`` and ``--local-ranks-filter``."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ import click
 from msgspec import Struct
 
 PREFIX = "[${role_name}${local_rank}]:"
+STDOUT, STDERR = 1, 2
+"""The descriptors, and also the bits for the streams in torchrun's options."""
 ALL_RANKS = re.compile(r"[0-3]", re.ASCII)
 BY_RANK = re.compile(r"\d+:[0-3](,\d+:[0-3])*", re.ASCII)
 
 
 class Streams(Struct, frozen=True):
-    """The local ranks of which torchrun would take at least one stream; ``local_ranks`` is None for all ranks.
-
-    A rank's log has both streams, so it does not matter which one was meant.
-    """
+    """The value of ``--tee`` or ``--redirects``: the bits of the streams for all local ranks, or for some of them."""
 
     TYPE: ClassVar[click.ParamType[Streams]]
-    local_ranks: frozenset[int] | None
+    of_all: int = 0
+    by_rank: dict[int, int] = {}
 
-    def includes(self, local_rank: int) -> bool:
-        """Whether this rank is meant."""
-        return self.local_ranks is None or local_rank in self.local_ranks
+    def includes(self, local_rank: int, stream: int) -> bool:
+        """Whether this stream of this rank is meant."""
+        return bool(self.by_rank.get(local_rank, self.of_all) & stream)
 
 
 class _StreamsType(click.ParamType[Streams]):
@@ -37,11 +37,11 @@ class _StreamsType(click.ParamType[Streams]):
             return value
         text = str(value)
         if ALL_RANKS.fullmatch(text):
-            return Streams(frozenset() if text == "0" else None)
+            return Streams(int(text))
         if not BY_RANK.fullmatch(text):
             self.fail(f"{text!r}: write 0, 1, 2 or 3 for all ranks, or RANK:STREAMS,... such as 0:3,1:2", param, ctx)
         pairs = (pair.split(":") for pair in text.split(","))
-        return Streams(frozenset(int(rank) for rank, streams in pairs if streams != "0"))
+        return Streams(by_rank={int(rank): int(streams) for rank, streams in pairs})
 
 
 Streams.TYPE = _StreamsType()
@@ -65,26 +65,39 @@ class LocalRanks(click.ParamType[frozenset[int] | None]):
 
 
 class ShownRanks(Struct, frozen=True):
-    """The ranks whose output is printed, and what stands before each line.
+    """The streams that are printed, and what stands before each line.
 
     Attributes:
-        streams: the local ranks of ``--tee``.
+        tee: the streams that are printed with a prefix.
+        redirects: the streams that are not printed, unless ``tee`` has them.
         only: the local ranks of ``--local-ranks-filter``; None for all.
         workers: the ranks on each node.
     """
 
-    streams: Streams
+    tee: Streams
+    redirects: Streams
     only: frozenset[int] | None
     workers: int
     role: str
     hostname: str
     template: str = PREFIX
 
-    def prefix(self, rank: int) -> str | None:
-        """What stands before the lines of this rank; None if they are not printed."""
+    @property
+    def streams_differ(self) -> bool:
+        """Whether the options treat the two streams of a rank differently."""
+        return any(self.prefix(rank, STDOUT) != self.prefix(rank, STDERR) for rank in range(self.workers))
+
+    def includes(self, rank: int) -> bool:
+        """Whether anything of this rank is printed."""
+        return any(self.prefix(rank, stream) is not None for stream in (STDOUT, STDERR))
+
+    def prefix(self, rank: int, stream: int) -> str | None:
+        """What stands before the lines of this stream of a rank; None if they are not printed."""
         local_rank = rank % self.workers
-        if not self.streams.includes(local_rank) or (self.only is not None and local_rank not in self.only):
+        if self.only is not None and local_rank not in self.only:
             return None
+        if not self.tee.includes(local_rank, stream):
+            return None if self.redirects.includes(local_rank, stream) else ""
         return Template(self.template).safe_substitute(
             role_name=self.role, local_rank=local_rank, rank=rank, hostname=self.hostname
         )

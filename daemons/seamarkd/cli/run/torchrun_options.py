@@ -33,7 +33,6 @@ NOT_NEEDED = {
     "master_addr": NO_RENDEZVOUS,
     "node_rank": NO_RENDEZVOUS,
     "local_addr": NO_RENDEZVOUS,
-    "redirects": OWN_LOG,
     "logs_specs": OWN_LOG,
     "duplicate_stdout_filters": SEARCH,
     "duplicate_stderr_filters": SEARCH,
@@ -61,19 +60,20 @@ _OPTIONS: list[tuple[tuple[str, ...], dict[str, Any]]] = [
         {"is_flag": True, "help": "--gpu-binding single, and each rank has LOCAL_RANK 0, the number of its only GPU."},
     ),
     (
-        ("-t", "--tee"),
+        ("-r", "--redirects"),
         {
             "type": Streams.TYPE,
-            "help": "Also print what the ranks on this host write. 3: all ranks. 0:3,2:3: local ranks 0 and 2.",
+            "help": "Streams that go only to the logs. 1: stdout. 2: stderr. 3: both. 0:1,2:3: of local ranks 0 and 2.",
         },
     ),
-    (("--local-ranks-filter",), {"type": LocalRanks(), "help": "Print what these local ranks write, such as 0,1."}),
+    (("-t", "--tee"), {"type": Streams.TYPE, "help": "Streams that are printed with the rank before each line."}),
+    (("--local-ranks-filter",), {"type": LocalRanks(), "help": "Print only these local ranks, such as 0,1."}),
     (
         ("--log-line-prefix-template",),
         {
             "variables": ["TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE"],
             "metavar": "TEXT",
-            "help": "What stands before each printed line, with ${role_name}, ${local_rank}, ${rank}, ${hostname}.",
+            "help": "What stands before each line of --tee, with ${role_name}, ${local_rank}, ${rank}, ${hostname}.",
         },
     ),
     (
@@ -97,7 +97,6 @@ _OPTIONS: list[tuple[tuple[str, ...], dict[str, Any]]] = [
     (("--node-rank",), {"type": click.IntRange(min=0), "hidden": True}),
     (("--run-path",), {"is_flag": True, "hidden": True}),
     (("--use-env",), {"is_flag": True, "hidden": True}),
-    (("-r", "--redirects"), {"type": Streams.TYPE, "hidden": True}),
     (("--monitor-interval",), {"type": float, "hidden": True}),
     *(
         ((f"--{name}",), {"hidden": True})
@@ -126,7 +125,8 @@ class TorchrunOptions(Struct, frozen=True):
     role: str = "default"
     no_python: bool = False
     virtual_local_rank: bool = False
-    tee: Streams | None = None
+    tee: Streams = Streams()
+    redirects: Streams = Streams()
     local_ranks_filter: frozenset[int] | None = None
     log_line_prefix_template: str | None = None
     shutdown_timeout: float | None = None
@@ -136,12 +136,11 @@ class TorchrunOptions(Struct, frozen=True):
     node_rank: int | None = None
     ignored: tuple[str, ...] = ()
 
-    def shown_ranks(self, workers: int) -> ShownRanks | None:
-        """The ranks whose output the command prints, of so many on each node; None if it prints none."""
-        if self.tee is None and self.local_ranks_filter is None:
-            return None
+    def shown_ranks(self, workers: int) -> ShownRanks:
+        """The ranks whose output the command prints, of so many on each node."""
         return ShownRanks(
-            streams=self.tee or Streams(None),
+            tee=self.tee,
+            redirects=self.redirects,
             only=self.local_ranks_filter,
             workers=workers,
             role=self.role,

@@ -2,9 +2,8 @@
 
     status     status_tables draws the report, and watch waits for changes
     why        history gets the records, why_output prints them, and perfetto writes them as a trace
-    logs       remote_logs gets the logs of other hosts
     report     report_output writes tables, JSON and CSV
-    events, manifest
+    events, logs, manifest
 
 What the web page shows, too, is computed in ``seamarkd.views``.
 """

@@ -24,8 +24,8 @@ from seamarkd.agent.host.log_reading import LogFile, by_rank, log_files
 from seamarkd.agent.host.own_logs import identity_of
 from seamarkd.cli.log_tail import RemoteTail, Tail
 from seamarkd.cli.options import config_option
+from seamarkd.cli.remote_logs import RemoteLogs
 from seamarkd.cli.show.history import Target, history_of
-from seamarkd.cli.show.remote_logs import RemoteLogs
 from seamarkd.common.detectors import is_planned
 from seamarkd.config.directories import job_directory
 from seamarkd.config.loading import load

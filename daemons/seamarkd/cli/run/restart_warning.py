@@ -1,0 +1,32 @@
+"""Warns when a script is restarted that Seamark can't continue: it may begin again and overwrite its checkpoints."""
+
+from __future__ import annotations
+
+from seamark.protocol.messages import JobStatus
+
+WARNING = (
+    "warning: the script is started again. Unless it loads its last checkpoint by itself, it begins at its first step "
+    "and may overwrite its checkpoints: then stop the job now. With --max-restarts 0, a failure ends the job instead"
+)
+
+
+class RestartWarning:
+    """Decides from the statuses of a job whether to warn. It warns once, at the first restart."""
+
+    def __init__(self) -> None:
+        self._needed: bool | None = None
+
+    def take(self, status: JobStatus) -> str:
+        """The warning if it is due now; otherwise an empty text."""
+        # A failure counts as soon as the restart is decided, while the old processes are still being stopped.
+        restarted = status.process_restarts > 0 or status.generation > 0
+        if self._needed is None:
+            # A command that attaches after a restart is too late to warn, and can't tell what the script uses.
+            self._needed = not restarted
+        # After a restart of all processes, a job has an iteration even if it has no wrapped function.
+        if status.datasets or (status.generation == 0 and status.iteration >= 0):
+            self._needed = False
+        if not (self._needed and restarted):
+            return ""
+        self._needed = False
+        return WARNING
