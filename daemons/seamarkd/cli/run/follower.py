@@ -73,7 +73,7 @@ class Follower:
         self,
         coordinator: DaemonClient,
         job: str,
-        output: RankOutput | None,
+        output: RankOutput | None = None,
         *,
         grace: float | None = None,
     ) -> None:
