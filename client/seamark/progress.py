@@ -46,6 +46,9 @@ _SECTIONS = range(32, 32 + _SECTION_WORDS * MAX_SECTIONS, _SECTION_WORDS)
 # The worker's identity, which the keeper writes before the worker runs: numbers, the length of a text, and the text.
 _PID, _START_TIME, _MARK, _NAMES_BYTES, _NAMES = range(160, 165)
 _WRITING = 506
+# How far the function has got since it was entered (``failures/progress_signs.py``).
+_CALL, _PINGS_AT_ENTRY, _OPTIMIZER_STEPS, _COLLECTIVES, _SAVED_STEP, _HAS_SAVED, _WEIGHTS, _ERROR = range(480, 488)
+_INTERRUPTED, _LIMITS_ITSELF = range(488, 490)
 # Word 507 has the exit status, which a worker writes for its keeper.
 # The shard that the worker works on: its lease (0: none), the batch's number plus one (0: none), and the batch's
 # positions. The text above never gets this far.
@@ -213,6 +216,18 @@ class ProgressPage:
     """The number of calls of `ping` before the present phase."""
     goodbye = _Flag(_GOODBYE)
     """Whether the worker's interpreter is ending normally."""
+    call = _Number(_CALL)
+    """The number of the wrapped call, from 1; 0 for a worker of an older release, or without such a call."""
+    pings_at_entry = _Number(_PINGS_AT_ENTRY)
+    """The number of calls of `ping` before the function was last entered. The next fields are as in ``Reached``."""
+    optimizer_steps = _Number(_OPTIMIZER_STEPS)
+    collectives = _Number(_COLLECTIVES)
+    saved_step = _Number(_SAVED_STEP)
+    has_saved = _Flag(_HAS_SAVED)
+    weights = _Number(_WEIGHTS)
+    error = _Number(_ERROR)
+    interrupted = _Flag(_INTERRUPTED)
+    limits_itself = _Flag(_LIMITS_ITSELF)
 
     def __init__(self, fd: int) -> None:
         """Map the page behind ``fd`` for reading. The caller may close ``fd`` afterwards.
@@ -294,6 +309,11 @@ class ProgressPage:
         if self.at_ping is not None:
             at_ping, self.at_ping = self.at_ping, None
             at_ping()
+
+    def saved(self, step: int) -> None:
+        """Note that the state of this step is saved or committed."""
+        self.saved_step = step
+        self.checkpoint = max(self.checkpoint, step)
 
     def _refuse(self) -> NoReturn:
         self.at_ping = self._refuse

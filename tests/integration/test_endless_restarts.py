@@ -46,6 +46,68 @@ def test_processes_are_replaced_at_the_third_time_or_at_once(fault: str, tmp_pat
             return
         assert code == 1, run.text() + run.logs()
         iterations = [one["iteration"] for one in run.incidents()]
-        assert (iterations[:3], iterations[-1]) == ([0, 1, 2], 100)
-        assert "KeyError: 'learning rate', at the same step again in new processes" in run.text()
+        assert iterations[:3] == [0, 1, 2]
+        assert 100 in iterations
+        assert re.search(
+            r"first cause: rank . raised KeyError: 'learning rate', at \S*script.py:12 in train", run.text()
+        )
         assert '{}["learning rate"]' in run.text(), "the traceback is on the terminal"
+
+
+ODD_CALL = """
+import seamark, torch, torch.distributed as dist
+
+@seamark.Wrapper(idle_timeout=2)
+def train() -> None:
+    dist.init_process_group("gloo")
+    for step in range(10):
+        if (step, dist.get_rank()) == (5, 1):
+            dist.recv(torch.ones(1), 0)
+        dist.all_reduce(torch.ones(1))
+
+train()
+"""
+
+
+def test_a_hang_at_the_same_step_ends_the_job_with_its_rank_and_line(tmp_path: Path) -> None:
+    script = tmp_path / "script.py"
+    script.write_text(ODD_CALL)
+    with standalone(tmp_path, *TORCH, "--nproc-per-node", "2", script=script) as run:
+        assert run.finish() == 1, run.text() + run.logs()
+        last = run.text().splitlines()[-1]
+    assert re.search(r"no further in 3 restarts.*it hangs: rank 1 [^;]*script.py:9 in train", last), last
+
+
+OWN_CHECKPOINTS = """
+import sys
+from pathlib import Path
+import seamark, torch
+
+path = Path(__file__).with_name("state.pt")
+
+@seamark.Wrapper()
+def train() -> None:
+    torch.manual_seed(0)
+    model = torch.nn.Linear(2, 1)
+    optimizer, first = torch.optim.SGD(model.parameters(), lr=0.1), 0
+    if sys.argv[1] == "resumes" and path.exists():
+        weights, first = torch.load(path)
+        model.load_state_dict(weights)
+    for step in range(first, 30):
+        model(torch.ones(2)).backward()
+        optimizer.step()
+        if step % 3 == 2:
+            torch.save((model.state_dict(), step + 1), path)
+            raise ValueError("always the same")
+
+train()
+"""
+
+
+@pytest.mark.parametrize(("way", "code"), [("resumes", 0), ("begins again", 1)])
+def test_own_checkpoints_are_progress_only_if_the_script_resumes_from_them(way: str, code: int, tmp_path: Path) -> None:
+    script = tmp_path / "script.py"
+    script.write_text(OWN_CHECKPOINTS)
+    with standalone(tmp_path, *TORCH, script=script, arguments=(way,)) as run:
+        assert run.finish() == code, run.text() + run.logs()
+        assert ("10 restarts in process, 0 with new" if way == "resumes" else "no further in 3 restarts") in run.text()

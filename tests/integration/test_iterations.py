@@ -64,8 +64,8 @@ def train(call: seamark.CallWrapper):
     dist.init_process_group("gloo")
     dist.all_reduce(torch.ones(1))
     say(call)
-    # Never at the same step twice in a row: that would be taken for a fault that no restart mends.
-    for _ in range(call.iteration % 2 + 1):
+    # Further each time, because otherwise the job would be given up.
+    for _ in range(call.iteration + 1):
         call.ping()
     if call.iteration < 105:
         if call.state.rank == call.iteration % 2:

@@ -107,10 +107,11 @@ def test_a_function_that_fails_at_once_on_all_ranks_again_and_again(tmp_path: Pa
     script = tmp_path / "fails.py"
     script.write_text(
         "import seamark, torch.distributed as dist\n"
-        "@seamark.Wrapper()\n"
+        "from seamark.inprocess.initialize import RetryController\n"
+        # Without a limit of its own the job would be given up, because it gets no further.
+        "@seamark.Wrapper(initialize=RetryController(max_iterations=10_000))\n"
         "def train(call: seamark.CallWrapper) -> None:\n"
-        # Never at the same step twice in a row: that would be taken for a fault that no restart mends.
-        "    for _ in range(call.iteration % 2 + 1): call.ping()\n"
+        "    call.ping()\n"
         "    dist.init_process_group('gloo')\n"
         f"    if call.iteration < {RESTARTS}:\n"
         "        raise ValueError('asked to fail')\n"

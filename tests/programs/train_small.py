@@ -27,6 +27,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import seamark
 from seamark import checkpoints
+from seamark.inprocess.initialize import RetryController
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path, required=True)
@@ -107,7 +108,12 @@ def obey() -> None:
         time.sleep(3_600.0)
 
 
-@seamark.Wrapper(soft_timeout=options.soft_timeout, hard_timeout=options.hard_timeout)
+# Tests cause faults faster than this function gets further. Without a limit of its own, the job would be given up.
+@seamark.Wrapper(
+    initialize=RetryController(max_iterations=10**9),
+    soft_timeout=options.soft_timeout,
+    hard_timeout=options.hard_timeout,
+)
 def train(call: seamark.CallWrapper) -> str:
     rank = call.state.rank
     say(event="entered", iteration=call.iteration, rank=rank, restarts=call.state.restarts)
@@ -138,8 +144,7 @@ def train(call: seamark.CallWrapper) -> str:
         obey()
         if options.raise_at == f"{rank}:{step}" and call.iteration == options.raise_during:
             raise ValueError("asked to fail")
-        # Never at the same step twice in a row: that would be taken for a fault that no restart mends.
-        soon = step == resumed + 10 + call.iteration % 2
+        soon = step == resumed + 10
         if rank == 1 and soon and options.raise_in[0] <= call.iteration < options.raise_in[1]:
             raise ValueError("asked to fail soon")
         data = torch.randn(16, 32, generator=torch.Generator().manual_seed(options.seed << 40 | step << 8 | rank))

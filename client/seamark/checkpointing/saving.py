@@ -94,7 +94,7 @@ def save_behind(guard: Fence | None, directory: str | os.PathLike[str], step: in
     with page.saving() if page is not None else nullcontext(), writing():
         _save(folder, path, payload, guard)
     if page is not None:
-        page.checkpoint = max(page.checkpoint, step)
+        page.saved(step)
     try:
         with writing():
             _remove_older(folder, step, keep - 1)

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any
 
+from seamark.failures.progress_signs import signs_of
 from seamark.inprocess.fence import Fence
 from seamark.inprocess.interrupt import Interrupter
 from seamark.inprocess.state import State
@@ -45,6 +46,8 @@ class CallWrapper:
         self._page = page
         self._number = next(_calls)
         """How many wrapped calls of the script came before this one."""
+        self._signs = signs_of(page)
+        self._signs.begin(self._number)
         self._trainings = (-1, 0)
         """An iteration, and how often the function has called `live` in it."""
         self.fence = Fence(interrupter, 0)
@@ -100,8 +103,8 @@ class CallWrapper:
         self.saved(step)
 
     def saved(self, step: int) -> None:
-        """Notes that the state of this step is saved, for ``--max-restarts``."""
-        self._page.checkpoint = max(self._page.checkpoint, step)
+        """Notes that the state of this step is saved, which shows that the job gets further."""
+        self._page.saved(step)
 
     @property
     def is_given_up(self) -> bool:
@@ -117,12 +120,16 @@ class CallWrapper:
         """
         with self.fence.atomic():
             yield
+            # In the block, because an interrupt may wait for its end.
+            self._page.has_saved = True
+        self._signs.saved()
 
     @contextmanager
     def saving(self) -> Iterator[None]:
         """Count the time of this block as that of a checkpoint (``seamark report``), if you don't save with Seamark."""
         with self._page.saving():
             yield
+        self._signs.saved()
 
     @contextmanager
     def disable_hang_protection(self) -> Iterator[None]:

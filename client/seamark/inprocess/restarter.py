@@ -25,6 +25,7 @@ from seamark.canaries import worker_page
 from seamark.environment import RESTART_ALL_EXIT_CODE, STORE, WorkerEnvironment
 from seamark.failures.backoff import SHORT_LIFE, pause
 from seamark.failures.cuda import loses_context
+from seamark.failures.progress_signs import signs_of
 from seamark.failures.repeats import may_pass
 from seamark.hangs.frames import main_frame
 from seamark.hangs.signs_of_life import Signs, interval
@@ -110,7 +111,6 @@ class Restarter:
         """The last iteration with a ``ping()``."""
         self._ended_iteration = -1
         self._entered_at = 0.0
-        self._pings_before = 0
         self._futile_restarts = 0
         """Restarts in a row without a step of this rank in between."""
         self._quorum: QuorumAnswer | None = None
@@ -129,6 +129,7 @@ class Restarter:
         self._rendezvous.install()
         self._page.timeouts = timeouts
         self._page.wrapped = True
+        self._page.limits_itself = limits_itself(components.initialize)
         preemption.attach(self._call_at_ping, self.call.atomic)
         fence.guard_torch_save()
         turn = interval(timeouts.soft or timeouts.idle)
@@ -256,14 +257,14 @@ class Restarter:
         """The steps before the error; None if the same error may repeat often before Seamark gives the job up.
 
         Those of the iteration count, since a function begins again at its checkpoint. With live state it begins again
-        with the interrupted step. But what fails after a commit is not tried again, and may fail so after each one.
+        with the interrupted step.
         """
-        if may_pass(error) or limits_itself(self._components.initialize):
+        if may_pass(error) or self._page.limits_itself:
             return None
         live = self.call.kept_live
         if live is not None and live.is_in_step:
             return live.step
-        return self._page.pings - self._pings_before
+        return self._page.pings - self._page.pings_at_entry
 
     def _back_off(self) -> None:
         """Wait after many restarts without a step in between, because what they need may take time to come back."""
@@ -312,6 +313,7 @@ class Restarter:
             # Without a coordinator the roster has no local ranks.
             self._state = replace(self._state, local_rank=self._local_rank)
         self._fn_exception = None
+        signs_of(self._page).begin(self._session.call)
         self._page.iteration = self.call.iteration = quorum.iteration
         self.call.state = self._state
         fence.current = self.call.fence = Fence(self._interrupter, quorum.iteration)
@@ -324,7 +326,7 @@ class Restarter:
         from torch.distributed import PrefixStore
 
         self._inside = quorum.iteration
-        self._entered_at, self._pings_before = time.monotonic(), self._page.pings
+        self._entered_at = time.monotonic()
         self._groups.close_old_connections()
         if self._interrupter.aborted(quorum.iteration):
             raise RestartInterrupt
@@ -372,6 +374,7 @@ class Restarter:
     def _after_fault(self, iteration: int, error: BaseException | None) -> None:
         forget_open_sections()
         self._page.enter(Phase.WORKING)
+        self._note_fault(iteration)
         self.call.fence.abort_after_fault(self._abort_nccl)
         self._wait_for_gpu()
         self._report_timeline()
@@ -395,6 +398,16 @@ class Restarter:
             aborting.join(ABORT_TIMEOUT)
         self._session.check()
         self._components.clean_up(replace(self._state, fn_exception=self._fn_exception))
+
+    def _note_fault(self, iteration: int) -> None:
+        """Complete the signs of how far this iteration got, while its process groups still exist."""
+        own = self._fn_exception
+        is_own = own is not None and not is_communication_error(own)
+        raised_in, error = self._session.raised
+        interrupted = not is_own and raised_in == iteration
+        error = error if interrupted else describe(own).text if own is not None and is_own else ""
+        groups = list(sys.modules["torch.distributed.distributed_c10d"]._world.pg_names)
+        signs_of(self._page).fault(error, nccl.collectives_begun(groups), interrupted=interrupted)
 
     def _wait_for_gpu(self) -> None:
         """Wait for the end of the aborted work, before any tensor is freed: an abort that hangs blocks that, too."""

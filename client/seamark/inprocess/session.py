@@ -127,6 +127,8 @@ class Session:
         """Whether the agent is of release 0.1.0; assumed until it has answered."""
         self.hung = -1
         """The last iteration that a hang has ended."""
+        self.raised = -1, ""
+        """The last iteration that a rank's exception has ended, and the text of it."""
         self.aborted: str | None = None
         """Why the whole job was ended; None while it was not."""
         self._broken: AgentConnectionError | None = None
@@ -393,6 +395,8 @@ class Session:
     def _failed(self, failure: Failure) -> None:
         if failure.cause.kind == "hang":
             self.hung = max(self.hung, failure.iteration)
+        if failure.cause.kind == "exception" and not failure.cause.communication:
+            self.raised = max(self.raised, (failure.iteration, failure.cause.text))
         self._end(failure.iteration)
 
     def _end(self, iteration: int) -> None:

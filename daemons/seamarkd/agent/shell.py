@@ -169,6 +169,7 @@ class AgentShell:
         self._stopper = Stopper(parts, exits, news)
         self._recovery = Recovery(parts, keepers, exits, self._workers, self._stores)
         self._progress = ProgressReader(parts, sockets.send_to_coordinator)
+        sockets.on_join = self._progress.report_fault
 
     async def start(self) -> None:
         """Recovers the jobs of an earlier run of this agent, and introduces itself to the other daemons.

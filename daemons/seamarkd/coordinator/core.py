@@ -368,7 +368,7 @@ class Coordinator:
                 silent = [node for node in slots_by_node(job) if not cluster.beats(now, node)]
                 effects += [effect for node in silent for effect in self._failures.node_lost(now, job, node)]
             elif job.state == "RUNNING":
-                effects += self._lifecycle.grow(now, job)
+                effects += [*self._failures.tick(now, job), *self._lifecycle.grow(now, job)]
             effects += self._lifecycle.start_after_pause(now, job)
             effects += self._stores.tick(now, job)
             effects += self._lifecycle.stop_waiting(now, job, gone)

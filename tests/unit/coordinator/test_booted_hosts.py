@@ -22,7 +22,6 @@ from seamark.protocol.messages import (
     NodeLeft,
     OpenShards,
     PrepareJob,
-    QuorumEvent,
     Roster,
     ShardAnswer,
     ShardLease,
@@ -250,37 +249,16 @@ def test_ranks_without_a_store_trigger_a_check_and_finally_a_restart() -> None:
     assert "the job's TCPStore does not answer" in bench.job.sentence
 
 
-def test_a_job_whose_ranks_only_restart_or_wait_makes_no_progress() -> None:
+def test_a_job_whose_ranks_only_wait_makes_no_progress() -> None:
     bench = Bench()
     bench.run()
-
-    def restart(*numbers: int) -> None:
-        for number in numbers:
-            bench.core.from_lighthouse(
-                bench.now, QuorumEvent("job", RANKS, 1, number + 1, 1, 0, number, number, [], 0.0, -1, [])
-            )
-            bench.now += 10.0
-
-    restart(0, 1, 2, 3)
-    unknown = "3 restarts; its steps are not known, because it has not called ping(): runs"
-    assert status(bench.job, bench.now).sentence == unknown
-    bench.send(JobProgress("job", {"job/0": 1}, {}))
-    assert status(bench.job, bench.now).sentence == "runs"
-    restart(4, 5, 6)
-    assert status(bench.job, bench.now).sentence.startswith(f"{NO_PROGRESS}: 3 restarts without a step")
-    bench.send(JobProgress("job", {"job/0": 2}, {}))
-    assert status(bench.job, bench.now).sentence == "runs"
-    for number in (7, 8, 9):
-        restart(number)
-        bench.now -= 9.7
-    assert status(bench.job, bench.now).sentence == "runs", "steps between fast restarts are not reported yet"
     bench.send(JobProgress("job", {"job/0": 3}, {}, committed={"job/0": 503}))
     assert status(bench.job, bench.now).step == 503, "the step of a live state is not that of the process"
     for _ in range(12):
         bench.now += 1.0
-        bench.core.from_lighthouse(bench.now, EventBeat(1, {"job": 7}, {"job": "waits for a rank"}))
+        bench.core.from_lighthouse(bench.now, EventBeat(1, {}, {"job": "waits for a rank"}))
     assert status(bench.job, bench.now).sentence.startswith(f"{NO_PROGRESS}: its ranks have waited for 11 s")
-    bench.core.from_lighthouse(bench.now, EventBeat(1, {"job": 7}, {}))
+    bench.core.from_lighthouse(bench.now, EventBeat(1, {}, {}))
     assert NO_PROGRESS not in status(bench.job, bench.now).sentence
 
 

@@ -32,9 +32,7 @@ def test_a_job_goes_on_with_its_budget_and_its_time(booted: float) -> None:
     kept = written(submitted_at=10 * HOUR - 600.0, spent=[10 * HOUR - 3_500.0, 10 * HOUR - 300.0])
     job = restored(now, on_clock(kept, HostClock("new", OLD.unix_offset + booted)), [])
     assert status(job, now).running_for == pytest.approx(600.0)
-    limit = job.spec.max_restarts
-    left = [job.budget.remaining(now + later) for later in (0.0, 99.0, 101.0, 3_299.0, 3_301.0)]
-    assert left == [limit - 2, limit - 2, limit - 1, limit - 1, limit]
+    assert [now - at for at in job.budget.spent] == pytest.approx([3_500.0, 300.0])
 
 
 def test_a_clock_that_is_set_changes_nothing_within_a_boot() -> None:

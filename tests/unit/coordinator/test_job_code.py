@@ -70,9 +70,9 @@ def test_restarts_before_the_upgrade_no_longer_count() -> None:
     bench = Bench(max_restarts=1)
     start(bench, "a")
     bench.exit(0, -9, replacement="new")
-    assert bench.job.budget.remaining(bench.now) == 0
+    assert bench.job.budget.remaining == 0
     report(bench, "n0", asks="b")
-    assert bench.job.budget.remaining(bench.now) == 1
+    assert bench.job.budget.remaining == 1
 
 
 def test_a_restarted_coordinator_repeats_the_order_to_end_the_keepers() -> None:

@@ -8,7 +8,6 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from seamark.failures.repeats import after
 from seamark.protocol.codec import decode, encode
 from seamark.protocol.messages import (
     RANKS,
@@ -60,14 +59,13 @@ from seamark.protocol.messages import (
 )
 from seamarkd.common.detectors import NO_RANK_WORKS
 from seamarkd.common.effects import Send
-from seamarkd.common.jobs import NO_PROGRESS
 from seamarkd.common.worker_exits import NOT_STARTED, UNKNOWN_STATUS
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.handlers.nodes import SILENT_KEPT
 from seamarkd.coordinator.handlers.user_requests import ENDED_KEPT
 from seamarkd.coordinator.model.cluster import NODE_SILENT
 from seamarkd.coordinator.model.effects import NotifyFollowers, Persist, ToLighthouse
-from seamarkd.coordinator.model.job import FRUITLESS_RESTARTS, STORE_LOSSES, record, status
+from seamarkd.coordinator.model.job import record
 from seamarkd.coordinator.model.placement import refusal
 from support.coordinator_bench import (
     MOVED,
@@ -237,7 +235,7 @@ def test_a_replaced_worker_is_charged_and_nothing_else_happens() -> None:
     bench.run()
     effects = bench.exit(1, -9, replacement="new")
     assert bench.told(StopWorkers, effects) == []
-    assert (bench.job.process_restarts, bench.job.budget.remaining(0.0)) == (1, 1)
+    assert (bench.job.process_restarts, bench.job.budget.remaining) == (1, 1)
 
 
 def test_a_replacement_that_cannot_start_restarts_all_workers() -> None:
@@ -290,17 +288,21 @@ def test_without_a_wrapper_any_failure_restarts_all_up_to_the_budget(policy: str
     assert bench.job.log_tail == ["last words"]
 
 
-def test_restarts_are_forgotten_after_an_hour_and_by_checkpoints() -> None:
+def test_restarts_are_forgotten_after_an_hour_without_a_fault_and_by_checkpoints() -> None:
     bench = Bench(max_restarts=1)
     bench.run()
     bench.exit(0, 1, replacement="a")
-    assert bench.job.budget.remaining(bench.now) == 0
-    bench.send(JobProgress("job", {"job/0": 5}, {"job/0": 10}))
-    assert bench.job.budget.remaining(bench.now) == 1
-    assert bench.told(Roster)[0].allowance == 1
+    assert bench.job.budget.remaining == 0
+    bench.core.tick(3_599.0)
+    assert bench.job.budget.remaining == 0
+    bench.now = 3_600.0
+    bench.hello()
+    assert bench.told(Roster, bench.core.tick(bench.now))[0].allowance == 1
     bench.exit(0, 1, replacement="b")
-    bench.now += 3_600.0
-    assert bench.job.budget.remaining(bench.now) == 1
+    assert bench.job.budget.remaining == 0
+    bench.send(JobProgress("job", {"job/0": 5}, {"job/0": 10}))
+    assert bench.job.budget.remaining == 1
+    assert bench.told(Roster)[0].allowance == 1
 
 
 def test_a_checkpoint_gives_back_the_restarts_before_it_and_not_those_after_it() -> None:
@@ -372,7 +374,7 @@ def test_a_store_that_can_not_start_fails_the_job_with_its_reason() -> None:
 def test_a_keeper_that_was_killed_at_its_start_is_a_failed_start_of_the_job() -> None:
     bench = Bench(max_restarts=1)
     bench.send(PrepareFailed(bench.job.request, "job", "node n0: the keeper was killed", killed=True))
-    assert (bench.job.state, bench.job.process_restarts, bench.job.budget.remaining(bench.now)) == ("RESTARTING", 1, 0)
+    assert (bench.job.state, bench.job.process_restarts, bench.job.budget.remaining) == ("RESTARTING", 1, 0)
     assert bench.job.notice == "", "whether it wraps its function nobody knows yet"
     bench.all_stopped()
     (order,) = bench.told(PrepareJob)
@@ -537,7 +539,7 @@ def test_an_exit_is_acknowledged_once_it_is_durable_and_charged_once(heard: bool
         bench.hello()
     bench.send(exited)
     assert bench.told(Acknowledged) == [Acknowledged(9)]
-    assert (bench.job.process_restarts, bench.job.budget.remaining(0.0)) == (1, 1)
+    assert (bench.job.process_restarts, bench.job.budget.remaining) == (1, 1)
 
 
 def test_finished_ranks_stay_finished() -> None:
@@ -692,42 +694,6 @@ def test_an_abort_travels_with_the_order_to_stop() -> None:
     assert stop.abort == "rank 1 asked for the end of the job: the data is poisoned"
 
 
-def quorums(bench: Bench, first: int, last: int, *texts: str, base: int = 0) -> None:
-    """So many restarts in process, one after the other; ``texts``: of their exceptions, in turn."""
-    for number in range(first, last + 1):
-        text = (texts or ("TypeError: no",))[number % max(1, len(texts))]
-        cause = Cause(kind="exception", text=f"{text}\n{after(3)}")
-        failure = Failure("faulted", "job/1", "g0r1", 1, "n0", base + number - 1, cause, 0.0, 0.0, 0.0, "wrapper")
-        for event in (
-            FailureEvent("job", RANKS, 1, 2 * number - 1, failure),
-            QuorumEvent("job", RANKS, 1, 2 * number, number, 0, number, number, [], 0.0, number - 1, []),
-        ):
-            bench.said = bench.core.from_lighthouse(bench.now, event)
-
-
-def test_a_job_that_hangs_again_and_again_at_the_same_place_makes_no_progress() -> None:
-    bench = Bench()
-    bench.run()
-
-    def hang(number: int, place: str) -> str:
-        bench.now += 30.0
-        cause = Cause(kind="hang", text=f"{NO_RANK_WORKS}: it took no step for {number + 20}.1 s")
-        failure = Failure("faulted", "job/0", "g0r0", 0, "n0", number - 1, cause, 0.0, 0.0, 0.0, "wrapper")
-        bench.core.from_lighthouse(bench.now, FailureEvent("job", RANKS, 1, 2 * number - 1, failure))
-        whereabouts = Whereabouts(0, [place], "", {})
-        bench.send(Timeline("job", "job/0", "g0r0", number - 1, number - 1, Stamps(), whereabouts))
-        quorum = QuorumEvent("job", RANKS, 1, 2 * number, number, 0, number, number, [], 0.0, number - 1, [])
-        bench.core.from_lighthouse(bench.now, quorum)
-        return status(bench.job, bench.now).sentence
-
-    assert [hang(number, "t.py:17 in load") for number in (1, 2)] == ["runs", "runs"]
-    assert hang(3, "t.py:17 in load") == (
-        f"{NO_PROGRESS}: it hangs again and again at the same place: rank 0 is at t.py:17 in load"
-    )
-    assert NO_PROGRESS not in status(bench.job, bench.now + 61.0).sentence, "it has got past that place"
-    assert NO_PROGRESS not in hang(4, "t.py:30 in step")
-
-
 def test_a_hang_is_a_fault_of_the_node_whose_rank_is_waited_for() -> None:
     bench = Bench(nodes=2, nproc_per_node=1, min_nodes=2, max_nodes=2)
     bench.core.history.update(0.0)
@@ -743,65 +709,6 @@ def test_a_hang_is_a_fault_of_the_node_whose_rank_is_waited_for() -> None:
         bench.send(Timeline("job", f"job/{rank}", f"g0r{rank}", 0, 0, Stamps(), whereabouts))
     bench.core.from_lighthouse(0.0, QuorumEvent("job", RANKS, 1, 3, 2, 0, 1, 1, [], 0.0, 0, []))
     assert {node.node: node.faults for node in bench.core.status(0.0, 1).nodes} == {"n0": 0, "n1": 1}
-
-
-EACH_OTHER = "TypeError: yes", "TypeError: no"
-
-
-def test_a_function_that_fails_at_once_again_and_again_comes_to_an_end() -> None:
-    bench = Bench()
-    bench.run()
-    quorums(bench, 1, FRUITLESS_RESTARTS, *EACH_OTHER)
-    assert bench.job.state == "RUNNING"
-    quorums(bench, FRUITLESS_RESTARTS + 1, FRUITLESS_RESTARTS + 1, *EACH_OTHER)
-    assert (bench.job.state, bench.job.outcome) == ("STOPPING", "FAILED")
-    assert bench.job.result == (
-        f"{FRUITLESS_RESTARTS} restarts followed each other without a ping(); the last: rank 1 faulted (TypeError: no)"
-    )
-
-
-@pytest.mark.parametrize(("text", "told"), [("IndexError: out.", "IndexError: out"), ("E: wait...", "E: wait...")])
-def test_the_final_period_of_an_error_is_dropped_inside_the_status_sentence(text: str, told: str) -> None:
-    bench = Bench()
-    bench.run()
-    quorums(bench, 1, 3, text)
-    assert f"rank 1 raised {told} for the third time" in bench.job.sentence
-
-
-def test_a_persistent_error_restarts_the_processes_and_then_ends_the_job() -> None:
-    bench = Bench()
-    bench.run()
-    quorums(bench, 1, 2)
-    assert bench.job.state == "RUNNING"
-    quorums(bench, 3, 3)
-    assert (bench.job.state, bench.job.process_restarts) == ("RESTARTING", 1)
-    assert "rank 1 raised TypeError: no for the third time, at the same step" in bench.job.sentence
-    bench.all_stopped()
-    bench.start_workers()
-    quorums(bench, 4, 4)
-    assert bench.job.state == "RUNNING", "that was the old processes'"
-    quorums(bench, 5, 5, base=96)
-    assert (bench.job.state, bench.job.outcome, bench.job.log_tail) == (
-        "STOPPING",
-        "FAILED",
-        ["TypeError: no", "raised after 3 steps"],
-    )
-    assert "rank 1 raised TypeError: no, at the same step again in new processes" in bench.job.result
-
-
-@pytest.mark.parametrize(("saved_ago", "state"), [(-1.0, "STOPPING"), (0.5, "STARTING")])
-def test_a_job_that_is_given_up_goes_on_if_its_nodes_find_a_new_checkpoint(saved_ago: float, state: str) -> None:
-    bench = Bench(checkpoint_dir="/ckpt")
-    bench.run()
-    quorums(bench, 1, 3)
-    bench.all_stopped()
-    bench.start_workers()
-    bench.now += 1.0
-    quorums(bench, 4, 4, base=97)
-    assert bench.job.state == "RESTARTING"
-    bench.send(JobProgress("job", {}, {}, checkpointed_ago=saved_ago))
-    bench.all_stopped()
-    assert bench.job.state == state
 
 
 def test_restarts_without_progress_are_delayed_more_and_more() -> None:
@@ -825,44 +732,6 @@ def test_restarts_without_progress_are_delayed_more_and_more() -> None:
     bench.exit(0, -9)
     bench.all_stopped()
     assert bench.job.state == "STARTING", "it has made a step"
-
-
-def test_a_rank_that_keeps_failing_in_the_same_way_is_named_in_a_notice() -> None:
-    bench = Bench()
-    bench.run()
-    for number in range(1, 4):
-        assert bench.job.notice == ""
-        quorums(bench, number, number)
-        bench.now += 1.0
-        bench.send(JobProgress("job", {}, {}, checkpointed_ago=0.1))
-    assert "rank 1 fails again and again in the same way: TypeError: no." in bench.job.notice
-
-
-@pytest.mark.parametrize(
-    ("pause", "steps", "state"), [(1.0, False, "STOPPING"), (7.0, False, "RUNNING"), (1.0, True, "RUNNING")]
-)
-def test_a_store_that_ends_at_once_again_and_again_ends_the_job(pause: float, steps: bool, state: str) -> None:
-    bench = Bench()
-    bench.run()
-    for number in range(1, STORE_LOSSES + 2):
-        bench.now += pause
-        if steps:
-            bench.send(JobProgress("job", {"job/0": number}, {}))
-        cause = Cause(kind="store", text="the TCPStore service was lost")
-        failure = Failure("faulted", "store", f"s{number}", -1, "n0", 0, cause, -1.0, bench.now, bench.now, "agent")
-        bench.core.from_lighthouse(bench.now, FailureEvent("job", RANKS, 1, number, failure))
-    assert bench.job.state == state
-    if state == "STOPPING":
-        assert "its TCPStore ended 11 times within a minute" in bench.job.result
-
-
-def test_restarts_with_steps_between_them_are_not_counted() -> None:
-    bench = Bench()
-    bench.run()
-    quorums(bench, 1, FRUITLESS_RESTARTS, *EACH_OTHER)
-    bench.send(JobProgress("job", {"job/0": 1}, {"job/0": 0}))
-    quorums(bench, FRUITLESS_RESTARTS + 1, FRUITLESS_RESTARTS + 5, *EACH_OTHER)
-    assert bench.job.state == "RUNNING"
 
 
 # --- what outlives the store --------------------------------------------------------------------------------

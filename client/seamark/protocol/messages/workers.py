@@ -96,12 +96,40 @@ class WorkerExited(Message, frozen=True):
     """Why the agent ended a worker that gave no sign of life."""
 
 
+class Reached(Part, frozen=True):
+    """How far a rank got from the start of its process or iteration to the end of it.
+
+    Attributes:
+        iteration, call: which iteration it was, and of which wrapped call.
+        steps, optimizer_steps, collectives: how many it made; ``steps`` are calls of ``ping()``.
+        saved_step: the last step that it committed or saved; 0 for none.
+        has_saved: it saved something, perhaps without saying at which step.
+        weights: a checksum of the weights with which it began; 0 if unknown.
+        error: a checksum of the exception that ended the iteration.
+        interrupted: that was another rank's exception.
+        limits_itself: the script limits its restarts, with ``RetryController``.
+    """
+
+    iteration: Count = 0
+    call: Count = 0
+    steps: Count = 0
+    optimizer_steps: Count = 0
+    collectives: Count = 0
+    saved_step: Count = 0
+    has_saved: bool = False
+    weights: Count = 0
+    error: Count = 0
+    interrupted: bool = False
+    limits_itself: bool = False
+
+
 class JobProgress(Message, frozen=True):
     """An agent tells the coordinator the progress of its workers, by member, from their shared pages.
 
     ``checkpointed_ago``: seconds since the newest checkpoint in the job's directory was finished, by Seamark or another
     program; negative if unknown. ``saving``: by member, the seconds since its start in which it saved checkpoints.
     ``committed``: by member, the step of its live state or replica group; ``step`` counts the pings of a process.
+    ``reached``: a worker has ended, or has left an iteration after a fault.
     """
 
     type_id = 56
@@ -112,10 +140,11 @@ class JobProgress(Message, frozen=True):
     checkpointed_ago: Moment = -1.0
     saving: dict[str, float] = {}
     committed: dict[str, int] = {}
+    reached: Reached | None = None
 
     def for_first_release(self) -> Self:
         """The message without the fields that release 0.1.0 refuses."""
-        return replace(self, checkpointed_ago=-1.0, saving={}, committed={})
+        return replace(self, checkpointed_ago=-1.0, saving={}, committed={}, reached=None)
 
 
 class Stamps(Part, frozen=True):

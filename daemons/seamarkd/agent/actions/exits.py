@@ -13,10 +13,12 @@ from msgspec.structs import replace
 from seamarkd.agent.actions.checkpoints import CheckpointNews
 from seamarkd.agent.actions.keeper_answers import STORE_SLOT, KeeperError, ProcessHandle, ProcessInfo
 from seamarkd.agent.actions.orphans import Orphan
+from seamarkd.agent.actions.progress import reached
 from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob
 from seamarkd.agent.host.error_files import take_error
 from seamarkd.agent.host.log_files import failure_log
 from seamarkd.agent.host.oom import OomKills
+from seamarkd.agent.rules.effects import ToCoordinator
 from seamarkd.agent.rules.state import Worker
 from seamarkd.agent.rules.workers import hung_at_exit
 from seamarkd.common.worker_exits import UNKNOWN_STATUS
@@ -75,6 +77,8 @@ class Exits:
             running.early_exits.add(ended.incarnation)
         else:
             in_hand, worked = worker.watch.page.in_hand, worker.watch.page.got_somewhere
+            # Before the exit itself, whose consequences depend on this.
+            self._perform([ToCoordinator(reached(job, worker.watch.page))])
             worker.close()
         if not running.workers:
             running.emptied.set()

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from seamark.protocol.messages import JobProgress
+from seamark.progress import ProgressPage
+from seamark.protocol.messages import JobProgress, Join, Reached
 from seamarkd.agent.actions.hang_stacks import HangFinder
 from seamarkd.agent.actions.running_jobs import AgentContext
 
@@ -39,9 +40,38 @@ class ProgressReader:
                 self._tell(JobProgress(name, steps, checkpoints, saving=saving, committed=committed))
         return PROGRESS_INTERVAL
 
+    def report_fault(self, join: Join) -> None:
+        """Tells the coordinator how far a worker got that joins again. Its page stays as it is until the answer."""
+        running = self._jobs.get(join.job)
+        worker = running.workers.get(join.incarnation) if running is not None else None
+        if worker is not None and join.commit_failures:
+            self._tell(reached(join.job, worker.watch.page))
+
     def look_for_hangs(self) -> float:
         """Has workers that hang interrupted or ended. Returns the seconds until the next look."""
         for name, running in self._jobs.items():
             for incarnation, worker in list(running.workers.items()):
                 self._finder.look(name, incarnation, worker.handle.process.pid, worker.watch)
         return HANG_INTERVAL
+
+
+def reached(job: str, page: ProgressPage) -> JobProgress:
+    """The report about a worker that has ended, or has left an iteration."""
+    # A wrapper of an older release does not say which of its pings belong to the iteration.
+    steps = max(0, page.pings - page.pings_at_entry) if page.call or not page.wrapped else 0
+    # A replica group has no call, and counts its committed steps itself.
+    saved_step = page.saved_step or (0 if page.call else page.step)
+    # A committed step says exactly where the rank is. Its counts would only say from where it has come.
+    counts = (0, 0, 0) if saved_step == page.step != 0 else (steps, page.optimizer_steps, page.collectives)
+    found = Reached(
+        page.iteration,
+        page.call,
+        *counts,
+        saved_step=saved_step,
+        has_saved=page.has_saved,
+        weights=page.weights,
+        error=page.error,
+        interrupted=page.interrupted,
+        limits_itself=page.limits_itself,
+    )
+    return JobProgress(job, {}, {}, reached=found)

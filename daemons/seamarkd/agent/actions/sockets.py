@@ -24,6 +24,7 @@ from seamark.protocol.messages import (
     BeatAnswer,
     Event,
     EventBeat,
+    Join,
     Message,
     NodeGpus,
     NodeHello,
@@ -124,6 +125,8 @@ class AgentSockets:
         """Gets each message of the coordinator, before the rules do."""
         self.name_taken: asyncio.Future[str] = self._loop.create_future()
         """Gets the reason if the coordinator refuses this agent, because another host has the node's name."""
+        self.on_join: Callable[[Join], None] = lambda _: None
+        """Gets each request of a worker for a quorum, after it was passed on."""
         self._workers = Channel(make_socket(context, zmq.ROUTER), self._on_worker, _check_worker)
         self._lighthouse = Channel(
             self._connect(context, lighthouse), self._on_lighthouse, server=lighthouse, one_leader=True
@@ -258,6 +261,8 @@ class AgentSockets:
 
     def _on_worker(self, route: bytes, message: Message) -> None:
         self._perform(self._core.from_worker(time.monotonic(), route.decode(errors="replace"), message))
+        if isinstance(message, Join):
+            self.on_join(message)
 
     def _on_lighthouse(self, route: bytes, message: Message) -> None:
         self.lighthouse_heard_at = self._loop.time()

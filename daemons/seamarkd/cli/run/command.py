@@ -122,7 +122,7 @@ class NodeRange(click.ParamType[tuple[int, int]]):
     default=10,
     show_default=True,
     envvar=pet("--max-restarts"),
-    help="The job fails if it needs more process restarts within an hour without a new checkpoint.",
+    help="The job fails if it needs more restarts of processes without getting further.",
 )
 @click.option("--name", help="The job's name. Default: the script's name and four random digits.")
 @click.option(

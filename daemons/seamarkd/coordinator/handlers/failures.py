@@ -1,6 +1,7 @@
 """Handles workers that have ended and nodes that are lost: asks the policy, and carries out its verdict.
 
-``policy.py`` has the table. Restarts are charged to the job's budget here.
+``policy.py`` has the table. Restarts are charged to the job's budget here, and a job that gets no further is given
+up (``restart_limits.py``).
 """
 
 from __future__ import annotations
@@ -8,13 +9,23 @@ from __future__ import annotations
 import math
 
 from seamark.protocol.messages import WorkerExited
-from seamarkd.common.worker_exits import ABORT_EXIT_CODE, UNKNOWN_STATUS, failure
+from seamarkd.common.worker_exits import ABORT_EXIT_CODE, UNKNOWN_STATUS, exception_in, failure
 from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Effect, persist
-from seamarkd.coordinator.model.job import Job, has_progressed, job_health, success, unwrapped
+from seamarkd.coordinator.model.job import (
+    Job,
+    first_cause,
+    has_progressed,
+    job_health,
+    no_further,
+    run_of,
+    success,
+    unwrapped,
+)
 from seamarkd.coordinator.model.policy import PolicyEvent, decide
+from seamarkd.coordinator.model.restart_limits import LONG_RUN
 
 
 class Failures:
@@ -51,26 +62,43 @@ class Failures:
                 # Otherwise this report is late, and the replacement runs already.
                 job.sentence = f"rank {rank} {how}; a replacement joins"
             # Independent ranks each meet a mistake of the script alone. With the wrapper, the other ranks go on.
-            if job.spec.independent and not has_progressed(job):
-                hopeless = job.startup_failures.replaced(now, report.member, report.status, report.log_tail)
-                if hopeless:
-                    return self._lifecycle.end(now, job, "FAILED", f"rank {rank} {how}, {hopeless}")
+            if job.spec.independent and (hopeless := _can_not_start(now, job, report)):
+                return self._lifecycle.end(now, job, "FAILED", f"rank {rank} {how}, {hopeless}")
             return [persist(job)]
         if report.drains:
             node = next(slot.node for slot in job.slots if slot.member == report.member)
             return self.node_lost(now, job, node, drains=report.drains)
         job.failed.add(report.member)
-        if not has_progressed(job):
-            hopeless = job.startup_failures.failed(now, report.status, report.log_tail)
-            if hopeless:
-                return self._lifecycle.end(now, job, "FAILED", f"rank {rank} {how}, {hopeless}")
+        if hopeless := _can_not_start(now, job, report):
+            return self._lifecycle.end(now, job, "FAILED", f"rank {rank} {how}, {hopeless}")
         return self._apply_policy(now, job, "worker-failed", f"rank {rank} {how}")
 
     def progressed(self, now: float, job: Job, at: float = math.inf) -> list[Effect]:
-        """Forgets restarts before durable progress, which was made ``at`` this time or now, and tells the nodes."""
-        if job.budget.renew(at) and job.state == "RUNNING":
+        """Forgets faults and restarts before a checkpoint, which was made ``at`` this time or now."""
+        job.progress.saved(job.progress.run_at(at, run_of(job, job.iteration)))
+        return self.renew_budget(now, job, at)
+
+    def renew_budget(self, now: float, job: Job, before: float) -> list[Effect]:
+        """Forgets the restarts before this time, and tells the nodes."""
+        if job.budget.renew(before) and job.state == "RUNNING":
             return self._cluster.to_nodes(job, self._cluster.roster(now, job))
         return []
+
+    def tick(self, now: float, job: Job) -> list[Effect]:
+        """An hour without a fault counts as progress of a running job that shows none."""
+        began = max(job.generation_started_at, job.iteration_started_at, *job.budget.spent[-1:])
+        return self.progressed(now, job) if job.progress.shows_nothing and now - began >= LONG_RUN else []
+
+    def if_no_further(self, now: float, job: Job) -> list[Effect]:
+        """Replaces all processes, or ends the job, if its restarts get no further."""
+        match job.progress.verdict(now, job.generation) if job.state == "RUNNING" else "go-on":
+            case "replace":
+                cause, job.log_tail = first_cause(job)
+                return self.charged_restart(now, job, f"restarts in process get no further: {cause}")
+            case "end":
+                return self.end_unless_checkpointed(now, job, no_further(job))
+            case _:
+                return []
 
     def charged_restart(self, now: float, job: Job, why: str, *, notice: str = "") -> list[Effect]:
         """Restarts all workers and charges ``--max-restarts``. The job ends when no restart is left."""
@@ -85,7 +113,9 @@ class Failures:
                 tried = "the 1 restart of --max-restarts is used up"
             case most:
                 tried = f"the {most} restarts of --max-restarts are used up"
-        return self.end_unless_checkpointed(now, job, f"{why}, and {tried}")
+        cause, _ = first_cause(job)
+        first = f"; first cause: {cause}" if cause and cause not in why else ""
+        return self.end_unless_checkpointed(now, job, f"{why}, and {tried}{first}")
 
     def start_interrupted(self, now: float, job: Job, why: str) -> list[Effect]:
         """An unexpected exception of a daemon concerns this job. A job that runs or stops does not depend on it."""
@@ -194,3 +224,15 @@ class Failures:
             case _:
                 job.sentence = f"{why}; {health.groups_healthy} worker groups go on" if why else job.sentence
                 return [persist(job)]
+
+
+def _can_not_start(now: float, job: Job, report: WorkerExited) -> str:
+    """Why another start of the script would not help; empty if it may help."""
+    if has_progressed(job):
+        return ""
+    error = exception_in(report.log_tail) if report.status > 0 else ""
+    process = job.processes.get(report.member)
+    lived = now - process.started_at if process is not None else 0.0
+    if report.replacement:
+        return job.progress.start_failed(report.member, report.incarnation, error, lived)
+    return job.progress.start_failed("", job.generation, error, lived)

@@ -9,6 +9,7 @@ from seamarkd.coordinator.model.effects import Effect, persist
 from seamarkd.coordinator.model.job import Job, slots_by_node
 from seamarkd.coordinator.model.job_code import MIXED, file_notes, may_join, other_seamark, without_copy
 from seamarkd.coordinator.model.notes import add_note
+from seamarkd.coordinator.model.restart_limits import Run
 
 
 class CodeReports:
@@ -52,8 +53,7 @@ class CodeReports:
     def _restart(self, now: float, job: Job, why: str) -> list[Effect]:
         """The job is not charged for an upgrade, nor for earlier faults, which mixed releases may have caused."""
         job.budget.renew()
-        job.restarts_without_step.renew()
-        job.repeated_failures.checkpointed(now)
+        job.progress.got_further(Run(job.generation + 1, 0))
         add_note(job.notes, why)
         # Commands of earlier releases print the latest note only if there is no notice.
         job.notice = ""

@@ -28,8 +28,11 @@ from seamarkd.coordinator.model.gpus import assign
 from seamarkd.coordinator.model.job import (
     Job,
     State,
+    count_fault,
     dataset_status,
     job_health,
+    no_further,
+    run_of,
     slots_by_node,
     success,
     take_store,
@@ -181,6 +184,8 @@ class Lifecycle:
         for members in (job.processes, job.finished, job.discarded, job.failed, job.pings, job.step):
             members.clear()
         job.completed = job.wrapped = False
+        job.generation_started_at = now
+        job.progress.began(now, run_of(job, 0))
         job.waiting_since = -1.0
         job.sentence = "starts the workers"
         return [persist(job), *released, *self._cluster.announce(now, job), *self._cluster.notify_followers(job)]
@@ -246,7 +251,7 @@ class Lifecycle:
     def restart(self, now: float, job: Job, sentence: str) -> list[Effect]:
         """Stops all workers and starts them again. ``sentence`` says why."""
         if job.state == "RUNNING":
-            began = job.startup_failures.at
+            began = job.generation_started_at
             worked = job.last_step_at > began or now - began >= SHORT_LIFE
             job.failed_starts = 0 if worked else job.failed_starts + 1
         job.sentence = sentence
@@ -338,10 +343,13 @@ class Lifecycle:
             job.new_keepers, job.code, job.store, job.store_node = False, [], StoreAddress(), ""
         if job.state == "STOPPING":
             return self._suspended(now, job) if job.outcome == "PENDING" else self._ended(now, job)
-        job.incidents.restarted()
-        if job.provisional_result:
-            result, job.provisional_result = job.provisional_result, ""
-            if job.repeated_failures.hopeless or not job.budget.spend(now):
+        if job.incidents.restarted():
+            count_fault(now, job)
+        result, job.provisional_result = job.provisional_result, ""
+        if job.progress.verdict(now, job.generation) == "end":
+            return self.end(now, job, "FAILED", no_further(job))
+        if result:
+            if not job.budget.spend(now):
                 return self.end(now, job, "FAILED", result)
             job.process_restarts += 1
         if seconds := pause(job.failed_starts):

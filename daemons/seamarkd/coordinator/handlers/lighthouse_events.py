@@ -6,13 +6,14 @@ snapshot that fills the gap. A lighthouse that was restarted gets the rosters ag
 
 from __future__ import annotations
 
+import math
+
 from seamark.protocol.messages import (
     RANKS,
     Acknowledged,
     CompletedEvent,
     Event,
     EventBeat,
-    Failure,
     FailureEvent,
     Message,
     QuorumEvent,
@@ -34,14 +35,14 @@ from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.handlers.tcp_store import TcpStores
 from seamarkd.coordinator.model.cluster import UNHEARD, Cluster
 from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
-from seamarkd.coordinator.model.job import FRUITLESS_RESTARTS, STORE_LOSSES, Job, slots_by_node
+from seamarkd.coordinator.model.fault_causes import cause_of, kind_of
+from seamarkd.coordinator.model.job import Job, count_fault, run_of, slots_by_node
 from seamarkd.coordinator.model.links import explained
 from seamarkd.coordinator.model.node_states import begins_fault
+from seamarkd.coordinator.model.restart_limits import Fault
 
 SAME_FAULTS_SHOWN = 3
 """Equal faults in a row after which the user is told."""
-LINES_SHOWN = 20
-"""Lines of a traceback that are shown when a job ends."""
 WAITING_SHOWN = 3.0
 """Seconds of waiting for a quorum after which the job's sentence says so."""
 STORE_UNREACHABLE = "StoreUnreachableError"
@@ -186,10 +187,11 @@ class LighthouseEvents:
             if failure.node == job.store_node and job.next_store_node in ("", failure.node) and job.state == "RUNNING":
                 effects += self._stores.move(now, job)
             return effects
-        if failure.cause.kind == "store" and job.state == "RUNNING" and not job.store_losses.spend(now):
-            where = f"store.log of the job on node {job.store_node}"
-            why = f"its TCPStore ended {STORE_LOSSES + 1} times within a minute, without a step in between: see {where}"
-            return [*released, *self._lifecycle.end(now, job, "FAILED", why)]
+        if failure.cause.kind == "store" and job.incidents.count:
+            # Counted at once, because no quorum follows if the next store can't start either.
+            job.progress.failed(Fault(run_of(job, failure.iteration), now, "outage", job.incidents.count))
+            if ending := self._failures.if_no_further(now, job):
+                return [*released, *ending]
         if STORE_UNREACHABLE in failure.cause.text and job.state == "RUNNING":
             if job.store_missing_since < 0:
                 job.store_missing_since = now
@@ -197,66 +199,52 @@ class LighthouseEvents:
                 why = f"rank {failure.rank}: {without_full_stop(first_line(failure.cause.text))}"
                 return [*released, *self._restart_without_store(now, job, why)]
             released += self._stores.check(now, job)
-        # A failure that was charged to a shard has the limits of that shard.
-        if not released and (ending := self._repeated_failure(now, job, failure)):
-            return ending
+        if released:
+            job.bad_batch_in = failure.iteration
         if job.state in ("STARTING", "RUNNING"):
             who = "the store" if failure.rank < 0 else f"rank {failure.rank}"
             job.sentence = f"restarts: {who} {failure.kind} ({first_line(failure.cause.text)})"
-            is_hang = hangs_with_its_job(failure)
-            if failure.kind == "faulted" and not is_hang and job.incidents.same_faults >= SAME_FAULTS_SHOWN:
-                way = without_full_stop(first_line(failure.cause.text))
-                job.notice = (
-                    f"{who} fails again and again in the same way: {way}. If restarts don't help, end the job with "
-                    f"seamark cancel {job.spec.name}, or use RetryController(max_iterations=N)"
-                )
             if failure.cause.kind == "joined":
                 job.sentence = f"restarts in process: {first_line(failure.cause.text)}"
-            elif is_hang:
+            elif hangs_with_its_job(failure):
                 # Which rank the others wait for is not known yet.
                 job.sentence = f"restarts: {first_line(failure.cause.text)}"
         return released
 
-    def _repeated_failure(self, now: float, job: Job, failure: Failure) -> list[Effect]:
-        """Restarts all workers, or ends the job, if its function always fails in the same way."""
-        cause = failure.cause
-        own = failure.kind == "faulted" and cause.kind == "exception" and not cause.communication
-        if not own or job.state != "RUNNING" or job.spec.independent:
-            return []
-        lasted, steps = now - job.iteration_started_at, job.last_step_at > 0.0
-        why = f"rank {failure.rank} raised {without_full_stop(first_line(cause.text))}"
-        match job.repeated_failures.failed(now, failure.iteration, cause.text, lasted, steps=steps):
-            case "restart":
-                return self._failures.charged_restart(now, job, f"{why} for the third time, at the same step")
-            case "end":
-                job.log_tail = cause.text.splitlines()[-LINES_SHOWN:]
-                why += ", at the same step again in new processes, without a new checkpoint in between"
-                return self._failures.end_unless_checkpointed(now, job, why)
-            case _:
-                return []
-
     def _quorum(self, now: float, job: Job, event: QuorumEvent) -> list[Effect]:
         if event.generation != job.generation or event.iteration <= job.iteration:
             return []
-        if job.incidents.answered(event) and hangs_with_its_job(root := job.incidents.incidents[-1].failures[0]):
-            # Only now it is known which rank the others had waited for.
-            self._history.faulted(now, root.node)
-            repeats = job.incidents.same_faults >= SAME_FAULTS_SHOWN
-            job.hung_again = "; ".join(root.cause.text.splitlines()[1:2]) if repeats else ""
-            job.past_hang_at = now + 2 * (now - job.iteration_started_at)
+        if job.incidents.answered(event):
+            self._fault_is_over(now, job)
         job.iteration = event.iteration
         job.iteration_started_at = now
+        job.progress.began(now, run_of(job, event.iteration))
         _restore_members(job, event)
         job.completed = False
+        if ending := self._failures.if_no_further(now, job):
+            return ending
         again, job.restarts = event.restarts > job.restarts, event.restarts
         self._cluster.counts.function_restarts += again
-        if again and not job.restarts_without_step.spend(now) and job.state == "RUNNING":
-            why = job.sentence.removeprefix("restarts: ")
-            result = f"{FRUITLESS_RESTARTS} restarts followed each other without a ping(); the last: {why}"
-            return self._lifecycle.end(now, job, "FAILED", result)
         if job.state != "RESTARTING":
             job.sentence = "runs"
         return [persist(job), *self._cluster.notify_followers(job)]
+
+    def _fault_is_over(self, now: float, job: Job) -> None:
+        """Only now it is known which failure has caused the others, and which rank the others had waited for."""
+        incident = job.incidents.incidents[-1]
+        if hangs_with_its_job(incident.failures[0]):
+            self._history.faulted(now, incident.failures[0].node)
+        count_fault(now, job)
+        is_given_up = job.progress.verdict(math.inf, job.generation) != "go-on"
+        if (
+            kind_of(incident) in ("own", "outage")
+            and job.incidents.same_faults >= SAME_FAULTS_SHOWN
+            and not is_given_up
+        ):
+            job.notice = (
+                f"the same fault comes again and again: {cause_of(incident, job.spec.cwd)}. If restarts don't help, "
+                f"end the job with seamark cancel {job.spec.name}, or use RetryController(max_iterations=N)"
+            )
 
     def _waiting(self, now: float, beat: EventBeat) -> list[Effect]:
         """The lighthouse says in its beat which quorums wait, and for what."""

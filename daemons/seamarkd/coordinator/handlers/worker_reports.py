@@ -27,7 +27,7 @@ from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.model.cluster import UNHEARD, Cluster
 from seamarkd.coordinator.model.effects import Effect, persist
-from seamarkd.coordinator.model.job import Job, Process, has_slot
+from seamarkd.coordinator.model.job import Job, Process, has_slot, run_of
 from seamarkd.coordinator.model.notes import add_note
 from seamarkd.coordinator.model.saves import outage_note, take_report, unsaved
 from seamarkd.coordinator.shards.classification import Evidence
@@ -66,9 +66,8 @@ class WorkerReports:
             # The earlier process ended with its host, and the host was back before its loss was noticed.
             effects += self._shards.lost(now, job, [known.incarnation], Evidence(node_lost=True))
         job.processes[report.member] = Process(
-            report.incarnation, report.pid, alive=True, node=report.node, forked_at=report.forked_at, route=route
+            report.incarnation, report.pid, True, report.node, report.forked_at, started_at=now, route=route
         )
-        job.startup_failures.begin(now, job.generation)
         job.incidents.started(report)
         effects += self._shards.started(now, job, report)
         if len(job.processes) == len(job.slots) and job.sentence == UNHEARD:
@@ -146,23 +145,26 @@ class WorkerReports:
         return self._lifecycle.end(now, job, "ABORTED", result)
 
     def progressed(self, now: float, job: Job, report: JobProgress) -> list[Effect]:
-        """Steps and checkpoints. A new checkpoint resets the job's restart budget."""
+        """Steps and checkpoints. The faults of a job are forgotten when it gets further."""
         if any(pings and pings != job.pings.get(member) for member, pings in report.step.items()):
-            job.restarts_without_step.renew()
-            job.store_losses.renew()
             job.store_missing_since = -1.0
             job.last_step_at = now
         job.pings.update(report.step)
         job.step.update(report.step | report.committed)
         checkpoint = max(report.checkpoint.values(), default=0)
         effects: list[Effect] = []
-        if checkpoint > job.checkpoint:
-            job.checkpoint = checkpoint
-            job.repeated_failures.checkpointed(now)
+        job.checkpoint = max(job.checkpoint, checkpoint)
+        if job.progress.is_higher("checkpoint", checkpoint):
             effects += self._failures.progressed(now, job)
-        if report.checkpointed_ago >= 0.0:
+        # A script that names the steps of its checkpoints may write the same one after each restart.
+        if report.checkpointed_ago >= 0.0 and not job.checkpoint:
             effects += self._failures.progressed(now, job, now - report.checkpointed_ago)
-            job.repeated_failures.checkpointed(now - report.checkpointed_ago)
+        if report.reached is not None:
+            job.limits_itself = report.reached.limits_itself or (job.limits_itself and not report.reached.call)
+            if job.progress.ended(now, run_of(job, report.reached.iteration), report.reached):
+                # The restart after this run counts.
+                effects += self._failures.renew_budget(now, job, job.progress.ended_at)
+            effects += self._failures.if_no_further(now, job)
         return [*effects, *self._cluster.notify_followers(job)]
 
     def timeline(self, now: float, route: bytes, report: Timeline) -> list[Effect]:

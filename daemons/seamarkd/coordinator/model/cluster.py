@@ -224,7 +224,7 @@ class Cluster:
             base_iteration=job.iteration,
             join_timeout=job.spec.join_timeout,
             start_timeout=job.spec.start_timeout,
-            allowance=job.budget.remaining(now),
+            allowance=job.budget.remaining,
             spec=job.spec,
             running=job.state == "RUNNING",
             state=job.state_text,

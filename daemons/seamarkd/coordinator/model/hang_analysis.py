@@ -6,6 +6,7 @@ collective has a lower number. A rank that is behind because it waits in another
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
@@ -33,6 +34,7 @@ def blocking_ranks(told: Iterable[Whereabouts]) -> dict[int, MissedCollective | 
 
     Empty if no rank waits for another. If all ranks that are behind wait themselves, they wait for each other and are
     all returned. A rank that did not answer is stopped or in native code, so the others wait for it.
+    If all ranks wait and none is behind, these are the few that have made another call than the rest.
     """
     known = {report.rank: report for report in told}
     names = {
@@ -50,7 +52,14 @@ def blocking_ranks(told: Iterable[Whereabouts]) -> dict[int, MissedCollective | 
     found |= {rank: _common(known.values()) if rank in busy else None for rank in silent}
     if found or len(busy) == len(known):
         return found
-    return dict.fromkeys(busy) or behind
+    return dict.fromkeys(busy) or behind or dict.fromkeys(_odd_ranks(known.values()))
+
+
+def _odd_ranks(told: Iterable[Whereabouts]) -> list[int]:
+    """The ranks that wait in another call than most ranks do, such as one under ``if rank == 0``."""
+    calls = {report.rank: (report.waits_in, *report.stack[:1]) for report in told}
+    usual, count = Counter(calls.values()).most_common(1)[0]
+    return [rank for rank, call in calls.items() if call != usual] if 2 * count > len(calls) else []
 
 
 def _missed(report: Whereabouts, names: Mapping[str, Mapping[int, str]]) -> MissedCollective | None:
@@ -92,6 +101,8 @@ def explain_hang(
         it = "they" if several else "it"
         if ranks[0] not in missing:
             lines.append(f"{who} {be} {place}")
+        elif missed is None and told[ranks[0]].waits_in and told[ranks[0]].joined is not None:
+            lines.append(f"{who} {have} made another call than the others: {it} {be} {place}")
         elif missed is None:
             lines.append(f"{who} {be} waited for: {it} {be} {place}")
         else:

@@ -74,6 +74,10 @@ class IncidentLog:
         """The number of all incidents so far."""
         return self.incidents[-1].number if self.incidents else 0
 
+    def numbered(self, number: int) -> Incident:
+        """The incident with this number, or the oldest one that is kept."""
+        return next(incident for incident in self.incidents if incident.number >= number)
+
     @property
     def same_faults(self) -> int:
         """How many of the latest incidents in a row began in the same way with the same rank."""
@@ -135,11 +139,13 @@ class IncidentLog:
         self._explain(ended.iteration)
         return True
 
-    def restarted(self) -> None:
-        """A restart of all workers closes the open incident, because no quorum follows it."""
-        if self._open:
-            self._open = False
-            self._change(-1, replace(self.incidents[-1], closed=True))
+    def restarted(self) -> bool:
+        """A restart of all workers closes the open incident, because no quorum follows it. False if none is open."""
+        if not self._open:
+            return False
+        self._open = False
+        self._change(-1, replace(self.incidents[-1], closed=True))
+        return True
 
     def exited(self, report: WorkerExited) -> None:
         """Adds how a process ended. Its loss may have been published before this was known."""

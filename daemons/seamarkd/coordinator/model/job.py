@@ -24,10 +24,11 @@ from seamark.protocol.messages import (
 )
 from seamarkd.common.host_clock import HostClock
 from seamarkd.common.jobs import ENDED, NO_PROGRESS
+from seamarkd.coordinator.model.fault_causes import cause_of, kind_of, lines_of
 from seamarkd.coordinator.model.incidents import IncidentLog
 from seamarkd.coordinator.model.job_code import Sources
 from seamarkd.coordinator.model.policy import JobHealth
-from seamarkd.coordinator.model.restart_limits import RepeatedFailures, RestartBudget, StartupFailures
+from seamarkd.coordinator.model.restart_limits import Fault, Progress, RestartBudget, Run
 from seamarkd.coordinator.model.saves import Disks, Incomplete, newest_saved, unsaved
 from seamarkd.coordinator.shards.service import JobShards
 
@@ -42,10 +43,6 @@ STEP_REPORTED = 2.0
 """Seconds within which the agents report a step. A restart that is more recent may have followed one."""
 WAITING_LONG = 10.0
 """Seconds after which the sentence says that the ranks wait."""
-STORE_LOSSES = 10
-"""Ends of a TCPStore within a minute without a ``ping()`` after which the job fails: the store can't start."""
-FRUITLESS_RESTARTS = 100
-"""Restarts within an hour without a ``ping()`` after which the job fails. Their pauses take eight minutes."""
 NOT_ENDED = -1.0
 """``ended_at`` of a job that has not ended. A job that ended before the host booted has another negative time."""
 _RECORD_ONLY = ("spent", "copied_at", "unconfirmed", "clock")
@@ -132,6 +129,8 @@ class Process(Struct):
     node: str = ""
     forked_at: float = 0.0
     """By the clock of the worker's host."""
+    started_at: float = 0.0
+    """When the coordinator heard of it."""
     route: bytes = b""
     """Of the agent that has reported it last. Each start of an agent has another one."""
 
@@ -190,10 +189,6 @@ class Job(Struct):
     exited: dict[str, str] = field(default_factory=dict)
     """By incarnation: members whose exits were handled."""
     stop_deadline: float = 0.0
-    restarts_without_step: RestartBudget = field(default_factory=lambda: RestartBudget(FRUITLESS_RESTARTS))
-    """Restarts of any kind since the last step."""
-    store_losses: RestartBudget = field(default_factory=lambda: RestartBudget(STORE_LOSSES, window=60.0))
-    """Ends of the TCPStore since the last step."""
     processes: dict[str, Process] = field(default_factory=dict)
     finished: set[str] = field(default_factory=set)
     discarded: set[str] = field(default_factory=set)
@@ -238,15 +233,15 @@ class Job(Struct):
     """Since when the ranks wait for a quorum; negative if they don't."""
     waiting_reason: str = ""
     """The lighthouse's reason for this wait, if ``sentence`` shows it."""
-    hung_again: str = ""
-    """Where it has hung several times in a row; empty if it has not."""
-    past_hang_at: float = 0.0
-    """If it does not hang until then, it has got past that place."""
     last_step_at: float = 0.0
     probed_at: float = -math.inf
     """When the job's nodes were last asked whether they reach each other."""
-    startup_failures: StartupFailures = field(default_factory=StartupFailures)
-    repeated_failures: RepeatedFailures = field(default_factory=RepeatedFailures)
+    progress: Progress = field(default_factory=Progress)
+    limits_itself: bool = False
+    """The script limits its restarts in process, with ``RetryController``."""
+    bad_batch_in: int = -1
+    """The last iteration whose exception was charged to a shard, which has limits of its own."""
+    generation_started_at: float = 0.0
     iteration_started_at: float = 0.0
     log_tail: list[str] = field(default_factory=list)
     incidents: IncidentLog = field(default_factory=IncidentLog)
@@ -292,7 +287,7 @@ def slots_by_node(job: Job) -> Mapping[str, int]:
 def record(job: Job) -> JobRecord:
     """The job's present state for the database."""
     kept = {name: _copy(getattr(job, name)) for name in JobRecord.__struct_fields__ if name not in _RECORD_ONLY}
-    return JobRecord(**kept, spent=job.budget.spent)
+    return JobRecord(**kept, spent=job.budget.spent.copy())
 
 
 def _copy(value: Any) -> Any:
@@ -325,6 +320,7 @@ def restored(now: float, record: JobRecord, incidents: list[Incident]) -> Job:
         kept["submitted_at"] = kept["ended_at"] - (record.ended_at - record.submitted_at)
     budget = RestartBudget(record.spec.max_restarts, (min(at, now) for at in record.spent))
     job = Job(**kept, budget=budget, sentence=record.result, incidents=IncidentLog(incidents))
+    job.generation_started_at = now
     if job.state == "PENDING" and job.generation >= 0:
         job.queued_since = now  # it has run, and the record does not say until when
     return job
@@ -380,9 +376,8 @@ def _sentence(job: Job, now: float) -> str:
     waits = now - max(job.waiting_since, job.last_step_at) if job.waiting_since >= 0 else 0.0
     if waits >= WAITING_LONG:
         return f"{NO_PROGRESS}: its ranks have waited for {waits:.0f} s: {job.sentence}"
-    if job.hung_again and now < job.past_hang_at:
-        return f"{NO_PROGRESS}: it hangs again and again at the same place: {job.hung_again}"
-    restarts = [at for at in job.restarts_without_step.spent if now - at < FRUITLESS_WINDOW]
+    since = max(job.last_step_at, now - FRUITLESS_WINDOW)
+    restarts = [fault.at for fault in job.progress.faults if fault.at >= since]
     fruitless = sum(now - at >= STEP_REPORTED for at in restarts) >= FRUITLESS_SHOWN
     if fruitless and job.last_step_at > 0.0:
         return f"{NO_PROGRESS}: {len(restarts)} restarts without a step: {job.sentence}"
@@ -418,6 +413,43 @@ def has_progressed(job: Job) -> bool:
     """Whether a rank has made a step. With independent ranks, a leased shard counts as a step."""
     shard = job.spec.independent and job.shards is not None and job.shards.any_leased
     return shard or job.last_step_at > 0.0 or job.checkpoint > 0
+
+
+def run_of(job: Job, iteration: int) -> Run:
+    """The run with this iteration, in the present generation."""
+    return Run(job.generation, max(iteration, 0) if job.wrapped else 0)
+
+
+def count_fault(now: float, job: Job) -> None:
+    """Counts the latest incident, which is complete, if the job is to blame for it."""
+    incident = job.incidents.incidents[-1]
+    kind = kind_of(incident)
+    if kind is None or job.spec.independent or job.limits_itself:
+        return
+    run = run_of(job, incident.iteration)
+    if job.shards is not None and job.progress.is_higher("shards", job.shards.progress_count):
+        job.progress.saved(run)
+    is_bad_batch = kind == "own" and incident.iteration == job.bad_batch_in >= 0
+    job.progress.failed(Fault(run, now, "outage" if is_bad_batch else kind, incident.number))
+
+
+def first_cause(job: Job) -> tuple[str, list[str]]:
+    """The first fault since the job last got further, as a part of a sentence and with its lines; empty for none."""
+    faults = job.progress.faults
+    if not faults:
+        return "", []
+    # A fault that comes again says more than a kill that came before it.
+    incident = job.incidents.numbered(next((fault for fault in faults if fault.kind == "own"), faults[0]).incident)
+    return cause_of(incident, job.spec.cwd), lines_of(incident)
+
+
+def no_further(job: Job) -> str:
+    """The result of a job that is given up. The lines of its first cause become those that the user sees."""
+    cause, job.log_tail = first_cause(job)
+    restarts = f"{len(job.progress.faults) - 1} restarts"
+    if job.progress.faults[0].run.generation < job.generation:
+        restarts += ", also with new processes"
+    return f"it got no further in {restarts}; first cause: {cause}"
 
 
 def job_health(job: Job) -> JobHealth:

@@ -1,175 +1,240 @@
-"""When another restart would not help a job. There are three limits:
+"""When another restart would not help a job. Only the faults count that it has had since it last got further.
 
-- The budget: so many restarts within a rolling hour without a new checkpoint.
-- A mistake in the script: the job fails at each start in the same way.
-- The wrapped function always fails in the same way, without a new checkpoint in between. The cause may be in the memory
-  of the processes, which a restart in process keeps. So after the third equal failure all processes are restarted. If
-  the function still fails in the same way, the job ends. A failure that only reports a lost peer does not count.
+A *run* is the time from a start or restart to the next fault. It gets further than the runs before it if
+
+- it saves, and has begun or ended at a state at which none of them did;
+- it makes more steps, optimizer steps or collectives than any other run since the last such save;
+- it lasts an hour, and does not end with the same counts as one of them.
+
+=========================================  ========================================================================
+faults since the job last got further      what follows
+=========================================  ========================================================================
+3 exceptions or hangs, in any mixture      all processes are replaced, because the cause may be in their memory
+another one in the new processes           the job ends
+the same exception ends two starts         the job ends, because these were new processes already
+100 that may be outages                    the job ends
+more crashes than ``--max-restarts``       the job ends
+=========================================  ========================================================================
+
+Agents report progress, and the lighthouse reports faults. Both name their run, so either may be first.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from collections import deque
-from collections.abc import Iterable, Sequence
-from typing import Literal
-
-from msgspec import Struct, field
+from collections.abc import Hashable, Iterable
+from typing import Literal, NamedTuple
 
 from seamark.failures.backoff import SHORT_LIFE
-from seamark.failures.repeats import way
-from seamarkd.common.jobs import SESSION_STRIDE
-from seamarkd.common.worker_exits import exception_in
+from seamark.protocol.messages import Reached
 
-WINDOW = 3_600.0
+OWN_FAULTS = 3
+OUTAGES = 100
+"""The pauses between so many restarts take eight minutes."""
+LONG_RUN = 3_600.0
+"""Seconds. A script may save in a way that Seamark does not see, and such a job has to survive a fault a day."""
+REPORT_TIMEOUT = 5.0
+"""Seconds that a verdict waits for an agent to say how far a run got. Agents of earlier releases never do."""
+KEPT = 1_000
 AGAIN = "twice in the same way, before any rank had made a step"
 MISTAKE = "by a mistake that a restart can't correct"
 WRONG_USE = re.compile(r"^seamark\.inprocess\.exceptions\.(RestartError|MissingEnvironmentError): ")
 """Exceptions of the client library about its wrong use by the script."""
-SAME_FAILURES = 3
-"""Equal failures in a row after which all processes are restarted."""
+
+Kind = Literal["own", "outage", "crash"]
+"""``own``: an exception or a hang. ``outage``: a lost connection, or the loss of the TCPStore."""
+Verdict = Literal["go-on", "replace", "end"]
+
+
+class Run(NamedTuple):
+    """A run of a job. Without the wrapper, each generation is one run."""
+
+    generation: int
+    iteration: int
+
+
+NO_RUN = Run(-1, -1)
+
+
+class Fault(NamedTuple):
+    """A fault that has ended a run, and the number of its incident."""
+
+    run: Run
+    at: float
+    kind: Kind
+    incident: int
 
 
 class RestartBudget:
-    """The restarts that a job has left.
+    """The restarts of processes that ``--max-restarts`` leaves to a job.
 
     Args:
-        limit: restarts allowed within the window.
+        limit: restarts allowed without progress.
         spent: times of earlier restarts, the oldest first.
-        window: seconds for which a restart counts.
     """
 
-    def __init__(self, limit: int, spent: Iterable[float] = (), window: float = WINDOW) -> None:
+    def __init__(self, limit: int, spent: Iterable[float] = ()) -> None:
         self.limit = limit
-        self._window = window
-        self._spent: deque[float] = deque(spent, maxlen=limit + 1)
+        self.spent = list(spent)
 
     @property
-    def spent(self) -> list[float]:
-        """Times of the restarts that may still count, the oldest first."""
-        return list(self._spent)
-
-    def remaining(self, now: float) -> int:
-        """The number of restarts left now."""
-        while self._spent and now - self._spent[0] >= self._window:
-            self._spent.popleft()
-        return max(0, self.limit - len(self._spent))
+    def remaining(self) -> int:
+        """The number of restarts left."""
+        return max(0, self.limit - len(self.spent))
 
     def spend(self, now: float) -> bool:
         """Counts a restart. False if none is left."""
-        if self.remaining(now) == 0:
+        if self.remaining == 0:
             return False
-        self._spent.append(now)
+        self.spent.append(now)
         return True
 
-    def renew(self, until: float = math.inf) -> bool:
-        """Forgets restarts before a checkpoint at time ``until``, by default now. False if there were none."""
-        before = len(self._spent)
-        while self._spent and self._spent[0] <= until:
-            self._spent.popleft()
-        return len(self._spent) < before
+    def renew(self, before: float = math.inf) -> bool:
+        """Forgets the restarts before this time, by default all. False if there were none."""
+        count, self.spent = len(self.spent), [at for at in self.spent if at >= before]
+        return len(self.spent) < count
 
 
-class StartupFailures(Struct):
-    """The exceptions that ended the latest two starts of a job.
+class Progress:
+    """The furthest point that a job has reached, and its faults since.
 
     Attributes:
-        generation, at: the latest start, and when its first process ran.
-        error: the exception that ended it before any rank had made a step; empty for none.
-        before: the same for the start before it.
-        replaced_members: by member that was replaced alone: when, and the exception that ended its process.
+        faults: the oldest first.
+        ended_at: when a rank first reported the end of the latest run that has ended.
     """
 
-    generation: int = -1
-    at: float = 0.0
-    error: str = ""
-    before: str = ""
-    replaced_members: dict[str, tuple[float, str]] = field(default_factory=dict)
+    def __init__(self) -> None:
+        self.faults: list[Fault] = []
+        self.ended_at = 0.0
+        self._ended = self._further = self._saved = self._first_after_save = NO_RUN
+        self._furthest: dict[Hashable, int] = {}
+        self._most: dict[Hashable, int] = {}
+        """The highest counts of the runs since the last new save."""
+        self._shows_steps = False
+        self._seen: dict[Hashable, None] = {}
+        self._began: dict[Run, float] = {}
+        self._start_errors: dict[str, tuple[Hashable, str]] = {}
 
-    def begin(self, now: float, generation: int) -> None:
-        """A process of this generation runs."""
-        if generation > self.generation:
-            self.generation, self.at = generation, now
-            self.before, self.error = self.error, ""
-            self.replaced_members.clear()
+    # --- progress --------------------------------------------------------------------------------------------
 
-    def failed(self, now: float, status: int, log_tail: Sequence[str]) -> str:
-        """A process has ended with this status before any rank has made a step.
+    def began(self, now: float, run: Run) -> None:
+        """A run has begun."""
+        self._began = {**dict([*self._began.items()][-OWN_FAULTS:]), run: now}
+
+    def ended(self, now: float, run: Run, reached: Reached) -> bool:
+        """A rank tells how far it got in this run. Returns whether that is further than before."""
+        if run > self._ended:
+            self._ended, self.ended_at = run, now
+        counts = reached.steps, reached.optimizer_steps, reached.collectives
+        self._shows_steps = self._shows_steps or any((*counts[:2], reached.saved_step))
+        has_saved = self._is_new_save(reached, counts)
+        if has_saved:
+            self.saved(run)
+        has_more = self._has_more(run, reached, counts)
+        is_long = any(counts) and self._is_new((reached.call, counts)) and now - self._began.get(run, now) >= LONG_RUN
+        if has_more or is_long:
+            self.got_further(run)
+        return has_saved or has_more or is_long
+
+    def _is_new_save(self, reached: Reached, counts: tuple[int, ...]) -> bool:
+        if not reached.saved_step:
+            return reached.has_saved and self._is_new(reached.weights or (reached.call, counts, reached.error))
+        # Not only a higher step counts, because a second training of the script begins with low ones again.
+        found = self._is_new((reached.call, reached.saved_step)), self.is_higher("checkpoint", reached.saved_step)
+        # Another rank may have been interrupted just before this step.
+        self._is_new((reached.call, reached.saved_step - 1))
+        return any(found)
+
+    def _has_more(self, run: Run, reached: Reached, counts: tuple[int, ...]) -> bool:
+        # A rank that another one interrupts may or may not have finished its step.
+        if reached.interrupted or run <= self._saved:
+            return False
+        # The number of collectives also depends on how the state was restored, so steps are the better measure.
+        usable = counts[:2] if self._shows_steps else counts
+        higher = [_is_higher(self._most, (reached.call, kind), count) for kind, count in enumerate(usable)]
+        if any(higher) and self._first_after_save <= self._saved != NO_RUN:
+            # The run that saved began at an older state, so it is not known which of the two got further.
+            self._first_after_save = run
+        return any(higher) and run != self._first_after_save
+
+    def is_higher(self, what: str, count: int) -> bool:
+        """Whether this count, which outlasts restarts, has never been so high. From now on it has."""
+        return _is_higher(self._furthest, what, count)
+
+    def _is_new(self, state: Hashable) -> bool:
+        if state in self._seen:
+            return False
+        self._seen[state] = None
+        if len(self._seen) > KEPT:
+            del self._seen[next(iter(self._seen))]
+        return True
+
+    def saved(self, run: Run) -> None:
+        """This run has saved a new state, with which later runs begin."""
+        self.got_further(run)
+        if run > self._saved:
+            self._saved, self._most = run, {}
+
+    def got_further(self, run: Run) -> None:
+        """Forgets the faults before this run."""
+        self._further = max(self._further, run)
+        self.faults = [fault for fault in self.faults if fault.run >= run]
+
+    def run_at(self, time: float, present: Run) -> Run:
+        """The run that the job was in at this time, as far as it matters to its faults."""
+        return next((fault.run for fault in self.faults if fault.at >= time), present)
+
+    @property
+    def shows_nothing(self) -> bool:
+        """Whether no run has ended with a count. Then only the time can tell whether the job gets further."""
+        return not (self._shows_steps or self._furthest or self._most)
+
+    # --- faults ----------------------------------------------------------------------------------------------
+
+    def failed(self, fault: Fault) -> None:
+        """Counts a fault, unless the job has got further since."""
+        if fault.run >= self._further:
+            self.faults.append(fault)
+            del self.faults[1:-KEPT]
+
+    def verdict(self, now: float, generation: int) -> Verdict:
+        """What the faults mean for the processes of this generation."""
+        known = [fault for fault in self.faults if fault.run <= self._ended or now - fault.at >= REPORT_TIMEOUT]
+        if sum(fault.kind == "outage" for fault in self.faults) > OUTAGES:
+            return "end"
+        own = [fault.run.generation for fault in known if fault.kind == "own" and fault.run >= self._first_after_save]
+        if len(own) < OWN_FAULTS:
+            return "go-on"
+        if own[OWN_FAULTS - 1] == generation:
+            return "replace"
+        return "end" if own[-1] > own[OWN_FAULTS - 1] else "go-on"
+
+    def start_failed(self, who: str, start: Hashable, error: str, lived: float) -> str:
+        """A process has ended before any rank has made a step.
+
+        Args:
+            who: its member if it is replaced alone; empty if all processes are restarted.
+            start: tells this start from the one before.
+            error: the exception that has ended it; empty for none.
+            lived: seconds.
 
         Returns:
             Why another start would not help, as the end of a sentence; empty if it may help.
         """
-        error = exception_in(log_tail) if status > 0 else ""
         if WRONG_USE.match(error):
             return MISTAKE
+        start_before, error_before = self._start_errors.get(who, (None, ""))
+        if start == start_before and error_before:
+            return ""  # the errors of the other ranks follow from the first one
         # A later failure may have another cause, also in a script that never calls ``ping()``.
-        if now - self.at < SHORT_LIFE:
-            self.error = self.error or error
-        return AGAIN if self.error and self.error == self.before else ""
-
-    def replaced(self, now: float, member: str, status: int, log_tail: Sequence[str]) -> str:
-        """The same as ``failed``, for a process that was replaced alone."""
-        error = exception_in(log_tail) if status > 0 else ""
-        if WRONG_USE.match(error):
-            return MISTAKE
-        started, before = self.replaced_members.get(member, (self.at, ""))
-        if now - started >= SHORT_LIFE:
-            error = ""
-        self.replaced_members[member] = now, error
-        return AGAIN if error and error == before else ""
+        error = error if lived < SHORT_LIFE else ""
+        self._start_errors[who] = start, error
+        return AGAIN if error and error == error_before else ""
 
 
-class RepeatedFailures(Struct):
-    """The latest equal failures in a row.
-
-    Attributes:
-        way: a text that equal failures share.
-        iterations: the iterations that they ended.
-        since: when the first of them happened.
-        restarted_after: the iteration after which all processes were restarted because of them; -1 for none.
-        hopeless: the failure came again after that restart.
-    """
-
-    way: str = ""
-    iterations: list[int] = []
-    since: float = 0.0
-    restarted_after: int = -1
-    hopeless: bool = False
-
-    def checkpointed(self, at: float) -> None:
-        """A checkpoint was written at this time. Later failures are at another step."""
-        if at > self.since:
-            self._begin("", at)
-
-    def failed(
-        self, now: float, iteration: int, text: str, lasted: float, *, steps: bool
-    ) -> Literal["", "restart", "end"]:
-        """Says what to do about a failure: restart all processes, end the job, or nothing special.
-
-        Args:
-            now: seconds.
-            iteration: the iteration that it ended.
-            text: of the failure.
-            lasted: seconds since the iteration began.
-            steps: the job reports steps. Without them, an iteration that ran for long counts as progress.
-        """
-        before = self.restarted_after
-        same_processes = before >= 0 and iteration // SESSION_STRIDE == before // SESSION_STRIDE
-        if same_processes or (self.iterations and iteration <= self.iterations[-1]):
-            # A late report about the processes before the restart, or about another rank in the same iteration.
-            return ""
-        found = way(text) if steps or lasted < SHORT_LIFE else ""
-        if not found or found != self.way:
-            self._begin(found, now)
-        self.iterations = [*self.iterations, iteration]
-        if self.restarted_after >= 0:
-            self.hopeless = True
-            return "end"
-        if not found or len(self.iterations) < SAME_FAILURES:
-            return ""
-        self.restarted_after = iteration
-        return "restart"
-
-    def _begin(self, way: str, now: float) -> None:
-        self.way, self.iterations, self.since, self.restarted_after, self.hopeless = way, [], now, -1, False
+def _is_higher(highest: dict[Hashable, int], what: Hashable, count: int) -> bool:
+    if count <= highest.get(what, 0):
+        return False
+    highest[what] = count
+    return True

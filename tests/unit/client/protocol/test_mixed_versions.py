@@ -44,6 +44,7 @@ NEW = {
     *("ShardLease.left_out", "FailShard.start", "FailShard.stop"),
     *("ReportFailure.start", "ReportFailure.stop", "LeftOut"),
     *("JobProgress.checkpointed_ago", "JobProgress.saving", "JobProgress.committed"),
+    *("JobProgress.reached", "Reached"),
     *("ReportRequest", "Report", "JobTime", "FaultCost"),
     *("CoordinatorStatus.heads", "HeadStatus"),
     *("SubmitJob.resume", "SubmitJob.books", "SubmitJob.host", "OpenShards.inputs"),
