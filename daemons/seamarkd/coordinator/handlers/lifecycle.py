@@ -40,6 +40,7 @@ from seamarkd.coordinator.model.job import (
 )
 from seamarkd.coordinator.model.placement import fill, place, waits_for
 from seamarkd.coordinator.model.policy import decide
+from seamarkd.coordinator.model.queue import free_in_turn, in_order
 from seamarkd.runtime.unexpected import concerning
 
 log = logging.getLogger(__name__)
@@ -117,6 +118,12 @@ class Lifecycle:
         cluster = self._cluster
         free = cluster.free(now, job)
         slots = place(job.spec, free, cluster.links)
+        if slots is not None and job.state == "PENDING":
+            in_turn, earlier = free_in_turn(cluster, now, job, free)
+            slots = place(job.spec, in_turn, cluster.links)
+            if slots is None:
+                job.sentence = f"waits for its turn, after {listed(earlier)}"
+                return []
         before = set(slots_by_node(job))
         if slots is None:
             job.former_nodes |= before
@@ -201,11 +208,11 @@ class Lifecycle:
         return [persist(job)]
 
     def use_free_slots(self, now: float) -> list[Effect]:
-        """Gives free slots to jobs in the order of their submission. A small job may overtake a large one."""
+        """Gives free slots to jobs in the order of their submission."""
         if self._cluster.suspended:
             return []
         effects: list[Effect] = []
-        for job in sorted(self._cluster.jobs.values(), key=lambda job: (job.submitted_at, job.spec.name)):
+        for job in in_order(self._cluster):
             if job.state == "PENDING":
                 effects += self.start(now, job)
             elif job.state == "RUNNING":
@@ -217,7 +224,11 @@ class Lifecycle:
         cluster = self._cluster
         if len(job.slots) >= job.spec.max_ranks:
             return []
-        if not fill(job.spec, job.slots, cluster.free(now, job), 0, cluster.links):
+        free = cluster.free(now, job)
+        if not fill(job.spec, job.slots, free, 0, cluster.links):
+            return []
+        # A job that has too few ranks to go on takes any node, because it keeps its other slots from the queue.
+        if len(job.slots) >= job.spec.min_ranks and free_in_turn(cluster, now, job, free)[1]:
             return []
         match decide("node-new", job_health(job)):
             case "fill":

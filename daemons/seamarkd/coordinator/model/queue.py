@@ -1,0 +1,35 @@
+"""Waiting jobs start in the order of their submission.
+
+A waiting job holds all nodes on which it could start once running jobs end, and later jobs get no new slots there. A
+job that needs more nodes than there are holds none, so it does not stop the others.
+"""
+
+from __future__ import annotations
+
+from seamarkd.coordinator.model.cluster import Cluster
+from seamarkd.coordinator.model.job import Job
+from seamarkd.coordinator.model.placement import place
+
+
+def in_order(cluster: Cluster) -> list[Job]:
+    """All jobs, the oldest first."""
+    return sorted(cluster.jobs.values(), key=lambda job: job.submitted_at)
+
+
+def free_in_turn(cluster: Cluster, now: float, job: Job, free: dict[str, int]) -> tuple[dict[str, int], list[str]]:
+    """Those of the ``free`` slots that no earlier job waits for, and the earlier jobs that wait for the others."""
+    is_one_host = any(node.user for node in cluster.nodes.values())
+    earlier: list[str] = []
+    for other in in_order(cluster):
+        if other is job or all(count < job.spec.nproc_per_node for count in free.values()):
+            break
+        if other.state != "PENDING":
+            continue
+        sizes = {name: cluster.nodes[name].slots for name in cluster.free(now, other)}
+        if place(other.spec, sizes, cluster.links) is None:
+            continue
+        held = {name for name in free if is_one_host or sizes.get(name, 0) >= other.spec.nproc_per_node}
+        if held:
+            free = {name: count for name, count in free.items() if name not in held}
+            earlier.append(other.spec.name)
+    return free, earlier
