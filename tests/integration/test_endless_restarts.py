@@ -110,4 +110,4 @@ def test_own_checkpoints_are_progress_only_if_the_script_resumes_from_them(way: 
     script.write_text(OWN_CHECKPOINTS)
     with standalone(tmp_path, *TORCH, script=script, arguments=(way,)) as run:
         assert run.finish() == code, run.text() + run.logs()
-        assert ("10 restarts in process, 0 with new" if way == "resumes" else "no further in 3 restarts") in run.text()
+        assert ("10 restarts in process, 0 with new" if way == "resumes" else "no further in 4 restarts") in run.text()
