@@ -103,7 +103,7 @@ def follow_replacements(
 
     A process that died during the recovery was in its slot when the recovery began, even if its replacement has been
     announced since. If a process was announced as no other's replacement, on a node that has its place again, it
-    replaces the process that died last.
+    replaces the process that died last. The agent has ended any other replacement, without a report.
     """
     chains: dict[str, list[MemberLost]] = {}
     for report in deferred:
@@ -115,6 +115,6 @@ def follow_replacements(
         if state.lost or member in answered:
             continue
         announced, state.incarnation = state.incarnation, chain[0].incarnation
-        if announced and not last.replacement and all(one.incarnation != announced for one in chain):
+        if announced and all(one.incarnation != announced for one in chain):
             followed[id(last)] = replace(last, replacement=announced)
     return [followed.get(id(report), report) for report in deferred]

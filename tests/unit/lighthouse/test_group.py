@@ -487,13 +487,14 @@ def test_a_replacement_that_joins_while_its_predecessor_s_loss_is_deferred_is_no
     assert [event.iteration for event in bench.published(QuorumEvent)] == [6]
 
 
-def test_a_process_announced_after_a_deferred_loss_without_a_replacement_gets_the_slot(
-    of_two_nodes: Bench,
+@pytest.mark.parametrize("named", ["", "ended by its agent"])
+def test_a_process_announced_after_a_deferred_loss_gets_the_slot_whichever_replacement_was_named(
+    of_two_nodes: Bench, named: str
 ) -> None:
     bench = of_two_nodes
     bench.do(bench.group.recover(bench.now, recall(5, node="n0")))
     announce(bench, 0, 1)
-    bench.group.defer(MemberLost(0, "job", 0, "job/1", "job/1#0", KILLED, -1.0, bench.now, "placement"))
+    bench.group.defer(MemberLost(0, "job", 0, "job/1", "job/1#0", KILLED, -1.0, bench.now, "placement", named))
     bench.incarnations["job/1"] = "job/1#1"
     announce(bench, 1)
     bench.do(bench.group.recover(bench.now, recall(5, node="n1")))
