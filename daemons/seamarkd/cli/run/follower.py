@@ -50,6 +50,7 @@ PRINT_INTERVAL = 10.0
 ANSWER_TIMEOUT = 10.0
 SUBMIT_TIMEOUT = 60.0
 """Seconds for the coordinator to read the shards of the last run: it needs half of that for 10 million."""
+LOG_TAIL = "last lines of the failed rank's log:"
 PIDS_SHOWN = 64
 MAX_ARGUMENTS_0_1_0 = 10_000
 """A coordinator of release 0.1.0 drops a job with more arguments, without an answer."""
@@ -261,9 +262,12 @@ class Follower:
         # A restart with new processes may have replaced one rank, or all.
         restarts = f"{status.restarts} restarts in process, {status.process_restarts} with new processes"
         counts = f"{status.running_for:.1f} s, {restarts}"
-        self._print(styled(f"job {status.job} ", (status.state.lower(), colour), f": {status.result} ({counts})"))
-        if status.log_tail and status.state in ("FAILED", "ABORTED"):
-            self._print("last lines of that rank's log:")
+        result = styled(f"job {status.job} ", (status.state.lower(), colour), f": {status.result} ({counts})")
+        # As in a traceback, the cause of a failure comes last.
+        has_failed = status.state in ("FAILED", "ABORTED")
+        self._print("" if has_failed else result)
+        if status.log_tail and has_failed:
+            self._print(LOG_TAIL)
             for text in status.log_tail:
                 self._print(f"  {text.expandtabs()}")
         done = sum(dataset.done for dataset in status.datasets)
@@ -272,6 +276,7 @@ class Follower:
             self._print(f"{done} of {total} shards are done: {self._continue_hint} continues with the others")
         if status.incidents:
             self._print(f"what failed, and how long each restart took: seamark why {status.job}")
+        self._print(result if has_failed else "")
         # A job with shards has said above what is left of it.
         if status.unsaved or (self._signals.terminated and not good and not status.datasets):
             self._print(status.unsaved if status.unsaved not in self._notes else "")

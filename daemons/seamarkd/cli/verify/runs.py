@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from seamark.verifying.records import Kill, Plan, RunFiles, Stop, Trace
 from seamarkd.agent.host.state_directory import SNAPSHOTS
+from seamarkd.cli.run.follower import LOG_TAIL
 from seamarkd.cli.verify.scratch import Scratch
 from seamarkd.config.directories import run_directory
 from seamarkd.exit_codes import CONFIGURATION, FAILED
@@ -133,10 +134,12 @@ class Runs:
         elif trace.stop and trace.stop.why == "fault":
             self.failure = ["the script has had a fault of its own, and was restarted", *_log(files)]
         elif job.returncode and (trace.stop is None or trace.stop.why == "end"):
-            begin = next((at for at, line in enumerate(lines) if line.startswith(f"job {name} ")), 0)
+            begin = next((at for at, line in enumerate(lines) if line.startswith((LOG_TAIL, f"job {name} "))), 0)
             # Two hints would mislead: the user has not set --max-restarts, and ``seamark why`` does not know this job.
             ending = (line.replace(", and --max-restarts 0 allows no restart", "") for line in lines[begin:])
             self.failure = [line for line in ending if not line.startswith("what failed")]
+            # The verdict begins with the job's result, which the terminal has after the log.
+            self.failure.sort(key=lambda line: not line.startswith(f"job {name} "))
             self.failure = self.failure or [f"seamark run has ended with {job.returncode}"]
             self.code = max(job.returncode, FAILED)
         return trace
