@@ -229,11 +229,16 @@ class ProcessGroups:
                 if creation in self._under_way:
                     self._under_way.remove(creation)
                 self._ended.append(creation)
-                self._made.append(made)
+                destroyed: list[Any] = []
                 if made is not None:
                     self._ready_at = time.monotonic()
+                    if not sys.modules["torch.distributed"].is_initialized():
+                        # This is a new default group, so the function has destroyed all earlier groups.
+                        destroyed, self._made = self._made, []
+                self._made.append(made)
                 aborted = self._aborted
                 self._changed.notify_all()
+            self._drop(destroyed)
             if aborted:
                 self._cut_known()
 

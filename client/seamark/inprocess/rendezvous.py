@@ -6,6 +6,7 @@ import importlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from seamark._base.init_again import give_each_group_new_keys
 from seamark.inprocess.state import State
 
 
@@ -22,6 +23,7 @@ class EnvRendezvous:
         handlers = _handlers()
         self._original = handlers["env"]
         handlers["env"] = self._rendezvous
+        give_each_group_new_keys()
 
     def uninstall(self) -> None:
         """Restore torch's own handler."""
@@ -38,7 +40,7 @@ class EnvRendezvous:
         if self._state is None or self._store is None:
             raise RuntimeError("init_process_group() was called outside the function that seamark.Wrapper wraps")
         yield self._store, self._state.active_rank, self._state.active_world_size
-        raise RuntimeError("init_process_group() finds its store only once in an iteration")
+        raise RuntimeError("a rendezvous gives its store only once: call rendezvous() again")
 
 
 def _handlers() -> dict[str, Callable[..., Iterator[Any]]]:

@@ -48,6 +48,7 @@ never uses a GPU. On SIGHUP, it creates its socket again if that was removed.
     endings         workers whose script is over, while their destructors run
     huge_pages      pages of 2 MiB for what a worker allocates
     first_import    thread counts and variables that a script sets before it imports torch
+    init_again      a second `init_process_group` of a script; a link to `seamark._base.init_again`
     store           the TCPStore's server
     cleanup         which processes have to end, before a worker runs and at a stop
     marks           finding all processes that a worker has started

@@ -18,6 +18,7 @@ from functools import partial
 from types import ModuleType
 from typing import Any, Literal, NamedTuple
 
+from .init_again import give_each_group_new_keys
 from .preload import READ_LATER, READERS, THREAD_VARIABLES
 
 TORCH_THREADS = ("MKL_NUM_THREADS", "OMP_NUM_THREADS")
@@ -237,7 +238,7 @@ def threads_asked_for(environ: Mapping[str, str], *names: str) -> int:
 
 
 class ThreadsOfTorch(importlib.abc.MetaPathFinder):
-    """Sets the number of threads right after the script has imported torch, and then removes itself.
+    """Sets the number of threads right after the script has imported torch, applies ``init_again``, and removes itself.
 
     A number that the script itself has put into the environment takes precedence.
     """
@@ -260,6 +261,7 @@ class ThreadsOfTorch(importlib.abc.MetaPathFinder):
         def exec_module(module: ModuleType) -> None:
             del loader.exec_module
             execute(module)
+            give_each_group_new_keys()
             asked = threads_asked_for(os.environ)
             module.set_num_threads(asked if asked and asked != self._asked_before else self._count)
 

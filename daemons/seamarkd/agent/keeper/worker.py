@@ -19,6 +19,7 @@ from types import ModuleType, TracebackType
 from typing import Any, NoReturn
 
 from .first_import import hide_torch, use_threads
+from .init_again import give_each_group_new_keys
 from .processes import has_runnable_thread
 from .records import PROGRESS_FD, write_status
 from .source_files import SOURCE_FILES
@@ -58,6 +59,7 @@ class Worker:
         bind_to(self.cpus)
         prepare_checkpoints()
         use_threads(self.num_threads)
+        give_each_group_new_keys()
         hide_torch()
         sys.argv = list(self.argv)
         sys.orig_argv = self.command_line()
