@@ -10,13 +10,55 @@ _ACCELERATE = "accelerate.state"
 _SINGLETONS = ("AcceleratorState", "GradientState", "PartialState")
 """Each keeps the device, rank and gradient accumulation of the first ``Accelerator`` until the process ends."""
 
+_DEEPSPEED_GROUPS = "deepspeed.utils.groups"
+_DEEPSPEED: dict[str, dict[str, object]] = {
+    "deepspeed.comm.comm": {"cdb": None, "ccl_backend": None},
+    _DEEPSPEED_GROUPS: {
+        "mpu": None,
+        "mesh_device": None,
+        "expert_tensor_parallel_world_size": 1,
+        "_MPU_TENSOR_MODEL_PARALLEL_WORLD_SIZE": None,
+        "_MPU_TENSOR_MODEL_PARALLEL_RANK": None,
+    },
+}
+"""By module, the first values of the variables that depend on process groups, but are none themselves."""
+
 Settings = dict[str, dict[str, Any]]
 """The attributes of each of these classes, by its name."""
 
 
 def forget_process_group() -> None:
-    """Clear what Accelerate remembers of the process group, because the next iteration creates a new one."""
+    """Clear what frameworks remember of the process groups, because the next iteration creates new ones."""
     set_accelerate_settings({})
+    _reset_deepspeed()
+    _forget_save_plans()
+
+
+def _reset_deepspeed() -> None:
+    """DeepSpeed makes each group once, and keeps it in a variable of a module. Each release has more of them."""
+    if "deepspeed" not in sys.modules:
+        return
+    group_class = sys.modules["torch.distributed"].ProcessGroup
+    for module_name, module in list(sys.modules.items()):
+        if not module_name.startswith("deepspeed.") or module is None:
+            continue
+        variables = vars(module)
+        for name, value in list(variables.items()):
+            if group_class in type(value).__mro__:
+                variables[name] = None
+            elif module_name == _DEEPSPEED_GROUPS and "_GROUP" in name and isinstance(value, dict):
+                value.clear()
+            elif name == "_TP_MODEL_INIT_ARGS" and value and value.get("tp_group") is not None:
+                variables[name] = None
+        variables.update(_DEEPSPEED.get(module_name, {}))
+
+
+def _forget_save_plans() -> None:
+    """With ``enable_plan_caching``, a rank of torch's distributed checkpoint sends no plan that it has sent before."""
+    planner = getattr(sys.modules.get("torch.distributed.checkpoint.planner"), "SavePlanner", object)
+    for name, cache in vars(planner).items():
+        if name.startswith("_cached_") and isinstance(cache, dict):
+            cache.clear()
 
 
 def accelerate_settings() -> Settings:

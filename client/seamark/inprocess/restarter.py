@@ -31,7 +31,7 @@ from seamark.hangs.frames import main_frame
 from seamark.hangs.signs_of_life import Signs, interval
 from seamark.hangs.stacks import StacksOnSignal, explain, in_collective
 from seamark.hangs.stillness import GPU_STUCK_AFTER, STUCK_AFTER, Stillness
-from seamark.inprocess import communicators, fence, nccl, returned, same_files
+from seamark.inprocess import async_saves, communicators, fence, nccl, returned, same_files
 from seamark.inprocess.abort import ProcessGroups
 from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.inprocess.components import ABORT_TIMEOUT, Components
@@ -295,6 +295,7 @@ class Restarter:
         if self._components.initialize is not None:
             self._components.initialize(self._state)
         result = function()
+        async_saves.wait()
         # The host runs ahead of the GPU, whose collectives may still fail or be aborted.
         gpu.synchronize()
         return result
@@ -423,10 +424,13 @@ class Restarter:
                 self._user_abort = (iteration, self._components.begin_abort(state))
 
     def _leave(self) -> None:
-        """Cut and destroy the iteration's process groups and store clients."""
+        """End the iteration's saves, and cut and destroy its process groups and store clients."""
         self._rendezvous.offer(None, None)
         self._client = self.call.store = None
         self.call.state_dict.unbind()
+        if async_saves.running():
+            self._groups.cut()
+        async_saves.end()
         with self._cut_lock:
             self._groups.cut()
             communicators.abort(nccl.backends(), communicators.ABORT_TIMEOUT)
