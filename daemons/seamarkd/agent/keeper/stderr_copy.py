@@ -7,11 +7,11 @@ sparse file that has each text at the offset that it has in the log. What child 
 
 from __future__ import annotations
 
+import _thread
 import atexit
 import contextlib
 import os
 import sys
-import threading
 from typing import Any
 
 # As in seamark.environment.
@@ -29,8 +29,8 @@ class StderrCopy:
         self.new_lock()
 
     def new_lock(self) -> None:
-        # A signal handler may print in the middle of a write.
-        self._lock = threading.RLock()
+        # A signal handler may print in the middle of a write. The keeper does without the module threading.
+        self._lock = _thread.RLock()
 
     def write(self, data: Any, /) -> int:
         with self._lock:
