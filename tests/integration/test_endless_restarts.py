@@ -72,10 +72,12 @@ train()
 def test_a_hang_at_the_same_step_ends_the_job_with_its_rank_and_line(tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(ODD_CALL)
-    with standalone(tmp_path, *TORCH, "--nproc-per-node", "2", script=script) as run:
+    with standalone(tmp_path, *TORCH, "--nproc-per-node", "3", script=script) as run:
         assert run.finish() == 1, run.text() + run.logs()
         last = run.text().splitlines()[-1]
-    assert re.search(r"no further in 3 restarts.*it hangs: rank 1 [^;]*script.py:9 in train", last), last
+    assert re.search(r"4 faults without .* it hangs: rank 1 has made another call [^;]*script.py:9 in train", last), (
+        last
+    )
 
 
 OWN_CHECKPOINTS = """
@@ -110,4 +112,6 @@ def test_own_checkpoints_are_progress_only_if_the_script_resumes_from_them(way: 
     script.write_text(OWN_CHECKPOINTS)
     with standalone(tmp_path, *TORCH, script=script, arguments=(way,)) as run:
         assert run.finish() == code, run.text() + run.logs()
-        assert ("10 restarts in process, 0 with new" if way == "resumes" else "no further in 4 restarts") in run.text()
+        assert (
+            "10 restarts in process, 0 with new" if way == "resumes" else "faults without getting further"
+        ) in run.text()

@@ -126,7 +126,7 @@ def test_three_faults_replace_the_processes_and_the_fourth_ends_the_job(causes: 
     training = Training()
     assert training.until_given_up(*causes, steps=3) == 4
     assert (training.job.state, training.job.generation) == ("FAILED", 1)
-    assert training.job.result == f"it got no further in 3 restarts, also with new processes; first cause: {named}"
+    assert training.job.result == f"4 faults without getting further, also in new processes; first cause: {named}"
 
 
 def test_the_traceback_of_the_first_exception_is_shown() -> None:

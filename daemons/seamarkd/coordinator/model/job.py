@@ -446,10 +446,9 @@ def first_cause(job: Job) -> tuple[str, list[str]]:
 def no_further(job: Job) -> str:
     """The result of a job that is given up. The lines of its first cause become those that the user sees."""
     cause, job.log_tail = first_cause(job)
-    restarts = f"{len(job.progress.faults) - 1} restarts"
-    if job.progress.faults[0].run.generation < job.generation:
-        restarts += ", also with new processes"
-    return f"it got no further in {restarts}; first cause: {cause}"
+    faults = job.progress.faults
+    also = ", also in new processes" if faults[0].run.generation < job.generation else ""
+    return f"{len(faults)} faults without getting further{also}; first cause: {cause}"
 
 
 def job_health(job: Job) -> JobHealth:
