@@ -45,10 +45,11 @@ _SECTIONS = range(32, 32 + _SECTION_WORDS * MAX_SECTIONS, _SECTION_WORDS)
 
 # The worker's identity, which the keeper writes before the worker runs: numbers, the length of a text, and the text.
 _PID, _START_TIME, _MARK, _NAMES_BYTES, _NAMES = range(160, 165)
-_WRITING = 506
 # How far the function has got since it was entered (``failures/progress_signs.py``).
 _CALL, _PINGS_AT_ENTRY, _OPTIMIZER_STEPS, _COLLECTIVES, _SAVED_STEP, _HAS_SAVED, _WEIGHTS, _ERROR = range(480, 488)
 _INTERRUPTED, _LIMITS_ITSELF = range(488, 490)
+# The number of threads that write a checkpoint.
+_WRITING = 506
 # Word 507 has the exit status, which a worker writes for its keeper.
 # The shard that the worker works on: its lease (0: none), the batch's number plus one (0: none), and the batch's
 # positions. The text above never gets this far.
