@@ -278,7 +278,8 @@ def _leave_out_gpu_numbers() -> None:
     def tag(storage: Any) -> str | None:
         return "cuda" if _is_saving.get() and storage.device.type == "cuda" else None
 
-    torch.serialization.register_package(-71, tag, lambda storage, location: None)
+    # torch fails if two functions have one priority. This one answers, so it comes after Seamark's other ones.
+    torch.serialization.register_package(-70, tag, lambda storage, location: None)
 
 
 def _publish(path: Path, content: Content, marker: Content) -> None:
