@@ -14,7 +14,7 @@ import zmq
 
 from seamark.environment import LIGHTHOUSE_ADDRESS, LIGHTHOUSE_EVENTS, SECURITY_KEYS
 from seamark.protocol.keys import Key
-from seamark.protocol.messages import NodeGpus, NodesProbed
+from seamark.protocol.messages import NodeGpus, NodesProbed, SharedState
 from seamarkd.agent.actions.answer_logs import LogAnswers
 from seamarkd.agent.actions.checkpoints import CheckpointNews
 from seamarkd.agent.actions.exits import Exits
@@ -33,7 +33,7 @@ from seamarkd.agent.host.availability import Availability
 from seamarkd.agent.host.leftovers import Leftovers
 from seamarkd.agent.host.log_limits import LogLimits, LogWatch
 from seamarkd.agent.host.oom import OomKills, own_counter
-from seamarkd.agent.host.state_directory import JobRecords
+from seamarkd.agent.host.state_directory import JobRecords, remove_snapshots_of_killed_runs
 from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.effects import (
     AnswerLogs,
@@ -111,11 +111,11 @@ class AgentShell:
         self.slots = slots
         self._gpus = NodeGpus(list(gpus.names), list(gpus.variables)) if gpus.known else None
         state = state or run_directory
-        records = JobRecords(state / "jobs")
+        records = JobRecords(state / "jobs", standalone=linger == 0.0)
         self._records = records.read()
         self._log_watch = LogWatch(logs.max_bytes, logs.jobs_directory)
         self._tasks = Tasks()
-        self._jobs = RunningJobs(core.node, records, self._log_watch)
+        self._jobs = RunningJobs(core.node, records, self._log_watch, logs.jobs_directory)
         self._availability = Availability(core.node, self._perform, health, state / "draining")
         self._sockets = sockets = AgentSockets(
             context,
@@ -183,6 +183,7 @@ class AgentShell:
         self._sockets.repeat(self._progress.report_progress)
         self._sockets.repeat(self._progress.look_for_hangs)
         self._sockets.repeat(self._code.look_at_all)
+        self._sockets.repeat(self._jobs.directories.look)
         if self._availability.has_checks:
             self._tasks.spawn(self._availability.check())
 
@@ -207,6 +208,8 @@ class AgentShell:
         stopping = [self._stopper.end_job(name, running, grace) for name, running in list(self._jobs.items())]
         await asyncio.gather(*stopping)
         self._jobs.remove_records()
+        # The ranks of a run that was killed shortly before this one began may have saved once more.
+        remove_snapshots_of_killed_runs()
         self.close()
 
     def close(self) -> None:
@@ -240,6 +243,8 @@ class AgentShell:
                     self._code.before_sending(message)
                     self._sockets.send_to_lighthouse(message)
                 case ToCoordinator(message):
+                    if isinstance(message, SharedState):
+                        self._jobs.directories.heard(message)
                     self._code.before_sending(message)
                     self._sockets.send_to_coordinator(message)
                 case ToWorker(incarnation, message):

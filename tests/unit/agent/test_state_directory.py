@@ -155,3 +155,23 @@ def test_a_restarted_container_has_another_boot_id(tmp_path: Path) -> None:
 
     assert host("a", 5) == "77-aa pid:[4026531836] 5"
     assert host("b", 5) != host("c", 9000)
+
+
+def test_memory_is_freed_only_if_its_name_proves_that_its_run_has_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    memory = tmp_path / "memory"
+    monkeypatch.setattr(state_directory, "SNAPSHOTS", memory)
+    living = JobRecords(tmp_path / "jobs", standalone=True).snapshots("job").parent.name
+    suite, namespace, pid, began = living.split("-")
+    ended, other_container = f"{suite}-{namespace}-{pid}-1{began}", f"{suite}-1{namespace}-{pid}-1{began}"
+    kept = {living, other_container, suite, "mine"}
+    for name in (*kept, ended):
+        (memory / name / "job").mkdir(parents=True)
+    (tmp_path / "link").symlink_to(memory)
+    with monkeypatch.context() as linked:
+        linked.setattr(state_directory, "SNAPSHOTS", tmp_path / "link")
+        state_directory.remove_snapshots_of_killed_runs()
+    assert (memory / ended).exists(), "another user may have made the link"
+    state_directory.remove_snapshots_of_killed_runs()
+    assert {path.name for path in memory.iterdir()} == kept

@@ -93,7 +93,7 @@ class Exits:
                 status,
                 ended.at if ended.at is not None else now,
                 str(path or ""),
-                failure_log(path, error) if path is not None and status != 0 else [],
+                self._failure_log(path, error) if status != 0 else [],
                 discarded=ended.discarded,
                 oom_kill=status == -signal.SIGKILL and self._oom_kills.rose(),
                 in_hand=in_hand,
@@ -106,9 +106,16 @@ class Exits:
         status = UNKNOWN_STATUS if worker.status is None else worker.status
         path = self._jobs[job].logs.pop(worker.incarnation, None)
         error = take_error(self._errors(job, worker.incarnation))
-        tail = failure_log(path, error) if path is not None and status != 0 else []
+        tail = self._failure_log(path, error) if status != 0 else []
         now = time.monotonic()
         self._perform(self._core.workers.exited(now, job, worker.incarnation, status, now, str(path or ""), tail))
+
+    def _failure_log(self, path: Path | None, error: str) -> list[str]:
+        if path is None:
+            return []
+        if self._jobs.directories.answers(str(path.parent)):
+            return failure_log(path, error)
+        return [f"its log can't be read, because {path.parent} does not answer"]
 
     async def acknowledge(self, job: str, slot: str, incarnation: str) -> None:
         """Tells the keeper that it can forget this exit."""

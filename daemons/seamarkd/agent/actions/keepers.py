@@ -69,7 +69,6 @@ class Keepers:
         """The job with its keeper. Starts the keeper if there is none."""
         running = self._jobs.get(job)
         if running is None:
-            Path(self._core.node.spec(job).log_dir).mkdir(parents=True, exist_ok=True)
             socket = str(self._directory / f"keeper-{secrets.token_hex(3)}")
             running = self._jobs.add(job, RunningJob(self._loop.create_task(self._spawn(job, socket)), socket))
             self._jobs.write_record(job)
@@ -104,6 +103,8 @@ class Keepers:
 
     async def _spawn(self, job: str, socket: str) -> KeeperClient:
         spec = self._core.node.spec(job)
+        await self._jobs.directories.wait_for(spec.log_dir, spec.cwd)
+        Path(spec.log_dir).mkdir(parents=True, exist_ok=True)
         keeper_log, _ = other_logs(spec)
         self._jobs.watch_logs(job)
         await self._leftovers.end(job)

@@ -92,6 +92,7 @@ class Recovery:
 
     async def _recover(self, job: Job, running: RunningJob, stopped_before: StopWorkers | None) -> None:
         connecting = running.keeper
+        await self._jobs.directories.wait_for(job.spec.log_dir)
         processes: list[ProcessHandle] = []
         try:
             keeper = await connecting

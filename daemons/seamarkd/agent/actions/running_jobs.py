@@ -15,6 +15,7 @@ from seamarkd.agent.actions.keeper_answers import KeeperError, ProcessHandle
 from seamarkd.agent.actions.keeper_client import KeeperClient
 from seamarkd.agent.actions.orphans import Orphan
 from seamarkd.agent.actions.worker_watch import WorkerWatch
+from seamarkd.agent.host.directory_watch import DirectoryWatch
 from seamarkd.agent.host.log_files import stderr_copy
 from seamarkd.agent.host.log_limits import LogWatch
 from seamarkd.agent.host.own_logs import create_log
@@ -113,12 +114,14 @@ class RunningJobs:
         node: what the agent's rules know of the jobs.
         records: the files from which the next start of this agent recovers the jobs.
         log_watch: limits the size of the jobs' logs.
+        jobs_directory: has the logs of jobs that name no other directory; empty: none.
     """
 
-    def __init__(self, node: Node, records: JobRecords, log_watch: LogWatch) -> None:
+    def __init__(self, node: Node, records: JobRecords, log_watch: LogWatch, jobs_directory: str = "") -> None:
         self._node = node
         self._records = records
         self._log_watch = log_watch
+        self.directories = DirectoryWatch(node, jobs_directory)
         self._running: dict[str, RunningJob] = {}
 
     def __getitem__(self, job: str) -> RunningJob:

@@ -38,7 +38,7 @@ class StoreStarter:
     """
 
     def __init__(self, context: AgentContext, keepers: Keepers, exits: Exits, host: str, address: str) -> None:
-        self._core, _, self._tasks, self._perform = context
+        self._core, self._jobs, self._tasks, self._perform = context
         self._keepers = keepers
         self._exits = exits
         self._host = host
@@ -78,8 +78,9 @@ class StoreStarter:
     async def _listen(self, keeper: KeeperClient, order: StartStore) -> ProcessHandle:
         """Starts the store on the first free pair of ports."""
         spec = self._core.node.spec(order.job)
-        _, store_log = other_logs(spec)
         again = self._core.node.jobs[order.job].master_port
+        await self._jobs.directories.wait_for(spec.log_dir)
+        _, store_log = other_logs(spec)
         for port in [again] if again else candidates(self._host, order.fixed):
             try:
                 return await keeper.start_store(

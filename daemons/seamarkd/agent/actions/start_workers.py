@@ -98,6 +98,8 @@ class WorkerStarter:
                 "job %s: %s failed before it made progress, again: waits %g s", order.job, order.member, order.pause
             )
             await asyncio.sleep(order.pause)
+        if job := self._core.node.jobs.get(order.job):
+            await self._jobs.directories.wait_for(job.spec.log_dir)
         if self._core.node.find(order.job, order.incarnation) is None:
             # The job was stopped while this order waited.
             return

@@ -10,7 +10,7 @@ from pathlib import Path
 from seamark.passwords import without_passwords
 from seamark.protocol.messages import JobSpec, Slot
 from seamarkd.agent.host.full_disk import is_full
-from seamarkd.agent.host.own_logs import find_log, remove_log
+from seamarkd.agent.host.own_logs import find_log, label_of, remove_log
 from seamarkd.common.worker_exits import LOG_DISK_FULL, RECORDED_ERROR
 
 FILE_NAME = re.compile(r"rank_(\d+)(?:\.generation_(\d+))?(?:\.seamark\d*)?\.log", re.ASCII)
@@ -34,7 +34,7 @@ def log_tail(path: Path) -> list[str]:
     try:
         with path.open("rb") as file:
             size = file.seek(0, os.SEEK_END)
-            file.seek(max(0, size - TAIL_BYTES))
+            file.seek(max(len(label_of(file.fileno())), size - TAIL_BYTES))
             text = file.read().decode(errors="replace")
     except OSError:
         return []

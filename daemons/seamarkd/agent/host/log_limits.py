@@ -5,7 +5,8 @@ therefore frees the oldest half of a file in place, by punching a hole (``falloc
 stay valid for programs that follow the file. ``ls`` shows the size of all that was ever written, ``du`` what is left.
 
 Some file systems can't punch holes (NFS before 4.2). There the agent copies the file to ``.1`` and empties it, like
-logrotate's ``copytruncate``. Lines that are written meanwhile are lost.
+logrotate's ``copytruncate``. Lines that are written meanwhile are lost. It does the same on FUSE, where a hole would
+remove the file's label (``own_logs.py``).
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from msgspec import Struct
 
 from seamark.timers import next_beat
 from seamarkd.agent.host.full_disk import make_room
-from seamarkd.agent.host.own_logs import JOBS_DIRECTORIES, create_log, is_own_open
+from seamarkd.agent.host.own_logs import JOBS_DIRECTORIES, create_log, is_own_open, label_of
 
 log = logging.getLogger(__name__)
 
@@ -78,15 +79,32 @@ def shorten(path: Path, limit: int) -> None:
     try:
         status = os.fstat(descriptor)
         length = bytes_to_free(status.st_size, status.st_blocks * 512, limit)
-        if length and is_own_open(path, descriptor):
-            punch_hole(descriptor, length)
+        if not length or not is_own_open(path, descriptor):
+            return
+        label = label_of(descriptor)
+        if label or not _has_freed(descriptor, length):
+            _copy(path, len(label), create_log(path.with_name(f"{path.name}.1")))
+            os.ftruncate(descriptor, len(label))
+    finally:
+        os.close(descriptor)
+
+
+def _has_freed(descriptor: int, length: int) -> bool:
+    try:
+        punch_hole(descriptor, length)
     except OSError as error:
         if error.errno not in (errno.EOPNOTSUPP, errno.ENOSYS):
             raise
-        shutil.copyfile(path, create_log(path.with_name(f"{path.name}.1")))
-        os.ftruncate(descriptor, 0)
-    finally:
-        os.close(descriptor)
+        return False
+    return True
+
+
+def _copy(path: Path, offset: int, target: Path) -> None:
+    """Replaces all of ``target`` but its label with the text of a file from ``offset`` on."""
+    with path.open("rb") as source, target.open("ab") as copy:
+        source.seek(offset)
+        copy.truncate(len(label_of(copy.fileno())))
+        shutil.copyfileobj(source, copy)
 
 
 def punch_hole(descriptor: int, length: int) -> None:

@@ -20,7 +20,7 @@ from seamark.protocol.messages import ListLogs, LogPiece, RankLog, ReadLog
 from seamark.protocol.messages.logs import STREAM_CHANGES
 from seamarkd.agent.host.log_files import FILE_NAME, stderr_copy
 from seamarkd.agent.host.log_streams import stream_changes
-from seamarkd.agent.host.own_logs import has_marks, identity, is_own, is_own_open
+from seamarkd.agent.host.own_logs import has_marks, identity, is_own, is_own_open, label_of
 
 BLOCK = 1 << 16
 OTHERS_LISTED = 64
@@ -166,9 +166,11 @@ def _open(path: Path) -> FileIO:
 
 def read_block(file: FileIO, offset: int, end: int) -> tuple[int, bytes]:
     """The next block and its offset. It skips a part that was deleted, even during the read, up to the next line."""
+    if offset == 0:
+        offset = len(label_of(file.fileno()))
     while True:
         file.seek(offset)
-        block = file.read(min(BLOCK, end - offset))
+        block = file.read(max(0, min(BLOCK, end - offset)))
         data_begins = first_byte(file, offset)
         if data_begins <= offset:
             return offset, block

@@ -3,6 +3,9 @@
 For each of these files, the directory ``.seamark-logs-UID`` beside them has a mark: an empty file. It is named after
 the log and the log's identity in the file system, so that a file that takes the log's name later is not Seamark's. If a
 file of the user has the name of a log, Seamark writes to a free name beside it, such as ``rank_0.seamark.log``.
+
+On FUSE a file has no lasting identity: its handle and often its inode number differ between hosts, and change when the
+kernel forgets the file. There a log begins with a *label*, a line with a random number, which readers skip.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import errno
 import hashlib
 import logging
 import os
+import re
 import secrets
 import stat
 import struct
@@ -37,6 +41,11 @@ MAX_HANDLE_SZ = 128
 STATX_BTIME = 0x800
 STATX = struct.Struct("80xqI164x")
 """``stx_btime`` of ``struct statx``: when the inode was created; zero if the file system does not know."""
+STATFS = struct.Struct("L248x")
+"""``f_type`` of ``struct statfs``."""
+FUSE_SUPER_MAGIC = 0x65735546
+LABEL = b"seamark: log file %016x\n"
+LABEL_PATTERN = re.compile(rb"seamark: log file [0-9a-f]{16}\n")
 
 
 def create_log(wanted: Path) -> Path:
@@ -100,8 +109,9 @@ def remove_log(path: Path) -> None:
     """Removes a log file and its mark if Seamark created it."""
     with suppress(FileNotFoundError), closing(FileIO(path, opener=_open_path)) as file:
         if is_own_open(path, file.fileno()):
+            mark = _mark(path, file.fileno())
             path.unlink()
-            _mark(path, file.fileno()).unlink(missing_ok=True)
+            mark.unlink(missing_ok=True)
 
 
 def has_marks(directory: Path) -> bool:
@@ -135,7 +145,7 @@ def _names(wanted: Path) -> Iterator[Path]:
 
 
 def _create(path: Path) -> None:
-    """Creates an empty file that has its mark before its name, because several agents may want the same file.
+    """Creates a file that has its mark before its name, because several agents may want the same file.
 
     Raises:
         FileExistsError: the file exists by now, and is unchanged.
@@ -167,11 +177,13 @@ def _create(path: Path) -> None:
 def _create_with_mark(path: Path, name: Path) -> Path:
     """Creates a file, and the mark that it needs once it is called ``name``."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    try:
-        mark = _mark(name, descriptor)
-        mark.touch()
-    finally:
-        os.close(descriptor)
+    with open(descriptor, "wb") as file:
+        if _is_on_fuse(descriptor):
+            file.write(LABEL % secrets.randbits(64))
+    # Some file systems let a file be read only after it was closed.
+    with closing(FileIO(path, opener=_open_path)) as created:
+        mark = _mark(name, created.fileno())
+    mark.touch()
     return mark
 
 
@@ -183,7 +195,9 @@ def identity(descriptor: int) -> str:
     """Identifies a file for ever: the file system reuses the inode number alone."""
     handle = ctypes.create_string_buffer(struct.pack("Ii", MAX_HANDLE_SZ, 0), 8 + MAX_HANDLE_SZ)
     mount = ctypes.c_int()
-    if LIBC.name_to_handle_at(descriptor, b"", handle, ctypes.byref(mount), AT_EMPTY_PATH) == 0:
+    if label := label_of(descriptor):
+        identity = label
+    elif LIBC.name_to_handle_at(descriptor, b"", handle, ctypes.byref(mount), AT_EMPTY_PATH) == 0:
         (size,) = struct.unpack_from("I", handle)
         identity = handle.raw[4 : 8 + size]
     else:
@@ -192,6 +206,22 @@ def identity(descriptor: int) -> str:
         LIBC.statx(descriptor, b"", AT_EMPTY_PATH, STATX_BTIME, status)
         identity = repr((os.fstat(descriptor).st_ino, *STATX.unpack(status.raw))).encode()
     return hashlib.sha256(identity).hexdigest()[:16]
+
+
+def label_of(descriptor: int) -> bytes:
+    """The label of an open file, with its newline; empty if it has none."""
+    if not _is_on_fuse(descriptor) or not stat.S_ISREG(os.fstat(descriptor).st_mode):
+        return b""
+    # The descriptor may not be open for reading.
+    with suppress(OSError), FileIO(f"/proc/self/fd/{descriptor}") as file:
+        line = file.read(len(LABEL % 0))
+        return line if LABEL_PATTERN.fullmatch(line) else b""
+    return b""
+
+
+def _is_on_fuse(descriptor: int) -> bool:
+    status = ctypes.create_string_buffer(STATFS.size)
+    return LIBC.fstatfs(descriptor, status) == 0 and STATFS.unpack(status.raw) == (FUSE_SUPER_MAGIC,)
 
 
 def _is_private(directory: Path) -> bool:

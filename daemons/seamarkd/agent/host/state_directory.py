@@ -13,8 +13,10 @@ import fcntl
 import hashlib
 import logging
 import os
+import re
 import secrets
 import shutil
+import stat
 import threading
 import time
 from pathlib import Path
@@ -23,6 +25,8 @@ from urllib.parse import quote
 import msgspec
 from msgspec import Struct, field
 
+from seamarkd.agent.host.processes import lives
+from seamarkd.agent.keeper.processes import start_time
 from seamarkd.agent.rules.state import Job, ProcessId
 from seamarkd.common.host_clock import boot_id
 from seamarkd.common.json_records import from_json, to_json
@@ -51,12 +55,14 @@ class JobRecords:
 
     Args:
         directory: made with mode 0700 if missing: the workers' environment may hold secrets.
+        standalone: the jobs end with this process, and no later agent reads these records.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, standalone: bool = False) -> None:
         self._directory = private(directory)
-        suite = hashlib.blake2b(os.fsencode(directory), digest_size=8).hexdigest()
-        self._snapshots = SNAPSHOTS / suite
+        self._suite = hashlib.blake2b(os.fsencode(directory), digest_size=8).hexdigest()
+        owner = f"-{_pid_namespace()}-{os.getpid()}-{start_time(os.getpid())}" if standalone else ""
+        self._snapshots = SNAPSHOTS / f"{self._suite}{owner}"
 
     def write(self, record: JobRecord) -> None:
         """Replaces the job's record. An error goes to the log, and does not stop the job."""
@@ -76,7 +82,9 @@ class JobRecords:
         self.digests(job).unlink(missing_ok=True)
         shutil.rmtree(self._errors(job), ignore_errors=True)
         _remove_code(self.code(job))
-        _remove_snapshots(self.snapshots(job))
+        # A killed run in another container has the same records, but another process in the name.
+        for snapshots in list(SNAPSHOTS.glob(f"{self._suite}*")):
+            _remove_snapshots(snapshots / self.snapshots(job).name)
 
     def read(self) -> list[JobRecord]:
         """All records. The log names a file that can't be read, and the file stays.
@@ -97,6 +105,7 @@ class JobRecords:
         for left in self._snapshots.glob("*"):
             if not self._directory.joinpath(f"{left.name}.json").exists():
                 _remove_snapshots(left)
+        remove_snapshots_of_killed_runs()
         return found
 
     def digests(self, job: str) -> Path:
@@ -129,6 +138,26 @@ def _remove_code(directory: Path) -> None:
     with contextlib.suppress(OSError):
         directory.rename(removed)
         threading.Thread(target=shutil.rmtree, args=(removed, True), name="seamark-remove", daemon=False).start()
+
+
+def remove_snapshots_of_killed_runs() -> None:
+    """Frees the memory that standalone runs have left. The name of each directory says whose it is."""
+    with contextlib.suppress(OSError):
+        status = SNAPSHOTS.lstat()
+        # Each user can make a directory or a link of this name.
+        if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid():
+            return
+        for path in list(SNAPSHOTS.iterdir()):
+            # A process of another container can't be seen from here, so nothing proves that it has ended.
+            owner = re.fullmatch(rf"[0-9a-f]{{16}}-{_pid_namespace()}-([0-9]+)-([0-9]+)", path.name)
+            if owner and not lives(ProcessId(int(owner[1]), int(owner[2]))):
+                shutil.rmtree(path, ignore_errors=True)
+                with contextlib.suppress(OSError):  # other runs still have theirs
+                    SNAPSHOTS.rmdir()
+
+
+def _pid_namespace() -> int:
+    return os.stat("/proc/self/ns/pid").st_ino
 
 
 def _remove_snapshots(directory: Path) -> None:
