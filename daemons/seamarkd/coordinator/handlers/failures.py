@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 
 from seamark.protocol.messages import WorkerExited
-from seamarkd.common.worker_exits import ABORT_EXIT_CODE, UNKNOWN_STATUS, exception_in, failure
+from seamarkd.common.worker_exits import ABORT_EXIT_CODE, NOT_STARTED, UNKNOWN_STATUS, exception_in, failure
 from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.model.cluster import Cluster
@@ -18,6 +18,7 @@ from seamarkd.coordinator.model.job import (
     Job,
     first_cause,
     has_progressed,
+    host_at_start,
     job_health,
     no_further,
     run_of,
@@ -51,6 +52,8 @@ class Failures:
             why = f"the job's rank assignment discarded rank {rank}"
             return self._apply_policy(now, job, "worker-discarded", why)
         how = failure(report.status, report.log_tail, oom_kill=report.oom_kill)
+        if len(self._cluster.nodes) > 1 and (report.status > 0 or report.status == NOT_STARTED):
+            how += host_at_start(job, report.node)
         if report.status == ABORT_EXIT_CODE:
             result = f"rank {rank} {how}: the job was aborted (RestartAbort)"
             return self._lifecycle.end(now, job, "ABORTED", result)

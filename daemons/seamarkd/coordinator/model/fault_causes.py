@@ -49,6 +49,12 @@ def cause_of(incident: Incident, directory: str) -> str:
     return f"rank {root.rank} {what}{place}"
 
 
+def raised_on(incident: Incident) -> str:
+    """The node of the rank that raised an exception or exited with an error; empty for other faults."""
+    root = _root(incident)
+    return root.node if root.cause.kind in ("exception", "exit") else ""
+
+
 def lines_of(incident: Incident) -> list[str]:
     """The traceback, or the end of the log. That of a rank that hangs has only the stacks of its threads."""
     cause = _root(incident).cause

@@ -24,7 +24,7 @@ from seamark.protocol.messages import (
 )
 from seamarkd.common.host_clock import HostClock
 from seamarkd.common.jobs import ENDED, NO_PROGRESS
-from seamarkd.coordinator.model.fault_causes import cause_of, kind_of, lines_of
+from seamarkd.coordinator.model.fault_causes import cause_of, kind_of, lines_of, raised_on
 from seamarkd.coordinator.model.incidents import IncidentLog
 from seamarkd.coordinator.model.job_code import Sources
 from seamarkd.coordinator.model.policy import JobHealth
@@ -440,7 +440,13 @@ def first_cause(job: Job) -> tuple[str, list[str]]:
         return "", []
     # A fault that comes again says more than a kill that came before it.
     incident = job.incidents.numbered(next((fault for fault in faults if fault.kind == "own"), faults[0]).incident)
-    return cause_of(incident, job.spec.cwd), lines_of(incident)
+    host = host_at_start(job, raised_on(incident)) if len(slots_by_node(job)) > 1 else ""
+    return cause_of(incident, job.spec.cwd) + host, lines_of(incident)
+
+
+def host_at_start(job: Job, node: str) -> str:
+    """Names the node of an error before the first step, which often comes from what is installed there."""
+    return f" (on node {node})" if node and not has_progressed(job) else ""
 
 
 def no_further(job: Job) -> str:
