@@ -41,6 +41,28 @@ inprocess.Wrapper(store_kwargs={"port": port + 1})(train)(store)
 """
 """The order of NVRx's advanced example: the wrapper is made after the store."""
 
+STORE_INSIDE = """
+import os, time, torch.distributed as dist
+import seamark.inprocess as inprocess
+
+rank, world_size, port = (int(os.environ[name]) for name in ("RANK", "WORLD_SIZE", "MASTER_PORT"))
+
+@inprocess.Wrapper(store_kwargs={"port": port + 2})
+def train(call: inprocess.CallWrapper):
+    store = dist.TCPStore(os.environ["MASTER_ADDR"], port + 1, world_size, rank == 0, multi_tenant=True)
+    if rank == call.iteration - 1:
+        time.sleep(0.3)  # The other rank asks for this one's address before it is written.
+    dist.init_process_group("gloo", store=store, rank=rank, world_size=world_size)
+    dist.barrier(dist.new_group())
+    if rank == 0 and call.iteration < 2:
+        raise ValueError(f"fault number {call.iteration}")
+    dist.barrier()
+    print("ended in iteration", call.iteration, flush=True)
+
+train()
+"""
+"""The order of NVRx's basic example: each iteration makes the store, and uses it without a prefix."""
+
 
 class Forks:
     """A process that forks scripts."""
@@ -174,3 +196,11 @@ def test_a_store_made_before_the_wrapper_of_nvrx_outlives_rank_0(tmp_path: Path)
     with standalone(tmp_path / "home", "--nproc-per-node", "2", *TORCH, script=script) as run:
         assert run.finish() == 0, run.logs()
         assert run.logs().count("ended in iteration 1") == 2
+
+
+def test_a_store_made_in_each_iteration_has_no_addresses_of_the_last_one(tmp_path: Path) -> None:
+    script = tmp_path / "store_inside.py"
+    script.write_text(STORE_INSIDE)
+    with standalone(tmp_path / "home", "--nproc-per-node", "2", *TORCH, script=script) as run:
+        assert run.finish() == 0, run.logs()
+        assert run.logs().count("ended in iteration 2") == 2

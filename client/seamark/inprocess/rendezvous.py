@@ -1,12 +1,20 @@
-"""Makes a plain ``init_process_group()`` use the store of this iteration, by replacing torch's ``env://`` method."""
+"""Makes a plain ``init_process_group()`` use the store of this iteration, by replacing torch's ``env://`` method.
+
+A script that passes its own client of the job's TCPStore gets that store, too (see ``script_stores``). Such a script
+expects a new, empty store in each iteration, but the job's store still has the ranks' old addresses.
+"""
 
 from __future__ import annotations
 
+import functools
 import importlib
+import inspect
+import os
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from seamark._base.init_again import give_each_group_new_keys
+from seamark.environment import STORE
 from seamark.inprocess.state import State
 
 
@@ -15,6 +23,7 @@ class EnvRendezvous:
 
     def __init__(self) -> None:
         self._original: Callable[..., Iterator[Any]] | None = None
+        self._make_group: Callable[..., Any] | None = None
         self._store: Any = None
         self._state: State | None = None
 
@@ -24,12 +33,16 @@ class EnvRendezvous:
         self._original = handlers["env"]
         handlers["env"] = self._rendezvous
         give_each_group_new_keys()
+        c10d = _c10d()
+        self._make_group = c10d._new_process_group_helper
+        c10d._new_process_group_helper = _with_store_of_iteration(c10d._new_process_group_helper)
 
     def uninstall(self) -> None:
         """Restore torch's own handler."""
         if self._original is not None:
             _handlers()["env"] = self._original
-            self._original = None
+            _c10d()._new_process_group_helper = self._make_group
+            self._original = self._make_group = None
 
     def offer(self, store: Any, state: State | None) -> None:
         """Set the store and the rank that ``env://`` returns from now on."""
@@ -41,6 +54,26 @@ class EnvRendezvous:
             raise RuntimeError("init_process_group() was called outside the function that seamark.Wrapper wraps")
         yield self._store, self._state.active_rank, self._state.active_world_size
         raise RuntimeError("a rendezvous gives its store only once: call rendezvous() again")
+
+
+def _with_store_of_iteration(make_group: Callable[..., Any]) -> Callable[..., Any]:
+    bind = inspect.signature(make_group).bind
+
+    @functools.wraps(make_group)
+    def make(*args: Any, **kwargs: Any) -> Any:
+        call = bind(*args, **kwargs)
+        given = call.arguments["store"]
+        if hasattr(given, "port") and f"{given.host}:{given.port}" == os.environ.get(STORE):
+            store, _, _ = next(_c10d().rendezvous("env://"))
+            store.set_timeout(given.timeout)
+            call.arguments["store"] = store
+        return make_group(*call.args, **call.kwargs)
+
+    return make
+
+
+def _c10d() -> Any:
+    return importlib.import_module("torch.distributed.distributed_c10d")
 
 
 def _handlers() -> dict[str, Callable[..., Iterator[Any]]]:
