@@ -380,7 +380,8 @@ class Restarter:
         self._wait_for_gpu()
         self._report_timeline()
         self._ended_iteration = iteration
-        made_progress = self._pinged == iteration or time.monotonic() - self._entered_at >= SHORT_LIFE
+        has_worked = self._pinged == iteration or self._page.optimizer_steps or self._page.has_saved
+        made_progress = has_worked or time.monotonic() - self._entered_at >= SHORT_LIFE
         self._futile_restarts = 0 if made_progress else self._futile_restarts + 1
         self._left_open.after_fault()
         if self.call.kept_live is not None:
