@@ -640,8 +640,10 @@ class Worker:
         return self.alive and self.iteration >= 0 and self.pending is None
 
     @property
-    def _was_away(self) -> bool:
-        return self.host.name in self.cluster.gave_up
+    def _has_lost_its_place(self) -> bool:
+        """Its place was given to another host, or the coordinator has started all ranks again."""
+        is_old = self.generation < self.cluster.coordinator.records[JOB].generation
+        return is_old or self.host.name in self.cluster.gave_up
 
     def connect(self) -> None:
         if self.alive and self._begun and self.host.door:
@@ -760,8 +762,7 @@ class Worker:
                 if pending is not None and pending.request in mine:
                     self.pending = None
                     self._answered(pending, message)
-            case Refused(code="STALE_GENERATION" | "UNKNOWN_MEMBER") if self.pending and self._was_away:
-                # Its place was given to another host.
+            case Refused(code="STALE_GENERATION" | "UNKNOWN_MEMBER") if self.pending and self._has_lost_its_place:
                 self.end(1)
             case Refused(code="STALE_GENERATION" | "UNKNOWN_MEMBER") if self.pending is not None:
                 self.cluster.violations.append(f"{self.incarnation} was refused: {message.reason}")
