@@ -251,8 +251,9 @@ class Group:
         waiter = Waiter(route, request.request, request.incarnation, now)
         if self.session.has_completed(request.call):
             return [self._requests.complete_one(request.member, waiter, request.call)]
-        if request.iteration > self.session.iteration:
-            # An earlier lighthouse answered that quorum. The agent will say so, and the member asks again.
+        if request.iteration > self.session.iteration or self.recovering:
+            # An earlier lighthouse answered that quorum. The agents will say who was in it and who was lost since, and
+            # the member asks again.
             return []
         if request.iteration != self.session.iteration or self.quorum.incidents.current is not None:
             reason = f"iteration {request.iteration} was given up before all members had completed it"

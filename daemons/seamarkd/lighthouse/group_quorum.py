@@ -89,7 +89,7 @@ class GroupQuorum:
     def complete_if_all_returned(self) -> list[Effect]:
         """Ends the wrapped call if the function has returned on all active members."""
         completions = self.requests.completions
-        if not completions or not self.session.active <= completions.keys():
+        if not completions or not (self.session.active or self.membership.living) <= completions.keys():
             return []
         self.session.done = True
         effects = self.requests.complete_all(self.session.call)

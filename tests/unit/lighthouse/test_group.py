@@ -464,6 +464,20 @@ def test_a_late_start_report_of_a_lost_process_does_not_revive_it(running: Bench
     assert len(running.published(QuorumEvent)) == 1
 
 
+def test_a_restarted_lighthouse_completes_no_call_before_it_knows_who_takes_part(of_two_nodes: Bench) -> None:
+    bench = of_two_nodes
+    announce(bench, 2, 3)
+    bench.complete(2, 3, iteration=bench.group.session.iteration)
+    assert not bench.group.session.done
+    for node in ("n0", "n1"):
+        bench.do(bench.group.recover(bench.now, recall(5, node=node)))
+    announce(bench, 0, 1)
+    bench.complete(2, 3, iteration=5)
+    assert not bench.group.session.done
+    bench.complete(0, 1, iteration=5)
+    assert bench.group.session.done
+
+
 def test_a_replacement_that_joins_while_its_predecessor_s_loss_is_deferred_is_not_refused(of_two_nodes: Bench) -> None:
     bench = of_two_nodes
     bench.do(bench.group.recover(bench.now, recall(5, node="n0")))
