@@ -81,7 +81,7 @@ def test_a_hang_at_the_same_step_ends_the_job_with_its_rank_and_line(tmp_path: P
 
 
 OWN_CHECKPOINTS = """
-import sys
+import ctypes, sys, time
 from pathlib import Path
 import seamark, torch
 
@@ -95,9 +95,15 @@ def train() -> None:
     if sys.argv[1] == "resumes" and path.exists():
         weights, first = torch.load(path)
         model.load_state_dict(weights)
+    if sys.argv[1] == "saves again":
+        torch.save((model.state_dict(), first), path)
     for step in range(first, 30):
         model(torch.ones(2)).backward()
         optimizer.step()
+        if sys.argv[1] == "saves again" and step == 2:
+            raise ValueError(f"at {time.time()}")
+        if sys.argv[1] == "crashes" and step == 2:
+            ctypes.string_at(0)
         if step % 3 == 2:
             torch.save((model.state_dict(), step + 1), path)
             raise ValueError("always the same")
@@ -106,12 +112,18 @@ train()
 """
 
 
-@pytest.mark.parametrize(("way", "code"), [("resumes", 0), ("begins again", 1)])
-def test_own_checkpoints_are_progress_only_if_the_script_resumes_from_them(way: str, code: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("way", "ending"),
+    [
+        ("resumes", r"succeeded: .* 10 restarts in process, 0 with new"),
+        ("begins again", r"5 faults without getting further.*ValueError: always the same"),
+        ("saves again", r"4 faults without getting further.*ValueError: at "),
+        ("crashes", r"faults without getting further.*killed by SIGSEGV, at \S*script.py:24 in train"),
+    ],
+)
+def test_a_script_without_ping_ends_unless_it_resumes_from_new_saves(way: str, ending: str, tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(OWN_CHECKPOINTS)
     with standalone(tmp_path, *TORCH, script=script, arguments=(way,)) as run:
-        assert run.finish() == code, run.text() + run.logs()
-        assert (
-            "10 restarts in process, 0 with new" if way == "resumes" else "faults without getting further"
-        ) in run.text()
+        assert run.finish() == (0 if way == "resumes" else 1), run.text() + run.logs()
+        assert re.search(ending, run.text()), run.text()

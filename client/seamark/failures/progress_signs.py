@@ -54,6 +54,9 @@ class ProgressSigns:
 
     def _count_step(self, optimizer: Any) -> None:
         self._page.optimizer_steps += 1
+        if self._page.optimizer_steps <= 2:
+            # Many scripts save the step at which they resume once more, before or after they make it.
+            self._page.has_saved = False
         if self._page.optimizer_steps == 1:
             trained = [each for group in optimizer.param_groups for each in group["params"] if each.grad is not None]
             # A tensor of another library may have no sum.

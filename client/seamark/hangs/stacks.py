@@ -74,6 +74,12 @@ class StacksOnSignal:
         self._file = -1
 
 
+def log_crashes() -> None:
+    """Let a crash in native code write its line to the log, unless the script handles such signals itself."""
+    if not (_is_handled(signal.SIGSEGV) or _is_handled(signal.SIGABRT)):
+        faulthandler.enable(STDERR, all_threads=False)
+
+
 def offer_stacks(page: ProgressPage) -> None:
     """Do the same without the wrapper. A thread takes the signal, so it interrupts no system call of the script."""
     if StacksOnSignal(page).registered:

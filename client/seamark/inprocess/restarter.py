@@ -29,7 +29,7 @@ from seamark.failures.progress_signs import signs_of
 from seamark.failures.repeats import may_pass
 from seamark.hangs.frames import main_frame
 from seamark.hangs.signs_of_life import Signs, interval
-from seamark.hangs.stacks import StacksOnSignal, explain, in_collective
+from seamark.hangs.stacks import StacksOnSignal, explain, in_collective, log_crashes
 from seamark.hangs.stillness import GPU_STUCK_AFTER, STUCK_AFTER, Stillness
 from seamark.inprocess import async_saves, communicators, fence, nccl, returned, same_files
 from seamark.inprocess.abort import ProcessGroups
@@ -135,6 +135,7 @@ class Restarter:
         turn = interval(timeouts.soft or timeouts.idle)
         self._signs = Signs(self._page, timeouts.idle)
         self._stacks = StacksOnSignal(self._page)
+        log_crashes()
         self._session = Session(worker, self._give_up, self._on_turn, turn)
         self.call.state_dict = StateDict(os.environ.get(SHARED_STATE, ""), self._session.share)
 

@@ -37,7 +37,9 @@ def first_check(failure: Failure) -> str:
     """What to look at after a fault whose cause lies outside of Seamark and of the script; empty for others."""
     cause, node = failure.cause, failure.node
     if cause.kind == "signal" and cause.status in CRASHES:
-        return "It crashed in native code. With PYTHONFAULTHANDLER=1 its log also has the line of the script."
+        return (
+            "It crashed in native code. Its log has the line of the script, with the wrapper or PYTHONFAULTHANDLER=1."
+        )
     if cause.kind == "signal" and cause.status > 0 and NO_MEMORY not in cause.text:
         if cause.status != signal.SIGKILL:
             return "Another program or a user has sent this signal, not Seamark."

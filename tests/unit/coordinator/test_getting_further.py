@@ -38,7 +38,8 @@ def raised(what: str = "TypeError: no", line: int = 7) -> Cause:
 
 
 HANG = Cause(kind="hang", text=f"{NO_RANK_WORKS}: it took no step for 20.0 s")
-CRASH = Cause(kind="signal", status=11, text="killed by SIGSEGV")
+KILL = Cause(kind="signal", status=9, text="killed by SIGKILL")
+SEGFAULT = Cause(kind="signal", status=11, text="killed by SIGSEGV")
 OUTAGE = Cause(kind="exception", text="ConnectionRefusedError: no server")
 STORE = Cause(kind="store", text="the TCPStore service was lost")
 
@@ -68,16 +69,16 @@ class Training:
         bench.core.nodes["n0"].last_beat = bench.now
         self.faults += 1
         self.late.append(JobProgress("job", {}, {}, reached=Reached(iteration=iteration, call=1, **reached)))
-        if not is_report_late or cause is CRASH:
+        if not is_report_late or cause.kind == "signal":
             self.deliver_reports()
-        how = "lost" if cause is CRASH else "faulted"
+        how = "lost" if cause.kind == "signal" else "faulted"
         self._event(FailureEvent, Failure(how, "job/1", incarnation, 1, "n0", iteration, cause, 0.0, 0.0, 0.0, "agent"))
         if cause is HANG:
             for rank, call in enumerate(("all_reduce", "")):
                 place = Whereabouts(rank, [f"t.py:{20 + rank} in train"], call, {"0": Joined(2 - rank, "all_reduce")})
                 bench.send(Timeline("job", f"job/{rank}", incarnation, iteration, iteration, Stamps(), place))
-        if cause is CRASH and self.job.state == "RUNNING":
-            bench.exit(1, -11, replacement=f"new{self.faults}" if self.job.budget.remaining else "")
+        if cause.kind == "signal" and self.job.state == "RUNNING":
+            bench.exit(1, -cause.status, replacement=f"new{self.faults}" if self.job.budget.remaining else "")
         if self.job.state == "RUNNING":
             self._iteration += 1
             self._quorum()
@@ -113,6 +114,7 @@ class Training:
 @pytest.mark.parametrize(
     ("causes", "named"),
     [
+        ([SEGFAULT], "rank 1 killed by SIGSEGV"),
         ([raised()], "rank 1 raised TypeError: no, at t.py:7 in train"),
         ([raised("KeyError: 1.", 5), raised(), HANG], "rank 1 raised KeyError: 1, at t.py:5 in train"),
         (
@@ -132,12 +134,15 @@ def test_three_faults_replace_the_processes_and_the_fourth_ends_the_job(causes: 
 def test_the_traceback_of_the_first_exception_is_shown() -> None:
     training = Training()
     training.until_given_up(raised("KeyError: 1"), raised())
-    assert training.job.log_tail[-2:] == ["KeyError: 1", "raised after 3 steps"]
+    assert training.job.log_tail[-2:] == [
+        '  File "/env/site-packages/torch/nn/x.py", line 1, in forward',
+        "KeyError: 1",
+    ]
 
 
-def test_crashes_at_the_same_step_use_up_the_restarts_however_long_each_run_takes() -> None:
+def test_kills_at_the_same_step_use_up_the_restarts_however_long_each_run_takes() -> None:
     training = Training(max_restarts=3)
-    assert training.until_given_up(CRASH, lasted=2 * LONG_RUN, steps=50) == 4
+    assert training.until_given_up(KILL, lasted=2 * LONG_RUN, steps=50) == 4
     assert "the 3 restarts of --max-restarts are used up" in training.job.result
 
 
@@ -262,7 +267,7 @@ class Script:
 
 
 def any_fault(rng: random.Random) -> Cause:
-    return rng.choice([raised(f"E{rng.randrange(3)}: no", rng.randrange(3)), HANG, CRASH, OUTAGE, STORE])
+    return rng.choice([raised(f"E{rng.randrange(3)}: no", rng.randrange(3)), HANG, SEGFAULT, KILL, OUTAGE, STORE])
 
 
 @pytest.mark.proof
@@ -291,9 +296,11 @@ def test_a_job_that_gets_no_further_ends_after_a_bounded_number_of_restarts() ->
             made.append(rng.choice(causes))
             step = stuck_at if len(made) <= 2 else rng.randint(script.saved, stuck_at)
             training.fail(made[-1], lasted=rng.uniform(0.01, 600.0), **script.run_until(step))
-            assert made.count(CRASH) <= crashes + 1, seed
+            assert made.count(KILL) <= crashes + 1, seed
             assert sum(cause in (OUTAGE, STORE) for cause in made) <= OUTAGES + 1, seed
-            assert sum(cause not in (OUTAGE, STORE, CRASH) for cause in made) <= 5, seed
+            # A script that fails before it shows anything has all of --max-restarts for its crashes.
+            others = (OUTAGE, STORE, KILL, *[SEGFAULT][: stuck_at == 0])
+            assert sum(cause not in others for cause in made) <= 5, seed
         assert training.job.state == "FAILED", seed
 
 

@@ -25,8 +25,14 @@ from seamarkd.coordinator.model.job import (
     success,
     unwrapped,
 )
+from seamarkd.coordinator.model.notes import add_note
 from seamarkd.coordinator.model.policy import PolicyEvent, decide
 from seamarkd.coordinator.model.restart_limits import LONG_RUN
+
+UNSEEN_CHECKPOINTS = (
+    "if this script resumes from checkpoints of its own, name their directory in --checkpoint-dir: then only the "
+    "restarts since the newest one count"
+)
 
 
 class Failures:
@@ -116,6 +122,8 @@ class Failures:
                 tried = "the 1 restart of --max-restarts is used up"
             case most:
                 tried = f"the {most} restarts of --max-restarts are used up"
+        if job.progress.faults and job.progress.shows_nothing and not job.wrapped and not job.spec.checkpoint_dir:
+            add_note(job.notes, UNSEEN_CHECKPOINTS)
         cause, _ = first_cause(job)
         first = f"; first cause: {cause}" if cause and cause not in why else ""
         return self.end_unless_checkpointed(now, job, f"{why}, and {tried}{first}")

@@ -237,7 +237,7 @@ class LighthouseEvents:
         count_fault(now, job)
         is_given_up = job.progress.verdict(math.inf, job.generation) != "go-on"
         if (
-            kind_of(incident) in ("own", "outage")
+            kind_of(incident, shows_progress=False) in ("own", "outage")
             and job.incidents.same_faults >= SAME_FAULTS_SHOWN
             and not is_given_up
         ):

@@ -10,23 +10,31 @@ from seamark.protocol.messages import Failure, Incident
 from seamark.shortening import without_full_stop
 from seamarkd.common.detectors import hangs_with_its_job
 from seamarkd.common.jobs import first_line
+from seamarkd.common.worker_exits import CRASHES
 from seamarkd.coordinator.model.restart_limits import Kind
 
 PLACES_NAMED = 3
 LINES_SHOWN = 20
 _FRAME = re.compile(r'File "(.*)", line (\d+), in (.*)')
+_DUMPED = re.compile(r'File "(.*)", line (\d+) in (.*)')
+"""``faulthandler`` writes no comma there, and the innermost call first."""
 
 
-def kind_of(incident: Incident) -> Kind | None:
-    """None if the job is not to blame, as for a lost host."""
+def kind_of(incident: Incident, *, shows_progress: bool) -> Kind | None:
+    """None if the job is not to blame, as for a lost host.
+
+    A job that never shows its progress may well get further between two crashes, so it has all of ``--max-restarts``.
+    """
     cause = _root(incident).cause
     match cause.kind:
         case "hang":
             return "own"
         case "exception":
             return "own" if is_own(cause.text) and not cause.communication else "outage"
+        case "signal" if cause.status in CRASHES and shows_progress:
+            return "own"
         case "exit" | "signal":
-            return "crash"
+            return "death"
     return None
 
 
@@ -60,7 +68,9 @@ def lines_of(incident: Incident) -> list[str]:
     cause = _root(incident).cause
     if cause.kind == "hang":
         return []
-    return cause.text.splitlines()[-LINES_SHOWN:] if cause.kind == "exception" else incident.log_tail
+    if cause.kind != "exception":
+        return incident.log_tail
+    return cause.text.splitlines()[: -1 if is_own(cause.text) else None][-LINES_SHOWN:]
 
 
 def _root(incident: Incident) -> Failure:
@@ -74,4 +84,5 @@ def _hangs(incident: Incident) -> list[Failure]:
 
 def _place(traceback: str, directory: str) -> str:
     calls = [Call(file, int(line), function) for file, line, function in reversed(_FRAME.findall(traceback))]
+    calls = calls or [Call(file, int(line), function) for file, line, function in _DUMPED.findall(traceback)]
     return "".join(f", at {call.told(directory)}" for call in in_users_code(calls)[:1])

@@ -6,6 +6,7 @@ Timelines say when each worker was told, had aborted and was back. Pure: all tim
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
 from typing import Any
 
@@ -31,6 +32,8 @@ RECENT = 64
 """The latest incidents, to which a late report may belong."""
 EXPLAIN_INTERVAL = 100
 """With many ranks, a hang is explained again after so many more reports."""
+_NUMBERS = re.compile(r"0x[0-9a-f]+|\d+")
+"""Process ids and addresses differ between equal faults."""
 
 
 class IncidentLog:
@@ -291,7 +294,7 @@ def _way(failure: Failure) -> tuple[int, str, str]:
     return (
         failure.rank,
         failure.kind,
-        lines[1] if hangs_with_its_job(failure) and len(lines) > 1 else _first_line(failure),
+        lines[1] if hangs_with_its_job(failure) and len(lines) > 1 else _NUMBERS.sub("", _first_line(failure)),
     )
 
 

@@ -423,9 +423,11 @@ def run_of(job: Job, iteration: int) -> Run:
 def count_fault(now: float, job: Job) -> None:
     """Counts the latest incident, which is complete, if the job is to blame for it."""
     incident = job.incidents.incidents[-1]
-    kind = kind_of(incident)
+    kind = kind_of(incident, shows_progress=not job.progress.shows_nothing)
     if kind is None or job.spec.independent or job.limits_itself:
         return
+    if job.state != "RUNNING" and job.progress.verdict(now, job.generation) != "go-on":
+        return  # the processes go on failing until they are stopped
     run = run_of(job, incident.iteration)
     if job.shards is not None and job.progress.is_higher("shards", job.shards.progress_count):
         job.progress.saved(run)

@@ -9,11 +9,11 @@ A *run* is the time from a start or restart to the next fault. It gets further t
 =========================================  ========================================================================
 faults since the job last got further      what follows
 =========================================  ========================================================================
-3 exceptions or hangs, in any mixture      all processes are replaced, because the cause may be in their memory
+3 exceptions, hangs or crashes, mixed      all processes are replaced, because the cause may be in their memory
 another one in the new processes           the job ends
 the same exception ends two starts         the job ends, because these were new processes already
 100 that may be outages                    the job ends
-more crashes than ``--max-restarts``       the job ends
+more deaths than ``--max-restarts``        the job ends
 =========================================  ========================================================================
 
 Agents report progress, and the lighthouse reports faults. Both name their run, so either may be first.
@@ -42,8 +42,9 @@ MISTAKE = "by a mistake that a restart can't correct"
 WRONG_USE = re.compile(r"^seamark\.inprocess\.exceptions\.(RestartError|MissingEnvironmentError): ")
 """Exceptions of the client library about its wrong use by the script."""
 
-Kind = Literal["own", "outage", "crash"]
-"""``own``: an exception or a hang. ``outage``: a lost connection, or the loss of the TCPStore."""
+Kind = Literal["own", "outage", "death"]
+"""``own``: an exception, a hang, or a crash in native code. ``outage``: a lost connection, or the loss of the TCPStore.
+``death``: any other end of a process, such as a kill."""
 Verdict = Literal["go-on", "replace", "end"]
 
 
