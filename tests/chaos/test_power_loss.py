@@ -1,14 +1,19 @@
 """Hosts lose their power in the middle of a job; after ``seamark up`` it ends with the result of an undisturbed run.
 
-The test prints what happened at each cut. Its jobs are of several kinds, and its hosts, moments and pauses are drawn
+The tests print what happened at each cut. The jobs are of several kinds, and the hosts, moments and pauses are drawn
 from ``SEAMARK_SEED``.
 """
 
 from __future__ import annotations
 
+import json
 import random
 import re
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import pairwise
+from typing import Any
 
 import pytest
 
@@ -22,6 +27,9 @@ from support.standalone import TORCH
 pytestmark = pytest.mark.chaos
 
 CUTS = size(1, 20)
+REBOOTS = size(1, 10)
+COST_ERROR = 3.0
+"""Seconds by which the report may be wrong about a pause: agents look at the steps once a second, and may be late."""
 EXAMPLES = ROOT / "examples"
 RECOVERY = 60.0
 """Seconds from the boot until the job goes on, beside the time that all of it takes."""
@@ -83,19 +91,25 @@ class Job:
         return self.machines.head.seamark("status").stdout + self.events()
 
 
-@pytest.mark.timeout(180 + 180 * CUTS)
-@pytest.mark.proof
-def test_a_job_outlives_power_cuts(tmp_path_factory: pytest.TempPathFactory) -> None:
+@contextmanager
+def suite(tmp_path_factory: pytest.TempPathFactory, hosts: int) -> Iterator[Machines]:
     if why := can_have_machines():
         pytest.skip(why)
     try:
-        network = Network(2)
+        network = Network(hosts)
     except (NoNamespaces, OSError) as error:
         pytest.skip(f"needs network namespaces and TUN devices: {error}")
-    chance = random.Random(SEED)
     machines = Machines(tmp_path_factory.mktemp("p"), network)
-    undisturbed: dict[str, tuple[str, float]] = {}
     with network, machines.powered():
+        yield machines
+
+
+@pytest.mark.timeout(180 + 180 * CUTS)
+@pytest.mark.proof
+def test_a_job_outlives_power_cuts(tmp_path_factory: pytest.TempPathFactory) -> None:
+    chance = random.Random(SEED)
+    undisturbed: dict[str, tuple[str, float]] = {}
+    with suite(tmp_path_factory, 2) as machines:
         for number in range(CUTS):
             kind = "small" if number == 0 else chance.choice(list(KINDS))
             if kind not in undisturbed:
@@ -139,3 +153,82 @@ def cut(job: Job, machines: list[Machine], off: float) -> float:
     state, step = before.get("state", "unknown").lower(), before.get("step", 0)
     print(f"{job.name} ({job.kind}): no power on {hosts} for {off:g} s; it was {state} at step {step}", flush=True)
     return time.monotonic()
+
+
+class LiveJob:
+    """A job with live state on two of three hosts. Each step adds the number of its ranks to a total."""
+
+    def __init__(self, machines: Machines) -> None:
+        self.machines = machines
+        self.out = machines.home / "out"
+        machines.submit("live", "--nnodes", "2", *TORCH, str(PROGRAMS / "work_on.py"), str(self.out), "live")
+        self.goes_on()
+
+    def notes(self, rank: int, event: str = "step") -> list[dict[str, Any]]:
+        """What the processes of a rank have written down."""
+        path = self.out / f"rank_{rank}.jsonl"
+        lines = path.read_text().split("\n")[:-1] if path.exists() else []
+        return [note for note in map(json.loads, lines) if note["event"] == event]
+
+    def hosts(self) -> list[str]:
+        """By rank: where it made its last step."""
+        return [self.notes(rank)[-1]["node"] for rank in range(2)]
+
+    def goes_on(self) -> None:
+        """Waits until both ranks have made more steps, and the coordinator has counted them."""
+        before = max((note["step"] for rank in range(2) for note in self.notes(rank)), default=0)
+        try:
+            wait("more steps", lambda: all(any(n["step"] > before + 2 for n in self.notes(rank)) for rank in range(2)))
+            wait("steps in the status", lambda: self.machines.job("live").get("step", 0) > before + 2)
+        except TimeoutError as error:
+            story = (self.machines.head.seamark(*command).stdout for command in (["status"], ["events", "live"]))
+            raise AssertionError("\n".join([str(error), *story])) from None
+
+    def leave(self, host: str) -> None:
+        """Moves the rank of this host to the free one. If the TCPStore was there too, the other rank's host gets it."""
+        self.machines.head.seamark("drain", host).check_returncode()
+        wait(f"the job to leave {host}", lambda: host not in self.hosts())
+        self.machines.head.seamark("undrain", host).check_returncode()
+        self.goes_on()
+
+    def faults(self) -> list[dict[str, Any]]:
+        """The faults in ``seamark report``, the oldest first."""
+        found = json.loads(self.machines.head.seamark("report", "--json").stdout)["faults"]
+        return sorted(found, key=lambda fault: fault["at"])
+
+
+@pytest.mark.timeout(180 + 180 * REBOOTS)
+@pytest.mark.proof
+def test_reboots_of_the_head_lose_no_step_and_are_one_fault_each(tmp_path_factory: pytest.TempPathFactory) -> None:
+    chance = random.Random(SEED)
+    with suite(tmp_path_factory, 3) as machines:
+        job, head = LiveJob(machines), machines.head
+        for number in range(REBOOTS):
+            # The head has a rank at each reboot, and the TCPStore at least at every other one.
+            if head.name not in job.hosts():
+                job.leave(chance.choice(job.hosts()))
+            survivor = 1 - job.hosts().index(head.name)
+            if number and number % 2 == 0:
+                job.leave(job.hosts()[survivor])
+            time.sleep(chance.uniform(1.0, 2.0))
+            processes, before = len(job.notes(survivor, "started")), len(job.notes(survivor))
+            machines.cut_power([head])
+            time.sleep(chance.choice(size([1.0], [1.0, 3.0, 15.0])))
+            machines.boot([head])
+            job.goes_on()
+            wait("all nodes", lambda: len(machines.nodes()) == len(machines.all))
+
+            assert len(job.notes(survivor, "started")) == processes, "the healthy rank keeps its process"
+            steps = job.notes(survivor)[before - 1 :]
+            assert all(first["step"] < second["step"] for first, second in pairwise(steps)), "a step was repeated"
+            pause = max(second["at"] - first["at"] for first, second in pairwise(steps))
+            faults = job.faults()
+            assert [(fault["cause"], fault["host"]) for fault in faults] == [("host lost", head.name)] * (number + 1)
+            cost, repeated = faults[-1]["rank_seconds"], faults[-1]["steps"]
+            print(f"reboot {number + 1}: a pause of {pause:.1f} s, {cost:.1f} rank-seconds, now on {job.hosts()}")
+            assert repeated == 0
+            assert cost / 2 == pytest.approx(pause, abs=COST_ERROR)
+        (job.out / "finish").touch()
+        wait("the end of the job", lambda: machines.job("live").get("state") == "SUCCEEDED")
+        assert all(note["total"] == 2 * note["step"] for rank in range(2) for note in job.notes(rank))
+        print(head.seamark("report").stdout)

@@ -1,7 +1,8 @@
 """A rank that works until it is told to end, and writes down its process, its steps and what was acknowledged.
 
-Arguments: the directory of the records, and what it does: ``wrapped`` (trains with the others over Gloo), ``plain``
-(works alone, without torch), ``shards`` (completes shards), or ``once`` (one step). The file ``finish`` ends it.
+Arguments: the directory of the records, and what it does: ``wrapped`` (trains with the others over Gloo), ``live``
+(the same with live state), ``plain`` (works alone, without torch), ``shards`` (completes shards), or ``once`` (one
+step). The file ``finish`` ends it.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import json
 import os
 import sys
 import time
+from functools import partial
 from pathlib import Path
 
 import seamark
@@ -52,6 +54,31 @@ def wrapped() -> None:
     train()
 
 
+def live() -> None:
+    import torch
+    import torch.distributed as dist
+
+    def build() -> dict[str, object]:
+        model = torch.nn.Module()
+        model.register_buffer("total", torch.zeros(1))
+        return {"model": model}
+
+    @seamark.Wrapper()
+    def train(call: seamark.CallWrapper) -> None:
+        dist.init_process_group("gloo")
+        state = call.live(build, OUT / "saved", every=1_000_000)
+        for _ in state.steps(1_000_000):
+            time.sleep(PACE)
+            ranks, end = both = torch.tensor([1.0, float(finished())])
+            dist.all_reduce(both)
+            state.commit(partial(state.model.total.add_, ranks))
+            note("step", step=state.step, total=int(state.model.total), node=os.environ["SEAMARK_NODE"])
+            if end:
+                break
+
+    train()
+
+
 def plain() -> None:
     while not finished():
         note("step")
@@ -69,5 +96,5 @@ def shards() -> None:
 with (OUT / f"rank_{os.environ['RANK']}.pids").open("a") as pids:
     pids.write(f"{os.getpid()}\n")
 note("started", node=os.environ["SEAMARK_NODE"])
-{"wrapped": wrapped, "plain": plain, "shards": shards, "once": lambda: note("step")}[sys.argv[2]]()
+{"wrapped": wrapped, "live": live, "plain": plain, "shards": shards, "once": lambda: note("step")}[sys.argv[2]]()
 note("ended")

@@ -9,10 +9,11 @@ from __future__ import annotations
 import random
 
 import pytest
-from worlds.cluster import JOB, Cluster
+from worlds.cluster import JOB, Cluster, Host
 
 from seamark.protocol.messages import Complete, Join
 from seamarkd.common.effects import Effect
+from seamarkd.coordinator.model.accounting import is_fault
 from seamarkd.lighthouse.group import Group
 from support.proofs import seeds
 
@@ -199,6 +200,73 @@ def test_a_host_loses_its_power_for_good_while_the_daemons_are_away() -> None:
         )
         assert all(worker.inside for worker in living), told(cluster, seed, str(where))
         assert all(cluster.has_store(worker) for worker in living), told(cluster, seed, "their store is not there")
+
+
+def with_a_spare(seed: int) -> tuple[Cluster, Host]:
+    """A job on two of three hosts, which may or may not go on with one, and the host that has its TCPStore."""
+    cluster = Cluster(seed, hosts=3)
+    cluster.run(1.0)
+    cluster.submit(min_nodes=cluster.chance.choice([1, 2]))
+    cluster.run(2.0)
+    cluster.import_time = cluster.chance.choice([0.0, 1.0, 4.0])
+    return cluster, cluster.hosts[cluster.coordinator.records[JOB].store_node]
+
+
+def give_ranks_to(cluster: Cluster, host: Host) -> None:
+    """Drains another host for a while, unless this one has ranks."""
+    used = sorted({slot.node for slot in cluster.coordinator.records[JOB].slots})
+    if host.name not in used:
+        other = cluster.hosts[cluster.chance.choice(used)]
+        other.drain()
+        cluster.run(3.0 + cluster.import_time)
+        other.serve()
+        cluster.run(1.0)
+
+
+def lose_the_head(cluster: Cluster, seed: int, head: Host, daemons_back: float, host_back: float | None) -> None:
+    """Cuts the head's power. The ranks of the other host keep their processes, and the head gets one more fault."""
+    survivors = [worker for worker in cluster.workers() if worker.alive and worker.host is not head]
+    before = [incident for incident in cluster.coordinator.incidents if is_fault(incident)]
+    cluster.cut_power([head], head=True)
+    cluster.at(daemons_back, cluster.lighthouse.boot)
+    cluster.at(daemons_back + cluster.chance.uniform(0.0, 1.0), cluster.coordinator.boot)
+    if host_back is not None:
+        cluster.at(host_back, head.boot)
+    for worker in survivors:
+        if cluster.chance.random() < cluster.broken_pipes:
+            cluster.at(daemons_back * cluster.chance.random(), lambda peer=worker: peer.fail(communication=True))
+    cluster.run(max(daemons_back + 6.0, host_back or 0.0) + 3.0 + cluster.import_time)
+    living = [worker for worker in cluster.workers() if worker.alive]
+    assert not cluster.violations, told(cluster, seed, str(cluster.violations))
+    assert len(living) == WORLD, told(cluster, seed, f"{len(living)} ranks live")
+    assert all(worker.alive for worker in survivors), told(cluster, seed, "healthy ranks were ended")
+    assert len({worker.iteration for worker in living}) == 1, told(cluster, seed, "they are in different iterations")
+    assert all(worker.inside and cluster.has_store(worker) for worker in living), told(cluster, seed, "they wait")
+    causes = [incident.failures[0] for incident in cluster.coordinator.incidents if is_fault(incident)][len(before) :]
+    assert [(cause.cause.kind, cause.node) for cause in causes] == [("node", head.name)], told(
+        cluster, seed, str(causes)
+    )
+
+
+@pytest.mark.proof
+def test_each_reboot_of_the_head_is_one_fault_of_its_host_and_the_other_ranks_live_on() -> None:
+    for seed in SEEDS:
+        cluster, head = with_a_spare(seed)
+        for _ in range(2):
+            give_ranks_to(cluster, head)
+            off = cluster.chance.choice([0.2, 1.0, 3.0])
+            lose_the_head(cluster, seed, head, off, off + cluster.chance.choice([0.0, 0.5, 2.0, 7.0]))
+
+
+@pytest.mark.proof
+def test_each_loss_of_a_leader_with_ranks_is_found_within_seconds_and_is_one_fault_of_its_host() -> None:
+    for seed in SEEDS:
+        cluster, head = with_a_spare(seed)
+        for _ in range(2):
+            give_ranks_to(cluster, head)
+            lose_the_head(cluster, seed, head, 2.0, None)
+            head.boot()
+            cluster.run(1.0)
 
 
 @pytest.mark.proof

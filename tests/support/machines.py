@@ -138,7 +138,7 @@ class Machine:
 
 
 class Machines:
-    """A head and another host, one worker place each.
+    """A head and one or two other hosts, one worker place each.
 
     Args:
         home: their directories go here; short, for the path of a Unix socket has 107 bytes at most.
@@ -149,22 +149,23 @@ class Machines:
         self.home = home
         self._network = network
         head = network.hosts[0].address
-        roles = ("lighthouse,coordinator,agent", "agent")
+        roles = ("lighthouse,coordinator,agent", "agent", "agent")
         self.all = [
             Machine(name, host, [head], home / name, role)
-            for name, host, role in zip("ab", network.hosts, roles, strict=True)
+            for name, host, role in zip("abc", network.hosts, roles, strict=False)
         ]
         self.head = self.all[0]
-        self._off: set[str] = set()
 
     @contextmanager
     def powered(self) -> Iterator[None]:
-        """All of them run until the end."""
+        """All of them run until the end. The head is the first node, so it gets rank 0 and the TCPStore of a job."""
         try:
-            for machine in self.all:
-                machine.boot()
             try:
-                wait("a suite", lambda: len(self.status().get("coordinator", {}).get("nodes", [])) == len(self.all))
+                self.head.boot()
+                wait("the head", lambda: bool(self.nodes()))
+                for machine in self.all[1:]:
+                    machine.boot()
+                wait("a suite", lambda: len(self.nodes()) == len(self.all))
             except TimeoutError as error:
                 raise AssertionError("\n".join([str(error), *(machine.said() for machine in self.all)])) from None
             yield
@@ -173,23 +174,21 @@ class Machines:
                 machine.lose_power()
 
     def cut_power(self, machines: Iterable[Machine]) -> None:
-        """Nobody hears a last word of them."""
+        """Nobody hears a last word of them.
+
+        Their networks end too. Otherwise the kernel would go on sending what their processes had written last.
+        """
         machines = list(machines)
         for machine in machines:
-            self._off.add(machine.name)
-            self._network.cut(machine.host)
+            self._network.destroy(machine.host)
         for machine in machines:
             machine.lose_power()
 
     def boot(self, machines: Iterable[Machine]) -> None:
         """They have power again."""
         for machine in machines:
-            self._off.discard(machine.name)
+            machine.host = self._network.create(machine.host.address)
             machine.boot()
-        self._network.mend()
-        for machine in self.all:
-            if machine.name in self._off:
-                self._network.cut(machine.host)
 
     def submit(self, name: str, *arguments: str) -> Path:
         """Starts a job; returns the directory of its logs."""
@@ -208,6 +207,10 @@ class Machines:
     def status(self) -> dict[str, Any]:
         """What ``seamark status --json`` says; empty while nobody answers."""
         return self.head.status()
+
+    def nodes(self) -> dict[str, dict[str, Any]]:
+        """By name, the status of the nodes that the coordinator hears."""
+        return {node["node"]: node for node in self.status().get("coordinator", {}).get("nodes", [])}
 
     def job(self, name: str) -> dict[str, Any]:
         """The status of a job; empty while nobody knows it."""

@@ -41,6 +41,7 @@ from seamark.protocol.messages import (
     Message,
     NodeHello,
     NodeLeft,
+    NodeLost,
     NodeRefusals,
     NodesProbed,
     OpenShards,
@@ -153,7 +154,7 @@ _ASKED_OF_LIGHTHOUSE = frozenset[type[Message]]({ForgetNode, InjectFailure, Snap
 
 MAY_SEND: dict[Receiver, dict[Role, frozenset[type[Message]]]] = {
     "lighthouse": {
-        "daemon": frozenset({JobEnded, MemberLost, Roster, SnapshotRequest, StoreLost}),
+        "daemon": frozenset({JobEnded, MemberLost, NodeLost, Roster, SnapshotRequest, StoreLost}),
         "node": _OF_A_NODE | {NodesProbed, StatusRequest},
         "operator": _ASKED_OF_LIGHTHOUSE,
         # Each rank under fork_and_monitor has its own agent, which also sends the coordinator's messages.

@@ -148,7 +148,6 @@ class AgentShell:
             stdin=stdin,
         )
         self._code = CodeChecks(parts, records.code, sockets.send_to_coordinator)
-        sockets.on_coordinator = self._code.heard
         self._workers = WorkerStarter(
             parts,
             keepers,
@@ -170,6 +169,7 @@ class AgentShell:
         self._recovery = Recovery(parts, keepers, exits, self._workers, self._stores)
         self._progress = ProgressReader(parts, sockets.send_to_coordinator)
         sockets.on_join = self._progress.report_fault
+        sockets.on_coordinator += [self._code.heard, self._progress.heard]
 
     async def start(self) -> None:
         """Recovers the jobs of an earlier run of this agent, and introduces itself to the other daemons.

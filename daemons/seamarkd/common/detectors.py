@@ -10,9 +10,15 @@ from seamark.protocol.messages import Failure
 MISSED_HEARTBEATS = "missed heartbeats"
 NEVER_HEARD = "never heard"
 """The node has not introduced itself since the lighthouse was started."""
+REBOOTED = "its agent after the boot"
+"""The node was back, without the job's processes, before it was missed."""
 CUT_OFF = "probes of the agents"
 """The coordinator moves the ranks of a node that lives, because it can't reach other nodes of the job."""
-LOST_NODE = frozenset({MISSED_HEARTBEATS, NEVER_HEARD})
+FOUND_LATE = frozenset({NEVER_HEARD, REBOOTED})
+"""No lighthouse saw the node go, so it was lost some time before this was detected."""
+LOST_NODE = FOUND_LATE | {MISSED_HEARTBEATS}
+UNKNOWN = "unknown"
+"""The incarnation of a lost process that no agent has announced."""
 NO_RANK_WORKS = "no rank makes progress"
 """The cause of a hang of the whole job begins with this. The rank that reports it is only the last one."""
 PLANNED = frozenset({"joined", "left", "discarded"})

@@ -57,7 +57,7 @@ def segments(incident: Incident) -> list[Segment]:
     everyone = incident.stamps.items()
     kept = survivors.items()
     moments: list[tuple[str, tuple[float, int | None]]] = [
-        ("fault detected", (opened if culprit.occurred_at >= 0 else -1.0, None)),
+        ("fault detected", (opened if culprit.occurred_at >= 0 or incident.standstill else -1.0, None)),
         ("failure published", (published, None)),
         ("ranks notified", last(kept, lambda own: own.told)),
         ("groups aborted", last(kept, lambda own: own.aborted)),
@@ -85,9 +85,9 @@ def segments(incident: Incident) -> list[Segment]:
 
 
 def beginning(incident: Incident) -> float:
-    """When the cause occurred or, if that is unknown, when the first failure was detected."""
-    occurred = incident.failures[0].occurred_at
-    return occurred if occurred >= 0 else min(failure.detected_at for failure in incident.failures)
+    """When the cause occurred or, if that is unknown, when the ranks stood still or the first failure was detected."""
+    occurred, detected = incident.failures[0].occurred_at, min(failure.detected_at for failure in incident.failures)
+    return occurred if occurred >= 0 else detected - incident.standstill
 
 
 def _agreed(stamps: Stamps) -> float:

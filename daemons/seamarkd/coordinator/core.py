@@ -74,6 +74,7 @@ from seamarkd.coordinator.handlers.reachability import Reachability
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.handlers.signals import Signals
 from seamarkd.coordinator.handlers.tcp_store import TcpStores
+from seamarkd.coordinator.handlers.unseen_losses import UnseenLosses
 from seamarkd.coordinator.handlers.user_requests import UserRequests
 from seamarkd.coordinator.handlers.worker_reports import WorkerReports
 from seamarkd.coordinator.model.accounts import Accounts
@@ -126,7 +127,8 @@ class Coordinator:
         logs = LogRequests(cluster, history)
         copies = self._copies = CopyResults(cluster, lifecycle)
         reachability = self._reachability = Reachability(cluster, failures, stores)
-        self._events = LighthouseEvents(cluster, shards, failures, lifecycle, stores, history, reachability)
+        unseen = self._unseen_losses = UnseenLosses(cluster, failures, stores, history)
+        self._events = LighthouseEvents(cluster, shards, failures, lifecycle, stores, history, reachability, unseen)
         self.accounts = Accounts()
         inventory = self.inventory = Inventory(cluster, nodes, lifecycle, self._take_over)
         self.heads: Callable[[], list[HeadStatus]] = list
@@ -150,7 +152,7 @@ class Coordinator:
         }
         """Requests about a job. They are refused if it does not exist."""
         self._job_reports: dict[type[Message], Callable[[float, Job, Any], list[Effect]]] = {
-            NodeLeft: nodes.left,
+            NodeLeft: self._node_left,
             StoreReady: self._store_ready,
             PrepareFailed: self._prepare_failed,
             WorkerRegistered: workers.registered,
@@ -166,14 +168,14 @@ class Coordinator:
             DrainNode: nodes.drain,
             ForgetNode: nodes.forget,
             NodeRefusals: nodes.refusals,
-            NodesProbed: reachability.answered,
+            NodesProbed: self._nodes_probed,
             Roster: inventory.told,
             JobSignalled: signals.answered,
             **dict.fromkeys((LogList, LogPiece), logs.answered),
             WorkerStarted: workers.started,
             WorkerExited: workers.exited,
             Timeline: workers.timeline,
-            WorkersStopped: lifecycle.workers_stopped,
+            WorkersStopped: self._workers_stopped,
             Acknowledged: lambda now, route, message: [],
             OpenShards: self._open_shards,
             **dict.fromkeys((LeaseShard, FailShard, ReleaseShard), shards.handle),
@@ -256,6 +258,20 @@ class Coordinator:
             why = f"a job named {request.spec.name} may be running: see seamark status, or choose another --name"
             return [Send(route, Refused(request.request, "NAME_TAKEN", why))]
         return self._users.submit(now, route, request, guest)
+
+    def _node_left(self, now: float, job: Job, report: NodeLeft) -> list[Effect]:
+        """A node starts no worker of this job: it drains, or its workers ended when the host rebooted."""
+        node = self.nodes.get(report.node)
+        if node is not None and node.draining:
+            return self._failures.node_lost(now, job, report.node)
+        return self._unseen_losses.rebooted(now, job, report.node)
+
+    def _workers_stopped(self, now: float, route: bytes, report: WorkersStopped) -> list[Effect]:
+        found = self._unseen_losses.found_empty(now, route, report) if report.unknown else []
+        return [*found, *self._lifecycle.workers_stopped(now, route, report)]
+
+    def _nodes_probed(self, now: float, route: bytes, report: NodesProbed) -> list[Effect]:
+        return [*self._reachability.answered(now, route, report), *self._unseen_losses.answered(now, report)]
 
     def _store_ready(self, now: float, job: Job, report: StoreReady) -> list[Effect]:
         if report.request != job.request:
@@ -356,6 +372,7 @@ class Coordinator:
         self.history.update(now)
         effects += self.inventory.tick(now)
         effects += self._reachability.tick(now)
+        effects += self._unseen_losses.tick(now)
         gone = self._nodes.forget_silent(now)
         for job in cluster.jobs.values():
             job.followers = {route: until for route, until in job.followers.items() if until > now}

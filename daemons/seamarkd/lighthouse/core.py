@@ -31,6 +31,7 @@ from seamark.protocol.messages import (
     Message,
     NodeHealth,
     NodeHello,
+    NodeLost,
     NodesProbed,
     Refused,
     ReplicaBeat,
@@ -42,6 +43,7 @@ from seamark.protocol.messages import (
     StoreLost,
     Welcome,
 )
+from seamarkd.common.detectors import MISSED_HEARTBEATS, NEVER_HEARD, REBOOTED
 from seamarkd.common.effects import Effect, ProbeResult, Send
 from seamarkd.lighthouse.events import EventLog
 from seamarkd.lighthouse.group import Group
@@ -97,6 +99,7 @@ class Lighthouse:
         """Numbers of forgotten jobs are below this: a name may come back, and no number is used twice in an epoch."""
         self._handlers: dict[type[Message], Callable[[float, bytes, Any], list[Effect]]] = {
             NodeHello: self._hello,
+            NodeLost: self._node_lost,
             NodesProbed: self._others_probed,
             Beat: self._beat,
             Roster: self._roster,
@@ -175,10 +178,10 @@ class Lighthouse:
         effects, lost = self.nodes.tick(now)
         for node in lost:
             for group in self.groups.values():
-                effects += group.failures.node_lost(now, node)
+                effects += group.node_lost(now, node, MISSED_HEARTBEATS)
         for group in self.groups.values():
             for node in self.nodes.surely_absent(group.missing_nodes(now)):
-                effects += group.failures.node_missing(now, node)
+                effects += group.node_lost(now, node, NEVER_HEARD)
             if group.waits:
                 effects += group.tick(now)
         for job, replicas in list(self.replicas.items()):
@@ -246,6 +249,13 @@ class Lighthouse:
         for group in self.groups.values():
             effects += group.failures.node_returned(now, hello.node)
         return effects
+
+    def _node_lost(self, now: float, route: bytes, report: NodeLost) -> list[Effect]:
+        group = self.groups.get(report.job)
+        if group is None or not (report.rebooted or self.nodes.last_beat(report.node) is None):
+            return []
+        group.quorum.store_ended = group.quorum.store_ended or report.store_ended
+        return group.node_lost(now, report.node, REBOOTED if report.rebooted else NEVER_HEARD)
 
     def _others_probed(self, now: float, route: bytes, report: NodesProbed) -> list[Effect]:
         self.nodes.probed_by_others(report)
@@ -388,11 +398,11 @@ class Lighthouse:
         if self.nodes.beats(now, request.node):
             sentence = f"node {request.node} still sends heartbeats to the lighthouse"
             return [Send(route, Refused(request.request, "BAD_REQUEST", sentence))]
+        detector = NEVER_HEARD if self.nodes.last_beat(request.node) is None else MISSED_HEARTBEATS
         self.nodes.forget(request.node)
         effects: list[Effect] = []
         for group in self.groups.values():
-            effects += group.failures.node_lost(now, request.node)
-            effects += group.failures.node_missing(now, request.node)
+            effects += group.node_lost(now, request.node, detector)
         return [*effects, Send(route, Acknowledged(request.request))]
 
     def _inject(self, now: float, route: bytes, request: InjectFailure) -> list[Effect]:

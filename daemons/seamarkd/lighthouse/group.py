@@ -114,12 +114,13 @@ class Group:
         quorum.replaces_nodes = roster.policy == "replace" and bool(roster.submission)
         quorum.submission = roster.submission
         quorum.store = roster.store
-        quorum.store_node, quorum.store_lost = roster.store_node, False
+        quorum.store_node, quorum.store_lost, quorum.store_ended = roster.store_node, False, False
         quorum.options = QuorumOptions(roster.min_members, roster.join_timeout, HEARTBEAT_TIMEOUT)
         self.session.renew(roster)
         self.membership.renew(now, roster, HEARTBEAT_TIMEOUT if roster.running else roster.start_timeout)
         unheard = {slot.node for slot in roster.slots} if roster.running else set()
-        self._recovery.begin(unheard, now + HEARTBEAT_TIMEOUT)
+        # If the ranks went on before it is known what became of a node, its loss would interrupt them a second time.
+        self._recovery.begin(unheard, now + (INTRODUCTION_TIME if roster.submission else HEARTBEAT_TIMEOUT))
         self._introductions_until = now + INTRODUCTION_TIME if roster.running else None
         return self._requests.refuse_all("a newer generation of this job has been started")
 
@@ -128,6 +129,9 @@ class Group:
         for slot in self.membership.place(now, roster):
             sentence = f"{slot.member} has its place on node {slot.node} now: this process must end"
             effects += self._requests.refuse_one(slot.member, sentence)
+        if self.recovering:
+            self._recovery.keep_only({slot.node for slot in roster.slots})
+            effects += self._finish_recovery(now)
         return [*effects, *self.quorum.answer_if_ready(now)]
 
     def started(self, now: float, report: MemberStarted) -> list[Effect]:
@@ -136,6 +140,14 @@ class Group:
             self._recovery.forget_empty_nodes(now)
         self.membership.started(now, report)
         return self.failures.interrupt_cut_off(now)
+
+    def node_lost(self, now: float, node: str, detector: str) -> list[Effect]:
+        """A node is lost, and all its members with it. ``detector`` tells how this was found out."""
+        effects = self.failures.node_lost(now, node, detector)
+        if self._recovery.waits_for(node):
+            self._recovery.heard(node)
+            effects += self._finish_recovery(now)
+        return effects
 
     def missing_nodes(self, now: float) -> list[str]:
         """Nodes of the roster that have not introduced themselves in time to a restarted lighthouse."""
@@ -156,7 +168,7 @@ class Group:
         self.membership.end()
         self._requests.clear()
         self.quorum.incidents.clear()
-        self._recovery.give_up()
+        self._recovery.begin(set(), 0.0)
         self._introductions_until = None
 
     # --- after a start of the lighthouse -------------------------------------------------------------------
@@ -171,6 +183,9 @@ class Group:
         generation, _ = self.roster
         if last.generation > generation or not self.has_part(last.node):
             return []
+        if self._recovery.waits_for(last.node):
+            # The node announces its workers next.
+            self.membership.expect_unheard(last.node, now + HEARTBEAT_TIMEOUT)
         self._recovery.heard(last.node)
         if last.generation == generation and last.members:
             self._recovery.was_in(now, last.node, last.iteration)
@@ -185,7 +200,8 @@ class Group:
     def _finish_recovery(self, now: float) -> list[Effect]:
         if self.recovering:
             return []
-        failures, effects = self.failures, list[Effect]()
+        failures = self.failures
+        effects = failures.publish_kept(now)
         deferred = self._recovery.take_deferred()
         for report in follow_replacements(deferred, self.membership, self._requests.answered.keys()):
             effects += (

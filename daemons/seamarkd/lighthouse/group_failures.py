@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from seamark.protocol.messages import Cause, Join, MemberFaulted, MemberLost, StoreLost
+from seamark.protocol.messages import Cause, Join, MemberFaulted, MemberLost, Slot, StoreLost
 from seamark.shortening import listed
-from seamarkd.common.detectors import MISSED_HEARTBEATS, NEVER_HEARD
+from seamarkd.common.detectors import MISSED_HEARTBEATS, REBOOTED, UNKNOWN
 from seamarkd.common.effects import Effect, Publish
 from seamarkd.lighthouse.group_quorum import GroupQuorum
 from seamarkd.lighthouse.hang import all_idle
 from seamarkd.lighthouse.incidents import fault, loss, store_fault
 from seamarkd.lighthouse.membership import MemberState
 
-UNKNOWN = "unknown"
-"""The incarnation of a member that was lost before any agent had announced it."""
 PLACEMENT_WINDOW = 1.0
 """Seconds that a quorum waits to hear whether the members of a lost node move to another node. It takes
 milliseconds."""
@@ -61,51 +59,59 @@ class GroupFailures:
             # The job's own rank assignment has left this member out: the others don't need it.
             group.session.active -= {report.member}
             return group.complete_if_all_returned() or group.answer_if_ready(now)
-        return self._publish_loss(now, report, state, was_awaited=was_awaited)
+        if group.recovery.running:
+            group.recovery.with_nodes.append((report, state.slot))
+            return []
+        return [*self._publish_loss(now, report, state.slot, was_awaited=was_awaited), *self._go_on(now)]
 
-    def _publish_loss(self, now: float, report: MemberLost, state: MemberState, *, was_awaited: bool) -> list[Effect]:
+    def publish_kept(self, now: float) -> list[Effect]:
+        """Publishes the losses of nodes during the recovery, now that it is known which iteration they end."""
+        kept, self._group.recovery.with_nodes = self._group.recovery.with_nodes, []
+        return [effect for report, slot in kept for effect in self._publish_loss(now, report, slot, was_awaited=False)]
+
+    def _go_on(self, now: float) -> list[Effect]:
+        group = self._group
+        return self.admit_newcomers(now) if group.incidents.current is None else group.answer_if_ready(now)
+
+    def _publish_loss(self, now: float, report: MemberLost, slot: Slot, *, was_awaited: bool) -> list[Effect]:
         group, session, incidents = self._group, self._group.session, self._group.incidents
         incident = incidents.current
         # A member that has not entered the session yet interrupts no iteration.
         outside = session.active_in == group.membership.generation and report.member not in session.active
         if session.done or (incident is None and outside):
-            return [incidents.publish(loss(now, report, state.slot, -1)), *self.admit_newcomers(now)]
-        failure = loss(now, report, state.slot, session.iteration)
+            return [incidents.publish(loss(now, report, slot, -1))]
+        failure = loss(now, report, slot, session.iteration)
         if incident is not None and report.cause.kind == "stuck":
             # The member could not recover from this incident. The others are restarting already.
             incident.add(failure)
-            return group.answer_if_ready(now)
+            return []
         published, opens = incidents.lost(now, session.iteration, failure)
         reset = group.requests.reset(f"{report.member} was lost") if opens or was_awaited else []
-        return [published, *reset, *group.answer_if_ready(now)]
+        return [published, *reset]
 
-    def node_lost(self, now: float, node: str) -> list[Effect]:
-        """A node is lost, and all its members with it."""
+    def node_lost(self, now: float, node: str, detector: str) -> list[Effect]:
+        """A node is lost, and all its members with it. ``detector`` tells how this was found out."""
         group, effects = self._group, list[Effect]()
-        group.store_lost = group.store_lost or (node == group.store_node != "")
+        # The coordinator knows whether a rebooted node has started another store already.
+        group.store_lost = group.store_lost or (node == group.store_node != "" and detector != REBOOTED)
+        # A node that has told of its workers has no others: they have ended, or were never started.
+        has_not_told = detector != MISSED_HEARTBEATS or group.recovery.waits_for(node)
         for state in group.membership.on_node(node):
-            if state.slot.member in group.membership.living:
-                effects += self._lost_with_node(now, state, state.incarnation, MISSED_HEARTBEATS)
-                state.presumed = True
-        return effects
-
-    def node_missing(self, now: float, node: str) -> list[Effect]:
-        """A node was lost while no lighthouse ran: the others may wait for its members."""
-        group, effects = self._group, list[Effect]()
-        group.store_lost = group.store_lost or (node == group.store_node != "")
-        for state in group.membership.on_node(node):
-            if state.is_unheard:
-                effects += self._lost_with_node(now, state, UNKNOWN, NEVER_HEARD)
+            lives = state.slot.member in group.membership.living
+            if lives or (state.is_unheard and has_not_told):
+                effects += self._lost_with_node(now, state, state.incarnation or UNKNOWN, detector)
+                state.presumed = lives and detector != REBOOTED
         return effects
 
     def _lost_with_node(self, now: float, state: MemberState, incarnation: str, detector: str) -> list[Effect]:
+        what = "has rebooted" if detector == REBOOTED else "is gone"
         report = MemberLost(
             request=0,
             job=self._group.job,
             generation=self._group.membership.generation,
             member=state.slot.member,
             incarnation=incarnation,
-            cause=Cause(kind="node", text=f"node {state.slot.node} is gone"),
+            cause=Cause(kind="node", text=f"node {state.slot.node} {what}"),
             occurred_at=-1.0,
             detected_at=now,
             detector=detector,
@@ -150,12 +156,16 @@ class GroupFailures:
     def store_lost(self, now: float, report: StoreLost) -> list[Effect]:
         """Another TCPStore replaces a lost one: a fault of the iteration on all members."""
         group = self._group
-        if report.generation != group.membership.generation or report.store == group.store:
+        if report.generation != group.membership.generation:
             return []
+        if report.store == group.store:
+            # Only the coordinator names the node. It has asked there, and the store runs.
+            waited, group.store_ended = group.store_ended, group.store_ended and not report.node
+            return group.answer_if_ready(now) if waited else []
         failure = store_fault(now, report, group.store.incarnation, group.session.iteration)
         group.store = report.store
         group.store_node = report.node or group.store_node
-        group.store_lost = False
+        group.store_lost = group.store_ended = False
         published = [] if group.session.done else group.incidents.faulted(now, failure)
         reset = group.requests.reset("store failed") if published else []
         return [*published, *reset, *group.answer_if_ready(now)]

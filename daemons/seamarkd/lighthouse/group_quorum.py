@@ -57,13 +57,15 @@ class GroupQuorum:
         self.store_node = ""
         self.store_lost = False
         """The host of the TCPStore was lost: no quorum could use the store."""
+        self.store_ended = False
+        """The store does not come back with its host, which has rebooted."""
 
     def answer_if_ready(self, now: float) -> list[Effect]:
         """Answers the quorum if all its members have asked."""
         joins = self.requests.joins
         if not joins or self.session.done:
             return []
-        if self.store_lost:
+        if self.store_lost or self.store_ended:
             self.reason = f"waits for another TCPStore: node {self.store_node}, where it was, is gone"
             return []
         if self.recovery.running and len(joins) < len(self.membership.members):

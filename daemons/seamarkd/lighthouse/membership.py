@@ -169,6 +169,11 @@ class Membership:
         self.living.clear()
         self.expected.clear()
 
+    def expect_unheard(self, node: str, until: float) -> None:
+        """The next quorum waits at least until then for the members of this node that no agent has announced."""
+        for member in (state.slot.member for state in self.on_node(node) if state.is_unheard):
+            self.expected[member] = max(until, self.expected.get(member, until))
+
     def expect_all(self, now: float) -> None:
         """All living members are on their way to a new wrapped call."""
         self.expected = dict.fromkeys(self.living, now + self._start_timeout)

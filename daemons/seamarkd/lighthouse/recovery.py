@@ -6,11 +6,11 @@ losses, and the agents repeat them until they are acknowledged.
 
 from __future__ import annotations
 
-from collections.abc import Set
+from collections.abc import Collection, Set
 
 from msgspec.structs import replace
 
-from seamark.protocol.messages import Failure, MemberLost, StoreLost
+from seamark.protocol.messages import Failure, MemberLost, Slot, StoreLost
 from seamark.shortening import listed
 from seamarkd.lighthouse.incidents import away
 from seamarkd.lighthouse.membership import Membership
@@ -33,6 +33,8 @@ class Recovery:
         self._iterations: dict[str, tuple[int, float]] = {}
         """By node: its last iteration, and when the node said so."""
         self._deferred: dict[str, MemberLost | StoreLost] = {}
+        self.with_nodes: list[tuple[MemberLost, Slot]] = []
+        """Members that were lost with their node meanwhile, and the slots that they had. They may have moved since."""
 
     @property
     def running(self) -> bool:
@@ -48,10 +50,19 @@ class Recovery:
         """Waits for these nodes; for none if the job has just started."""
         self._unheard = set(nodes)
         self.until = until
+        self.with_nodes.clear()
+
+    def waits_for(self, node: str) -> bool:
+        """Whether the lighthouse still waits for this node."""
+        return node in self._unheard
 
     def heard(self, node: str) -> None:
-        """This node has told its last quorum."""
+        """This node has told its last quorum, or is lost."""
         self._unheard.discard(node)
+
+    def keep_only(self, nodes: Collection[str]) -> None:
+        """Stops waiting for nodes that the job has left."""
+        self._unheard.intersection_update(nodes)
 
     def was_in(self, now: float, node: str, iteration: int) -> None:
         """Notes the last iteration of the node's workers."""

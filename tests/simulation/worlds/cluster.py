@@ -32,6 +32,7 @@ from seamark.protocol.messages import (
     MemberFaulted,
     Message,
     NodeHello,
+    NodesProbed,
     QuorumAnswer,
     QuorumReset,
     Refused,
@@ -50,14 +51,18 @@ from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.handlers.lighthouse_events import STORE_UNREACHABLE
 from seamarkd.coordinator.model import effects as coordinator
 from seamarkd.coordinator.model.job import JobRecord
+from seamarkd.coordinator.model.node_states import NodeRecord
 from seamarkd.coordinator.shell import TICK
 from seamarkd.lighthouse.core import Lighthouse
+from seamarkd.software import SOFTWARE
 from support.job_specs import job_spec
 
 JOB = "job"
 PER_NODE = 2
 REPEAT_INTERVAL = 1.0
 BEAT = 0.1
+PROBING = 2.5
+"""Seconds that an agent tries to reach a host that is away."""
 
 
 class Link:
@@ -291,12 +296,18 @@ class CoordinatorDaemon(Peer):
         self.records: dict[str, JobRecord] = {}
         self._told = ""
         self._incidents: dict[int, Incident] = {}
+        self._nodes: dict[str, NodeRecord] = {}
+
+    @property
+    def incidents(self) -> list[Incident]:
+        """Those in its database."""
+        return [incident for _, incident in sorted(self._incidents.items())]
 
     def enter(self) -> None:
         self.core = Coordinator(self.starts)
         self._tick_at = self.clock + TICK
-        incidents = [incident for _, incident in sorted(self._incidents.items())]
-        self.core.restore(self.clock, [(record, incidents) for record in self.records.values()])
+        self.core.restore(self.clock, [(record, self.incidents) for record in self.records.values()])
+        self.core.history.restore(self._nodes)
         self.to_lighthouse = Link(self.cluster, lambda m: self.cluster.lighthouse.receive(self.route, m), waits=True)
         self.from_lighthouse = Link(self.cluster, self._hear, waits=False)
         self.events = Link(self.cluster, self._hear, waits=False)
@@ -328,6 +339,7 @@ class CoordinatorDaemon(Peer):
         """Like its shell: every ``TICK`` seconds, and sooner if the last tick has left something that is due."""
         if self.clock >= self._tick_at:
             self.perform(self.core.tick(self.clock))
+            self._nodes = self.core.history.records.copy()
             self._tick_at = min(self.clock + TICK, self.core.due() or math.inf)
 
     def do(self, effect: Any) -> None:
@@ -365,6 +377,7 @@ class Host(Peer):
         self._ports = itertools.count(20_000)
         self._beats = 0
         self._drained = False
+        self._keeper_ready_at: float | None = None
         self.door = False
         self.store = ""
         """The incarnation of the job's TCPStore that serves here."""
@@ -448,7 +461,8 @@ class Host(Peer):
             self.soon(0.5, self.reach_coordinator)
 
     def _hello(self) -> NodeHello:
-        return NodeHello(self.name, self.route.decode(), "ipc:///agent", PER_NODE, "", self.core.node.draining)
+        address = f"tcp://{self.name}:1"
+        return NodeHello(self.name, self.route.decode(), address, PER_NODE, SOFTWARE, self.core.node.draining)
 
     def drain(self) -> None:
         """It is to be left."""
@@ -480,6 +494,7 @@ class Host(Peer):
         self.cluster.former |= self.workers
         self.workers.clear()
         self._forgotten.clear()
+        self._keeper_ready_at = None
         super().boot()
 
     def reach_coordinator(self) -> None:
@@ -557,13 +572,15 @@ class Host(Peer):
                     if not self._send_worker(incarnation, message):
                         self._untold.add(job)
             case agent.StartWorker(_, member, incarnation):
-                self.soon(0.01, lambda: self._fork(member, incarnation))
+                self._with_keeper(lambda: self._fork(member, incarnation))
             case agent.SignalWorker(_, _, incarnation, _):
                 if incarnation in self.workers:
                     self.workers[incarnation].end(-9)
             case agent.EndWorker(_, incarnation, _):
                 if incarnation in self.workers:
                     self.soon(0.3, lambda: self.workers[incarnation].end(143))
+            case agent.Probe():
+                self._probe(effect)
             case agent.Introduce():
                 self.to_coordinator.send(self._hello())
             case agent.Remember(job):
@@ -571,10 +588,24 @@ class Host(Peer):
             case agent.ForgetExit(_, _, incarnation):
                 self._forgotten.add(incarnation)
             case agent.StartStore(_, incarnation):
-                self.soon(0.01, lambda: self._start_store(incarnation))
+                self._with_keeper(lambda: self._start_store(incarnation))
             case agent.StopJobHere(job, _, _, final):
                 self._end_workers()
                 self.soon(2.0, lambda: self._stopped(job, final=final))
+
+    def _with_keeper(self, action: Callable[[], None]) -> None:
+        """Does it soon after the keeper has imported what the job needs."""
+        now, start = self.cluster.now, self.starts
+        if self._keeper_ready_at is None:
+            self._keeper_ready_at = now + self.cluster.import_time
+        self.cluster.at(
+            max(0.0, self._keeper_ready_at - now), lambda: self.soon(0.01, action) if self.starts == start else None
+        )
+
+    def _probe(self, order: agent.Probe) -> None:
+        found = [node for node in order.addresses if self.cluster.hosts[node].away]
+        answer, start = order.answer(NodesProbed(order.request, self.name, found)), self.starts
+        self.cluster.at(PROBING if found else 0.002, lambda: self.perform([answer]) if self.starts == start else None)
 
     def _start_store(self, incarnation: str) -> None:
         job = self.core.node.jobs.get(JOB)
@@ -593,7 +624,7 @@ class Host(Peer):
             if final:
                 # With the keeper goes what it had been asked to start meanwhile.
                 self._end_workers()
-                self.store = ""
+                self.store, self._keeper_ready_at = "", None
             self.perform(self.core.stopped(self.cluster.now, job, final=final))
 
     def _fork(self, member: str, incarnation: str) -> None:
@@ -814,6 +845,8 @@ class Cluster:
         self.completing = False
         self.broken_pipes = self.chance.choice([0.0, 0.0, 0.5, 1.0])
         """Probability that a rank in a collective sees the end of a peer by itself."""
+        self.import_time = 0.0
+        """Seconds until a new keeper can fork."""
         self.violations: list[str] = []
         self.published: list[FailureEvent] = []
         self.vanished: set[str] = set()

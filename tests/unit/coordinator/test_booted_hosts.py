@@ -64,8 +64,7 @@ def test_an_agent_without_state_gives_up_its_slots_in_a_running_job() -> None:
     agent = booted()
     effects = agent.from_coordinator(NOW, replace(roster(), running=True))
     assert (started(effects), to_coordinator(effects, NodeLeft)) == ([], [NodeLeft("job", "here")])
-    (last,) = to_lighthouse(effects, LastQuorum)
-    assert (last.node, last.members) == ("here", []), "a new lighthouse waits for no more of this node"
+    assert to_lighthouse(effects, LastQuorum) == [], "a new lighthouse answers no quorum before it knows of the loss"
 
 
 def test_an_agent_without_state_starts_the_workers_of_a_starting_job() -> None:
@@ -75,7 +74,12 @@ def test_an_agent_without_state_starts_the_workers_of_a_starting_job() -> None:
 def test_an_agent_starts_the_workers_of_a_running_job_whose_slots_are_new_here() -> None:
     slots = [Slot("job/0", 0, 0, "there", 0), Slot("job/1", 1, 0, "here", 1, placed=1)]
     new = replace(roster(), running=True, slots=slots, placement=2)
-    assert started(booted().from_coordinator(NOW, new)) == ["job/1"]
+    effects = booted().from_coordinator(NOW, new)
+    assert started(effects) == ["job/1"]
+    (last,) = to_lighthouse(effects, LastQuorum)
+    assert (last.node, last.members) == ("here", []), "a new lighthouse waits for no more of this node"
+    effects = booted().from_coordinator(NOW, replace(new, started_placement=1))
+    assert (started(effects), len(to_coordinator(effects, NodeLeft))) == ([], 1), "this rank has run here before"
 
 
 def test_a_roster_does_not_mark_a_starting_store_as_ready() -> None:

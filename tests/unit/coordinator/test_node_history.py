@@ -245,7 +245,7 @@ def test_only_changes_are_written_and_again_if_that_failed() -> None:
     suite = Suite("a")
     history = suite.core.history
     changed = history.take_unsaved()
-    assert changed == {"a": NodeRecord("up", "", 0.0, 8)}
+    assert changed == {"a": NodeRecord("up", "", 0.0, 8, address="tcp://h:1")}
     suite.wait(5.0)
     assert not history.has_unsaved
     history.not_saved(changed)
@@ -259,7 +259,7 @@ def test_a_fault_of_a_node_that_drains_does_not_count() -> None:
     for node in ("a", "b", "unknown"):
         suite.core.history.faulted(0.0, node)
     assert [suite.core.history.records[node].faults for node in "ab"] == [{0: 1}, {}]
-    assert replace(suite.core.history.records["a"], faults={}) == NodeRecord("up", "", 0.0, 8)
+    assert replace(suite.core.history.records["a"], faults={}) == NodeRecord("up", "", 0.0, 8, address="tcp://h:1")
 
 
 def test_a_node_that_is_lost_with_ranks_is_named_at_once_with_their_job() -> None:

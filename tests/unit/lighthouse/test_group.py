@@ -28,6 +28,7 @@ from seamark.protocol.messages import (
     StoreAddress,
     StoreLost,
 )
+from seamarkd.common.detectors import MISSED_HEARTBEATS
 from seamarkd.lighthouse.events import EventLog
 from seamarkd.lighthouse.group import HEARTBEAT_TIMEOUT, Group
 from seamarkd.lighthouse.group_failures import PLACEMENT_WINDOW
@@ -520,7 +521,7 @@ def test_a_process_announced_after_a_deferred_loss_gets_the_slot_whichever_repla
 
 
 def test_members_of_a_node_that_was_given_up_come_back_with_it(running: Bench) -> None:
-    running.do(running.group.failures.node_lost(running.now, "n0"))
+    running.do(running.group.node_lost(running.now, "n0", MISSED_HEARTBEATS))
     assert len(running.published(FailureEvent)) == 4
     announce(running, 0, 1, 2, 3)
     running.join(0, 1, 2, 3)
@@ -669,7 +670,7 @@ def test_a_quorum_waits_for_the_store_whose_host_was_lost() -> None:
     for member in members():
         bench.start(member, generation=1)
     bench.join(0, 1, 2, 3, generation=1)
-    bench.do(bench.group.failures.node_lost(bench.now, "n0"))
+    bench.do(bench.group.node_lost(bench.now, "n0", MISSED_HEARTBEATS))
     bench.join(2, 3, generation=1)
     assert len(bench.sent(QuorumAnswer)) == len(members())
     assert bench.group.quorum.reason == "waits for another TCPStore: node n0, where it was, is gone"
@@ -687,7 +688,7 @@ def test_the_return_of_the_stores_host_ends_the_wait() -> None:
     bench.do(bench.group.set_roster(bench.now, spread))
     for member in members():
         bench.start(member, generation=1)
-    bench.do(bench.group.failures.node_lost(bench.now, "n9"))
+    bench.do(bench.group.node_lost(bench.now, "n9", MISSED_HEARTBEATS))
     bench.join(0, 1, 2, 3, generation=1)
     assert bench.sent(QuorumAnswer) == []
     bench.do(bench.group.failures.node_returned(bench.now, "n9"))
@@ -723,7 +724,7 @@ def spread_out(policy: Policy = "replace") -> Bench:
     for member in members():
         bench.start(member)
     bench.join(0, 1, 2, 3)
-    bench.do(bench.group.failures.node_lost(bench.now, "n1"))
+    bench.do(bench.group.node_lost(bench.now, "n1", MISSED_HEARTBEATS))
     bench.said.clear()
     return bench
 
@@ -886,9 +887,9 @@ def test_a_node_is_lost_with_the_ranks_that_it_has_now(spread: Bench) -> None:
     newcomer(spread, 2, 3)
     spread.join(0, 1, 2, 3)
     spread.said.clear()
-    spread.do(spread.group.failures.node_lost(spread.now, "n1"))
+    spread.do(spread.group.node_lost(spread.now, "n1", MISSED_HEARTBEATS))
     assert spread.published(FailureEvent) == []
-    spread.do(spread.group.failures.node_lost(spread.now, "n2"))
+    spread.do(spread.group.node_lost(spread.now, "n2", MISSED_HEARTBEATS))
     assert [event.failure.member for event in spread.published(FailureEvent)] == ["job/2", "job/3"]
 
 
@@ -975,7 +976,7 @@ def test_the_loss_of_a_node_is_published_even_after_the_completion(spread: Bench
     spread.do(spread.group.set_roster(spread.now, placed(1)))
     spread.complete(0, 1, iteration=1)
     spread.said.clear()
-    spread.do(spread.group.failures.node_lost(spread.now, "n0"))
+    spread.do(spread.group.node_lost(spread.now, "n0", MISSED_HEARTBEATS))
     assert {event.failure.iteration for event in spread.published(FailureEvent)} == {-1}
 
 

@@ -37,6 +37,7 @@ from seamark.protocol.messages import (
     SubmitJob,
     Welcome,
 )
+from seamarkd.common.detectors import MISSED_HEARTBEATS
 from seamarkd.common.effects import Publish, Send
 from seamarkd.lighthouse.core import ENDED_KEPT, Lighthouse
 from seamarkd.lighthouse.nodes import BEAT_INTERVAL
@@ -299,7 +300,7 @@ def test_an_ended_job_has_no_waiting_or_lost_members() -> None:
     assert lighthouse.event_beat().waiting == {}
     (group,) = lighthouse.status(0.0, 1).groups
     assert (group.members, group.failures) == ([], [])
-    assert lighthouse.groups["job"].failures.node_lost(1.0, "n0") == []
+    assert lighthouse.groups["job"].node_lost(1.0, "n0", MISSED_HEARTBEATS) == []
     assert answers(lighthouse.handle(1.0, b"a", SnapshotRequest(2, "job")))[0].request == 2, "it is still told of"
 
 

@@ -142,10 +142,12 @@ class Roster(Message, frozen=True):
     """From an agent: the members with a worker on its node, or with one whose exit is not acknowledged yet."""
     gpus: dict[Name, list[str]] = {}
     """By node: the GPUs that are assigned to the job, by local rank. On other nodes the job's environment decides."""
+    started_placement: Count = 0
+    """If the job is ``running``: the workers of all slots up to this placement were started before."""
 
     def for_first_release(self) -> Self:
         """The message without the fields that release 0.1.0 refuses."""
-        return replace(self, gpus={}) if self.gpus else self
+        return replace(self, gpus={}, started_placement=0) if self.gpus or self.started_placement else self
 
 
 class JobEnded(Message, frozen=True):
@@ -264,3 +266,9 @@ class WorkersStopped(Message, frozen=True):
     request: Count
     job: Name
     generation: Count
+    unknown: bool = False
+    """The agent had no record of the job, although the job goes on. If workers ran there, the host has rebooted."""
+
+    def for_first_release(self) -> Self:
+        """The message without the fields that release 0.1.0 refuses."""
+        return replace(self, unknown=False)

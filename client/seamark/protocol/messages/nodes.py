@@ -117,6 +117,21 @@ class NodeLeft(Message, frozen=True):
     node: Name
 
 
+class NodeLost(Message, frozen=True):
+    """The coordinator tells the lighthouse of a loss that missed heartbeats can't show.
+
+    ``rebooted``: the node is back, but without the job's processes; with ``store_ended`` also without its TCPStore.
+    Otherwise no other node reaches it, and a lighthouse that has heard from the node ignores the message.
+    """
+
+    type_id = 115
+    direction = "coordinator -> lighthouse"
+    job: Name
+    node: Name
+    rebooted: bool = False
+    store_ended: bool = False
+
+
 class ProbeNodes(Message, frozen=True):
     """Asks an agent whether it can connect to other agents: a job's ranks may not reach each other, or the lighthouse
     does not hear a node.

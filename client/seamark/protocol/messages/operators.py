@@ -170,6 +170,8 @@ class Incident(Part, frozen=True):
     log_tail: list[Line]
     closed: bool = False
     """Later failures belong to another incident, although no quorum has ended this one."""
+    standstill: Duration = 0.0
+    """If a node was lost while no lighthouse watched it: seconds from the job's last step to the first failure."""
 
 
 class Incidents(Message, frozen=True):
@@ -184,7 +186,7 @@ class Incidents(Message, frozen=True):
     """Unix time of each incident; -1 if unknown."""
 
     def for_first_release(self) -> Self:
-        return replace(self, dates=[])
+        return replace(self, dates=[], incidents=[replace(incident, standstill=0.0) for incident in self.incidents])
 
 
 class StatusRequest(Message, frozen=True):

@@ -130,6 +130,7 @@ class JobProgress(Message, frozen=True):
     program; negative if unknown. ``saving``: by member, the seconds since its start in which it saved checkpoints.
     ``committed``: by member, the step of its live state or replica group; ``step`` counts the pings of a process.
     ``reached``: a worker has ended, or has left an iteration after a fault.
+    ``stepped_ago``: seconds since the node's last step, for a new coordinator; negative if it is not told.
     """
 
     type_id = 56
@@ -141,10 +142,11 @@ class JobProgress(Message, frozen=True):
     saving: dict[str, float] = {}
     committed: dict[str, int] = {}
     reached: Reached | None = None
+    stepped_ago: Moment = -1.0
 
     def for_first_release(self) -> Self:
         """The message without the fields that release 0.1.0 refuses."""
-        return replace(self, checkpointed_ago=-1.0, saving={}, committed={}, reached=None)
+        return replace(self, checkpointed_ago=-1.0, saving={}, committed={}, reached=None, stepped_ago=-1.0)
 
 
 class Stamps(Part, frozen=True):

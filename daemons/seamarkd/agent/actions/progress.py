@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 
 from seamark.progress import ProgressPage
-from seamark.protocol.messages import JobProgress, Join, Reached
+from seamark.protocol.messages import JobProgress, Join, Message, Reached, Welcome
 from seamarkd.agent.actions.hang_stacks import HangFinder
 from seamarkd.agent.actions.running_jobs import AgentContext
 
@@ -34,6 +35,8 @@ class ProgressReader:
             steps = {member: page.pings for member, page in pages.items()}
             checkpoints = {member: page.checkpoint for member, page in pages.items()}
             if (steps, checkpoints) != running.steps:
+                if any(pings and pings != running.steps[0].get(member) for member, pings in steps.items()):
+                    running.stepped_at = time.monotonic()
                 running.steps = (steps, checkpoints)
                 saving = {member: page.saving_ms / 1_000 for member, page in pages.items() if page.saving_ms}
                 committed = {member: page.step for member, page in pages.items() if page.step}
@@ -46,6 +49,12 @@ class ProgressReader:
         worker = running.workers.get(join.incarnation) if running is not None else None
         if worker is not None and join.commit_failures:
             self._tell(reached(join.job, worker.watch.page))
+
+    def heard(self, message: Message) -> None:
+        """Tells a new coordinator since when each job has made no step. It may have lost ranks with the last head."""
+        for name, running in self._jobs.items() if isinstance(message, Welcome) else ():
+            if running.stepped_at is not None:
+                self._tell(JobProgress(name, {}, {}, stepped_ago=time.monotonic() - running.stepped_at))
 
     def look_for_hangs(self) -> float:
         """Has workers that hang interrupted or ended. Returns the seconds until the next look."""

@@ -73,6 +73,8 @@ class RunningJob(Struct):
     recovered: asyncio.Event = field(default_factory=_set)
     """Not set while the agent still finds out which processes of an earlier agent live."""
     steps: tuple[dict[str, int], dict[str, int]] = field(default_factory=lambda: ({}, {}))
+    stepped_at: float | None = None
+    """When this agent last saw a new step of a worker."""
     emptied: asyncio.Event = field(default_factory=asyncio.Event)
     """Set by each exit that leaves no worker."""
     admission: asyncio.Lock = field(default_factory=asyncio.Lock)

@@ -121,8 +121,8 @@ class AgentSockets:
         self._listener: Listener | None = None
         self.lighthouse_heard_at: float | None = None
         """When the last message of the lighthouse came, by the loop's clock; None before the first one."""
-        self.on_coordinator: Callable[[Message], None] = lambda _: None
-        """Gets each message of the coordinator, before the rules do."""
+        self.on_coordinator: list[Callable[[Message], None]] = []
+        """These get each message of the coordinator, before the rules do."""
         self.name_taken: asyncio.Future[str] = self._loop.create_future()
         """Gets the reason if the coordinator refuses this agent, because another host has the node's name."""
         self.on_join: Callable[[Join], None] = lambda _: None
@@ -308,7 +308,8 @@ class AgentSockets:
             case Welcome():
                 self._reported_refusals = 0
                 self._perform(self._core.welcomed(time.monotonic()))
-        self.on_coordinator(message)
+        for listener in self.on_coordinator:
+            listener(message)
         self._perform(self._core.from_coordinator(time.monotonic(), message))
 
     def _heard_release(self, release: str) -> None:

@@ -30,7 +30,7 @@ class Stops:
         """Stops all workers of a job."""
         job = self._node.jobs.get(order.job)
         if job is None:
-            return [ToCoordinator(WorkersStopped(order.request, order.job, order.generation))]
+            return [ToCoordinator(WorkersStopped(order.request, order.job, order.generation, unknown=not order.final))]
         if order.final:
             # This order cancels earlier ones.
             self._deferred.pop(order.job, None)

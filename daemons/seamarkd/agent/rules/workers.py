@@ -75,12 +75,13 @@ class Workers:
         known = job.roster
         here = any(slot.node == self._node.name for slot in roster.slots)
         same = known is not None and roster.generation == known.generation
+        if known is None and _ran_before(roster, self._node.name):
+            # This host has lost its power. The coordinator decides what happens to the ranks on other hosts, and tells
+            # the lighthouse.
+            return [*effects, ToCoordinator(NodeLeft(job.name, self._node.name))]
         if known is None and roster.running:
             # A lighthouse that was restarted, too, waits for this message from each node of the job.
             effects.append(self._reports.send(now, ToLighthouse(self.no_quorum(job.name, roster.generation))))
-        if known is None and _ran_before(roster, self._node.name):
-            # This host has lost its power. The coordinator decides what happens to the ranks on other hosts.
-            return [*effects, ToCoordinator(NodeLeft(job.name, self._node.name))]
         if self._node.draining and here and not job.workers and same:
             effects.append(ToCoordinator(NodeLeft(job.name, self._node.name)))
         if known is not None and roster.generation <= known.generation and roster.submission == known.submission:
@@ -409,8 +410,10 @@ def _kill(job: Job, worker: Worker) -> SignalWorker:
 
 
 def _ran_before(roster: Roster, node: str) -> bool:
-    """Whether workers of this job have run on this node: a job runs once its first places are all filled."""
-    return roster.running and any(slot.node == node and slot.placed == 0 for slot in roster.slots)
+    """Whether workers of this job have run in the slots that it has on this node."""
+    return roster.running and any(
+        slot.node == node and slot.placed <= roster.started_placement for slot in roster.slots
+    )
 
 
 def _unfinished_batch(job: str, worker: Worker, batch: InHand) -> ReportFailure:

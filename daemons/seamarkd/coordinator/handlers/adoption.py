@@ -158,6 +158,7 @@ def adopted(job: OpenJob, now: float) -> JobRecord:
         provisional_result="",
         generation=newest.generation,
         placement=newest.placement,
+        started_placement=newest.started_placement,
         iteration=max(known.iteration, newest.base_iteration),
         slots=newest.slots,
         gpus=assigned_gpus(job),

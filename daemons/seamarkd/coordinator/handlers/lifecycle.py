@@ -193,16 +193,24 @@ class Lifecycle:
         job.completed = job.wrapped = False
         job.generation_started_at = now
         job.progress.began(now, run_of(job, 0))
+        job.started_placement = 0
         job.waiting_since = -1.0
         job.sentence = "starts the workers"
         return [persist(job), *released, *self._cluster.announce(now, job), *self._cluster.notify_followers(job)]
 
     def run_if_all_started(self, job: Job) -> list[Effect]:
-        """A job that starts runs once each slot has a process: the last one has started, or its node is lost."""
+        """A job that starts runs once each slot has a process: the last one has started, or its node is lost.
+
+        For a job that runs, this notes that the ranks which have moved are started.
+        """
+        if job.state == "RUNNING" and job.started_placement < job.placement and _moved_ranks_run(job):
+            job.started_placement = job.placement
+            return [persist(job)]
         # Until the store is ready, the processes are those of the previous start.
         is_starting = job.state == "STARTING" and job.store.port and job.slots
         if not is_starting or any(slot.member not in job.processes for slot in job.slots):
             return []
+        job.started_placement = job.placement
         change_state(job, "all-started", f"all {len(job.slots)} workers run")
         job.sentence = "runs" if len(job.slots) >= job.most_ranks else job.sentence
         return [persist(job)]
@@ -406,6 +414,12 @@ class Lifecycle:
         job.queued_since = now
         change_state(job, "suspended", job.sentence)
         return [persist(job), *self._cluster.notify_followers(job), *self.use_free_slots(now)]
+
+
+def _moved_ranks_run(job: Job) -> bool:
+    """Whether each slot of the latest placements has had a process on its node."""
+    moved = ((slot, job.processes.get(slot.member)) for slot in job.slots if slot.placed > job.started_placement)
+    return all(process is not None and process.node in ("", slot.node) for slot, process in moved)
 
 
 def _grace(job: Job) -> float:

@@ -24,7 +24,7 @@ from seamark.protocol.messages import (
     SnapshotRequest,
 )
 from seamark.shortening import without_full_stop
-from seamarkd.common.detectors import CUT_OFF, LOST_NODE, hangs_with_its_job
+from seamarkd.common.detectors import CUT_OFF, LOST_NODE, REBOOTED, hangs_with_its_job
 from seamarkd.common.event_cursor import EventCursor
 from seamarkd.common.jobs import ENDED, first_line
 from seamarkd.coordinator.handlers.failures import Failures
@@ -33,6 +33,7 @@ from seamarkd.coordinator.handlers.node_history import NodeHistory
 from seamarkd.coordinator.handlers.reachability import Reachability
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.handlers.tcp_store import TcpStores
+from seamarkd.coordinator.handlers.unseen_losses import UnseenLosses
 from seamarkd.coordinator.model.cluster import UNHEARD, Cluster
 from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
 from seamarkd.coordinator.model.fault_causes import cause_of, kind_of
@@ -63,6 +64,7 @@ class LighthouseEvents:
         stores: TcpStores,
         history: NodeHistory,
         reachability: Reachability,
+        unseen_losses: UnseenLosses,
     ) -> None:
         self._cluster = cluster
         self._shards = shards
@@ -71,6 +73,7 @@ class LighthouseEvents:
         self._stores = stores
         self._history = history
         self._reachability = reachability
+        self._unseen_losses = unseen_losses
         self._cursor = EventCursor()
 
     def handle(self, now: float, message: Message) -> list[Effect]:
@@ -99,6 +102,7 @@ class LighthouseEvents:
         return effects
 
     def _lighthouse_restarted(self, now: float) -> list[Effect]:
+        self._unseen_losses.lighthouse_started(now)
         effects: list[Effect] = []
         for job in self._cluster.jobs.values():
             if job.state in ("STARTING", "RUNNING") and job.store.port:
@@ -168,17 +172,16 @@ class LighthouseEvents:
         failure = event.failure
         if failure.iteration >= 0 or job.iteration < 0 or not job.wrapped:
             # Otherwise the rank was lost before it joined the session, and the session goes on.
-            is_new = job.incidents.failed(event, alone=job.spec.independent and not job.wrapped)
-            if is_new:
-                self._cluster.counts.failed(job.incidents.incidents[-1], failure)
-                job.incident_dates.setdefault(job.incidents.count, now + self._cluster.unix_offset)
-                job.incident_dates.pop(job.incidents.incidents[0].number - 1, None)
+            is_new = self._cluster.add_failure(now, job, event, alone=job.spec.independent and not job.wrapped)
             counts = is_new and job.state in ("STARTING", "RUNNING") and not hangs_with_its_job(failure)
             if counts and begins_fault(job.incidents.incidents[-1], failure):
                 self._history.faulted(now, failure.node)
         released = (
             self._shards.faulted(now, job, failure.incarnation, failure.cause) if failure.kind == "faulted" else []
         )
+        if failure.detector == REBOOTED:
+            # The coordinator has told the lighthouse of this loss, and the node may have new ranks by now.
+            return [persist(job)]
         if failure.cause.kind == "node":
             if failure.detector in LOST_NODE:
                 self._history.lost(now, failure.node, job.spec.name)

@@ -84,7 +84,7 @@ class NodeHistory:
             if not node.user and (self.is_present(name) or node.last_beat > self._heard.get(name, -math.inf)):
                 self._heard[name] = node.last_beat
                 state, reason = present_state(node.draining, node.unhealthy, used.get(name, 0), cut_off.get(name, ""))
-                self._change(name, node.last_beat, state, reason, node.slots)
+                self._change(name, node.last_beat, state, reason, node.slots, node.address)
         self._miss_silent(now)
         self._forget_old(now)
 
@@ -116,7 +116,7 @@ class NodeHistory:
         before = self.records[name]
         self._heard[name] = now
         state, why = absent_state(before, reason)
-        self._change(name, at, state, why, before.slots)
+        self._change(name, at, state, why, before.slots, before.address)
         if state == "lost":
             log.warning("a node is lost", extra={"node": name, "reason": why})
             self.faulted(at, name)
@@ -131,7 +131,7 @@ class NodeHistory:
         """The suite is shut down. The next coordinator misses none of the nodes that are here now."""
         for name in [name for name in self.records if self.is_present(name)]:
             record = self.records[name]
-            self._change(name, now, "left", record.reason or SHUT_DOWN, record.slots)
+            self._change(name, now, "left", record.reason or SHUT_DOWN, record.slots, record.address)
         self._released = True
 
     def forget(self, name: str) -> None:
@@ -140,12 +140,12 @@ class NodeHistory:
         self._heard.pop(name, None)
         self._unsaved.add(name)
 
-    def _change(self, name: str, at: float, state: str, reason: str, slots: int) -> None:
+    def _change(self, name: str, at: float, state: str, reason: str, slots: int, address: str) -> None:
         before = self.records.get(name)
         if before is not None and before.state == "lost" and state not in ABSENT:
             log.info("a lost node is back", extra={"node": name})
         since = before.since if before is not None and before.state == state else at + self.unix_offset
-        self._put(name, NodeRecord(state, reason, since, slots, before.faults if before is not None else {}))
+        self._put(name, NodeRecord(state, reason, since, slots, before.faults if before is not None else {}, address))
 
     def _put(self, name: str, record: NodeRecord) -> None:
         if record != self.records.get(name):

@@ -13,7 +13,6 @@ from seamark.protocol.messages import (
     DrainNode,
     ForgetNode,
     NodeHello,
-    NodeLeft,
     NodeRefusals,
     PrepareJob,
     Refused,
@@ -236,20 +235,6 @@ class Nodes:
             del self._drain_orders[node]
             return []
         return self._cluster.to_node(node, order)
-
-    def left(self, now: float, job: Job, report: NodeLeft) -> list[Effect]:
-        """A node starts no worker of this job: it drains, or its workers ended when the host rebooted."""
-        node = self._cluster.nodes.get(report.node)
-        if node is not None and node.draining:
-            return self._failures.node_lost(now, job, report.node)
-        had_store = report.node == job.store_node
-        if had_store:
-            # If all workers are restarted, the next start must not rely on this store.
-            job.next_store_node = job.store_node
-        effects = self._failures.host_rebooted(now, job, report.node)
-        if had_store and job.state == "RUNNING":
-            effects += self._stores.move(now, job)
-        return effects
 
     def refusals(self, now: float, route: bytes, report: NodeRefusals) -> list[Effect]:
         """An agent reports which requests of its workers it has refused."""

@@ -46,8 +46,10 @@ class TcpStores:
     def move(self, now: float, job: Job) -> list[Effect]:
         """Asks the first living node of the job that has not refused to start a store; repeated until one answers."""
         cluster = self._cluster
-        # The store's own node comes first: if it was only disconnected, it still has the store.
-        nodes = dict.fromkeys([job.store_node, *(slot.node for slot in job.slots)])
+        # The store's own node comes first: if it was only disconnected, it still has the store. Nodes where workers
+        # live come next, because a node that is new to the job has to import torch first.
+        working = {process.node for process in job.processes.values() if process.alive}
+        nodes = dict.fromkeys([job.store_node, *sorted(slots_by_node(job), key=lambda node: node not in working)])
         cut_off = unreachable(cluster.links, among=slots_by_node(job))
         alive = [
             node
@@ -70,6 +72,11 @@ class TcpStores:
             job.sentence = f"starts another TCPStore on node {job.next_store_node}: node {job.store_node} {gone}"
         return [*self._ask(job, job.next_store_node), *cluster.notify_followers(job)]
 
+    def ended(self, now: float, job: Job) -> list[Effect]:
+        """The lighthouse was told that the store has ended. It waits for an address, also if it is the same again."""
+        job.store_lost_message = self._store_lost(now, job)
+        return self.move(now, job)
+
     def ready(self, now: float, job: Job, report: StoreReady) -> list[Effect]:
         """The node that was asked has a store: the same one as before, or a new one."""
         cluster = self._cluster
@@ -83,7 +90,7 @@ class TcpStores:
         job.store_lost_message = self._store_lost(now, job)
         job.store_check_at = now + MOVE_RETRY
         told = cluster.to_nodes(job, cluster.roster(now, job))
-        if before in job.former_nodes and all(slot.node != before for slot in job.slots):
+        if before != node and before in job.former_nodes and all(slot.node != before for slot in job.slots):
             # The job used this node only for the store.
             told += cluster.stop_leftovers(job, before)
         return [persist(job), ToLighthouse(job.store_lost_message), *told, *cluster.notify_followers(job)]

@@ -74,6 +74,7 @@ class TimeSheet(Struct):
         days: the latest days, and earlier ones with unclear time.
         to_repeat: rank-seconds that the ranks need to repeat the steps that a fault has undone.
         cost: rank-seconds that the latest fault has cost since ``take_cost``.
+        last_productive: how many ranks were productive when any were last.
     """
 
     at: float
@@ -82,6 +83,7 @@ class TimeSheet(Struct):
     days: list[Day] = field(default_factory=list)
     to_repeat: float = 0.0
     cost: float = 0.0
+    last_productive: int = 0
 
     def advance(self, now: float, unix: float) -> None:
         """Counts the time until now. Only the monotonic clock measures it; Unix time tells the day."""
@@ -98,6 +100,7 @@ class TimeSheet(Struct):
     def change(self, doing: Mapping[Doing, int]) -> None:
         """What the ranks do from now on. Call ``advance`` first."""
         self.doing = {what: count for what, count in doing.items() if count > 0}
+        self.last_productive = self.doing.get("productive", self.last_productive)
 
     def clear_up(self, what: Doing) -> None:
         """The unclear time was spent with this."""
@@ -105,14 +108,17 @@ class TimeSheet(Struct):
             spent = day.seconds.pop("unclear", 0.0)
             self._add(day, what, spent)
 
-    def move(self, seconds: float, to: Doing) -> None:
-        """Moves at most so many of the latest productive rank-seconds to another class."""
+    def move(self, seconds: float, to: Doing, source: Doing = "productive") -> float:
+        """Moves at most so many of the latest rank-seconds of one class to another. Returns how many it has moved."""
+        left = seconds
         for day in reversed(self.days):
-            part = min(seconds, day.seconds.get("productive", 0.0))
+            part = min(left, day.seconds.get(source, 0.0))
             if part > 0:
-                day.seconds["productive"] -= part
+                day.seconds[source] -= part
+                self.cost -= part if source in _CHARGED else 0.0
                 self._add(day, to, part)
-                seconds -= part
+                left -= part
+        return seconds - left
 
     def take_cost(self) -> float:
         """What the latest fault has cost since the last call."""
@@ -148,6 +154,47 @@ class TimeSheet(Struct):
             day.seconds[kind] = day.seconds.get(kind, 0.0) + spent
             if what in _CHARGED:
                 self.cost += spent
+
+
+class Outage(Struct):
+    """A time in which no coordinator heard of the steps of a job that computed. Its ranks may have been lost in it.
+
+    Attributes:
+        began: up to then the last coordinator has counted the time.
+        ends: by then a loss is surely found out.
+        last_step_at: the ranks have computed until then; None if they have gone on since.
+    """
+
+    began: float
+    ends: float
+    last_step_at: float | None
+
+
+class Standstill(Struct):
+    """The time between the last step of a job and the moment ``at`` which its ranks were interrupted.
+
+    It was counted as productive. How much of it was not depends on the cause and on the reports of the nodes, and both
+    may come late.
+
+    Attributes:
+        ranks: how many stood still.
+        since_step: seconds since the last step that this coordinator has heard of.
+        moved: the rank-seconds that count as recovering so far.
+    """
+
+    at: float
+    ranks: int
+    since_step: float
+    moved: float = 0.0
+
+    def count(self, sheet: TimeSheet, outage: Outage | None, root: Failure | None) -> float:
+        """Corrects the sheet by what is known now, and returns the seconds of the standstill."""
+        seconds = min(self.since_step, stood_still(root)) if root is not None else 0.0
+        if outage is not None and outage.last_step_at is not None:
+            seconds = max(seconds, min(self.at, outage.ends) - outage.last_step_at)
+        more = seconds * self.ranks - self.moved
+        self.moved += sheet.move(more, "recovering") if more > 0 else -sheet.move(-more, "productive", "recovering")
+        return seconds
 
 
 def midnight(unix: float) -> float:

@@ -27,7 +27,16 @@ from seamark.protocol.messages import (
 from seamark.shortening import shortened
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.json_records import from_json, to_json
-from seamarkd.coordinator.model.accounting import Day, Doing, TimeSheet, described, is_fault, stood_still
+from seamarkd.coordinator.model.accounting import (
+    LONGEST_SILENCE,
+    Day,
+    Doing,
+    Outage,
+    Standstill,
+    TimeSheet,
+    described,
+    is_fault,
+)
 from seamarkd.coordinator.model.job import Job
 
 log = logging.getLogger(__name__)
@@ -58,7 +67,7 @@ class JobAccount(Struct):
         began: the job has had workers.
         stepped: it has made a step.
         interrupted: its ranks were interrupted, and have not made a step since.
-        still: rank-seconds between the last step and this interruption.
+        standstill: the time before this interruption, while its cost may still change.
         step_iteration: the latest iteration in which a rank has made a step.
         incidents: the number of the latest incident that was looked at.
         latest: by number of the incident, the key of its record.
@@ -70,7 +79,7 @@ class JobAccount(Struct):
         checkpoint: the number of the latest checkpoint; ``saved_steps`` are the pacer's steps before it.
         repeated: steps between the latest checkpoint and the latest interruption; -1 if unknown.
         saving: the seconds in which a member has saved checkpoints. Only one counts if the others wait for it.
-        unheard: productive rank-seconds that passed without a coordinator, until a rank is heard again.
+        outage: the time before this coordinator began.
         apart: independent ranks that recover, with the incarnation that was lost.
     """
 
@@ -82,7 +91,7 @@ class JobAccount(Struct):
     began: bool = False
     stepped: bool = False
     interrupted: bool = False
-    still: float = 0.0
+    standstill: Standstill | None = None
     step_iteration: int = -1
     incidents: int = 0
     latest: dict[int, str] = field(default_factory=dict)
@@ -96,7 +105,7 @@ class JobAccount(Struct):
     saved_steps: int = 0
     repeated: int = -1
     saving: dict[str, float] = field(default_factory=dict)
-    unheard: float = 0.0
+    outage: Outage | None = None
     apart: dict[str, str] = field(default_factory=dict)
 
 
@@ -163,15 +172,16 @@ class Accounts:
                 pass
         for incident in job.incidents.take_unaccounted():
             self._incident(now, job, account, incident)
-        if job.state in ENDED:
-            self._close(account)
-            return
         if job.state != "PENDING":
             account.began = True
         if account.began and job.state in ("PENDING", "RESTARTING") and not account.interrupted:
             # If this is because of a fault, its incident follows, and gets the costs.
             self._interrupt(now, job, account, "")
-        account.sheet.change(doing(job, account))
+        _count_standstill(job, account)
+        if job.state in ENDED:
+            self._close(account)
+        else:
+            account.sheet.change(doing(job, account))
 
     def tick(self, now: float, jobs: Mapping[str, Job]) -> None:
         """Looks at all jobs."""
@@ -185,9 +195,13 @@ class Accounts:
         if iteration <= unanswered or iteration < job.iteration:
             return  # of an iteration that a fault has ended
         account.step_iteration = max(account.step_iteration, iteration)
-        account.unheard = 0.0
+        account.standstill = None
+        if account.outage is not None:
+            account.outage.last_step_at = None
         if account.stepped and not account.interrupted:
             return
+        # If this coordinator is lost, the next one has to know that the ranks computed.
+        self._urgent.add(account.job)
         account.sheet.clear_up("recovering" if account.stepped else "starting")
         again, account.stepped, account.interrupted = account.interrupted, True, False
         if not again:
@@ -198,9 +212,10 @@ class Accounts:
         self._charge(account)
         if account.charged in account.records:
             account.records[account.charged] = replace(account.records[account.charged], steps=steps)
-            self._urgent.add(account.job)
 
     def _progress(self, now: float, job: Job, account: JobAccount, report: JobProgress) -> None:
+        if report.stepped_ago >= 0 and (outage := account.outage) is not None and now <= outage.ends:
+            outage.last_step_at = max(outage.began, now - report.stepped_ago)
         for member, seconds in report.saving.items():
             self._saved(job, account, member, seconds)
         for member in [member for member in account.apart if report.step.get(member, 0) > 0]:
@@ -253,6 +268,9 @@ class Accounts:
             if key in account.records and (new := described(account.records[key], job, root)) != account.records[key]:
                 account.records[key] = new
                 self._urgent.add(account.job)
+            elif not key and incident.number == account.incidents and account.interrupted and is_fault(incident):
+                # A planned interruption has become a fault.
+                self._interrupt(now, job, account, self._record(now, job, account, incident))
             return
         account.incidents = incident.number
         key = self._record(now, job, account, incident) if is_fault(incident) else ""
@@ -262,8 +280,6 @@ class Accounts:
             account.apart[root.member] = root.incarnation
             return
         self._interrupt(now, job, account, key)
-        account.sheet.move(min(account.still, stood_still(root) * len(job.slots)), "recovering")
-        account.still = 0.0
 
     def _record(self, now: float, job: Job, account: JobAccount, incident: Incident) -> str:
         """Adds the fault, and returns the key of its record."""
@@ -295,13 +311,13 @@ class Accounts:
             self._without_step(account)
         if account.charged or not account.interrupted:
             self._charge(account)
+        if account.interrupted and account.charged:
+            account.standstill = None  # it belongs to the earlier fault
         account.charged = fault
-        # The ranks may have been lost long ago, when no coordinator ran.
-        account.sheet.move(account.unheard, "recovering")
-        account.unheard = 0.0
         if not account.interrupted:
             account.repeated = max(0, account.steps - account.saved_steps) if account.checkpoint else -1
-            account.still = (now - job.last_step_at) * len(job.slots) if job.last_step_at > 0 else 0.0
+            since_step = now - job.last_step_at if job.last_step_at > 0 else 0.0
+            account.standstill = Standstill(now, account.sheet.last_productive, since_step)
         account.interrupted = True
         account.sheet.to_repeat = 0.0
 
@@ -358,7 +374,8 @@ class Accounts:
         if job.state in ENDED:
             # It ended before the last coordinator did.
             now = job.ended_at if same_clock and sheet.at <= job.ended_at <= now else sheet.at
-        account.unheard = (now - sheet.at) * sheet.doing.get("productive", 0)
+        account.outage = Outage(sheet.at, now + LONGEST_SILENCE, sheet.at) if "productive" in sheet.doing else None
+        account.standstill = None
         sheet.advance(now, now + self.unix_offset)
         account.steps, account.paced_at = 0, now  # the pace is measured from the next report on
         if job.state in ENDED:
@@ -426,12 +443,23 @@ class Accounts:
             self._unsaved[f"{_moment(day.began)}/t/{account.run}/{day.number}"] = to_json(_job_time(account, day))
 
 
+def _count_standstill(job: Job, account: JobAccount) -> None:
+    """Counts the time before the present interruption in which the ranks stood still already."""
+    if account.standstill is None:
+        return
+    root = job.incidents.incidents[-1].failures[0] if account.charged else None
+    seconds = account.standstill.count(account.sheet, account.outage, root)
+    if root is not None:
+        job.incidents.stood_still(seconds)
+
+
 def _changes_nothing(now: float, account: JobAccount, report: JobProgress) -> bool:
     """Whether a report changes nothing. In most seconds, only the report from the pacer's node changes something."""
     return (
         account.pacer not in report.step
         and now - account.paced_at < PACER_SILENT
         and not report.saving
+        and report.stepped_ago < 0
         and not account.apart
         and max(report.checkpoint.values(), default=0) <= account.checkpoint
     )

@@ -10,7 +10,17 @@ from typing import get_args, get_type_hints
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from seamark.protocol.messages import Cause, Failure, GpuUse, Incident, Message, NodeGpus, Roster, StopWorkers
+from seamark.protocol.messages import (
+    Cause,
+    Failure,
+    FailureEvent,
+    GpuUse,
+    Incident,
+    Message,
+    NodeGpus,
+    Roster,
+    StopWorkers,
+)
 from seamarkd.common.detectors import is_planned
 from seamarkd.common.effects import Send
 from seamarkd.common.jobs import ENDED
@@ -192,6 +202,15 @@ class Cluster:
             and self.nodes[name].user == job.user
         }
 
+    def add_failure(self, now: float, job: Job, event: FailureEvent, *, alone: bool) -> bool:
+        """Adds a failure to the job's incidents (see ``IncidentLog.failed``), and counts it. False if it is known."""
+        if not job.incidents.failed(event, alone=alone):
+            return False
+        self.counts.failed(job.incidents.incidents[-1], event.failure)
+        job.incident_dates.setdefault(job.incidents.count, now + self.unix_offset)
+        job.incident_dates.pop(job.incidents.incidents[0].number - 1, None)
+        return True
+
     def to_node(self, node: str, message: Message) -> list[Effect]:
         """Sends a message to one node, if it is known."""
         known = self.nodes.get(node)
@@ -232,6 +251,7 @@ class Cluster:
             submission=job.submission,
             placement=job.placement,
             gpus=job.gpus.copy(),
+            started_placement=job.started_placement,
         )
 
     def announce(self, now: float, job: Job) -> list[Effect]:
@@ -242,5 +262,5 @@ class Cluster:
     def announce_again(self, now: float, job: Job) -> list[Effect]:
         """Repeats the roster under the same request number, so that a late acknowledgement also counts."""
         job.roster_due = now + ROSTER_RETRY
-        # The lighthouse needs no GPUs, and one of release 0.1.0 would refuse them.
-        return [ToLighthouse(replace(self.roster(now, job), request=job.roster_request, gpus={}))]
+        # The newer fields are only for agents, and a lighthouse of release 0.1.0 would refuse them.
+        return [ToLighthouse(replace(self.roster(now, job).for_first_release(), request=job.roster_request))]

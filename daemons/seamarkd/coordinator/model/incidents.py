@@ -22,7 +22,7 @@ from seamark.protocol.messages import (
     WorkerExited,
     WorkerStarted,
 )
-from seamarkd.common.detectors import hangs_with_its_job
+from seamarkd.common.detectors import FOUND_LATE, UNKNOWN, hangs_with_its_job
 from seamarkd.common.worker_exits import exit_cause
 from seamarkd.coordinator.model.hang_analysis import blocking_ranks, explain_hang
 
@@ -150,6 +150,13 @@ class IncidentLog:
         self._change(-1, replace(self.incidents[-1], closed=True))
         return True
 
+    def stood_still(self, seconds: float) -> None:
+        """The ranks had made no step for so long before the latest incident. It counts if its cause was found late."""
+        incident = self.incidents[-1]
+        if incident.failures[0].detector in FOUND_LATE and incident.standstill != seconds:
+            self.incidents[-1] = replace(incident, standstill=seconds)
+            self._changed.add(incident.number)
+
     def exited(self, report: WorkerExited) -> None:
         """Adds how a process ended. Its loss may have been published before this was known."""
         self._exits[report.incarnation] = report
@@ -256,6 +263,14 @@ class IncidentLog:
         A process is lost only once, even if a restarted lighthouse reports the loss in a later iteration. A job hangs
         only once in an iteration, whichever rank is named.
         """
+        if failure.incarnation == UNKNOWN:
+            # The member may be lost again and again, each time with another process.
+            return any(
+                (known.kind, known.member, known.incarnation) == (failure.kind, failure.member, UNKNOWN)
+                and (known.published_at == failure.published_at or (self._open and incident is self.incidents[-1]))
+                for incident in self.incidents[-RECENT:]
+                for known in incident.failures
+            )
         hangs = hangs_with_its_job(failure)
         return any(
             (hangs and hangs_with_its_job(known) and known.iteration == failure.iteration)
@@ -308,6 +323,9 @@ def _bound(reports: dict[str, Any]) -> None:
 
 
 def _precedence(failure: Failure) -> tuple[int, float]:
-    """Sorts the root cause first: losses, then a rank's own faults, then errors about a lost peer; each by time."""
+    """Sorts the root cause first: losses, then a rank's own faults, then errors about a lost peer; each by time.
+
+    The loss of a node that was found late comes before all of them, because they may have followed from it.
+    """
     rank = 0 if failure.kind == "lost" else 2 if failure.cause.communication else 1
-    return rank, failure.detected_at
+    return -1 if failure.detector in FOUND_LATE else rank, failure.detected_at

@@ -118,6 +118,7 @@ class JobRecord(Struct, frozen=True, rename=_STORED_NAMES):
     code: list[str] = []
     code_generation: int = -1
     new_keepers: bool = False
+    started_placement: int = 0
 
 
 class Process(Struct):
@@ -195,6 +196,8 @@ class Job(Struct):
     failed: set[str] = field(default_factory=set)
     """Members that were lost and are not replaced."""
     placement: int = 0
+    started_placement: int = 0
+    """The workers of all slots up to this placement were started. A node that knows nothing of them has rebooted."""
     most_ranks: int = 0
     """The largest number of ranks in this generation."""
     last_event: tuple[int, int] = (0, 0)

@@ -34,6 +34,8 @@ class NodeRecord(Struct, frozen=True):
     slots: int = 0
     faults: dict[int, int] = {}
     """By day since 1970."""
+    address: str = ""
+    """Where other nodes see whether its host is up."""
 
 
 def present_state(draining: str, unhealthy: str, used: int, cut_off: str = "") -> tuple[str, str]:

@@ -39,6 +39,7 @@ EXPECTED = {
     "DrainNode": "coordinator: operator guest",
     "ForgetNode": "lighthouse: operator guest; coordinator: operator guest",
     "NodeLeft": "coordinator: node guest",
+    "NodeLost": "lighthouse: daemon",
     "Roster": "lighthouse: daemon client; coordinator: node guest",
     "MemberStarted": "lighthouse: node client guest",
     "MemberLost": "lighthouse: daemon node client guest",

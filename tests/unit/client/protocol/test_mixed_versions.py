@@ -57,6 +57,13 @@ NEW = {
     *("ShardLease.resumed_from", "LeaseShard.most", "CompleteShard.most", "CompleteShard.others", "CompletedShard"),
     *("ShardAnswer.further", "ShardAnswer.heard", "ShardAnswer.ended"),
     *("Welcome.tell_jobs", "NodeHello.told_jobs", "Roster.present"),
+    *(
+        "NodeLost",
+        "Roster.started_placement",
+        "JobProgress.stepped_ago",
+        "Incident.standstill",
+        "WorkersStopped.unknown",
+    ),
     *("ProbeNodes", "NodesProbed", "PrepareFailed.unexpected"),
     *("ListLogs", "LogList", "RankLog", "ReadLog", "LogPiece"),
     *("ShardDecision.unix",),

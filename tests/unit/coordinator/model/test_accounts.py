@@ -18,12 +18,14 @@ from seamark.protocol.messages import (
     JobProgress,
     JobTime,
     Member,
+    NodeLeft,
     QuorumEvent,
     Stamps,
     StopJob,
     StoreReady,
     Timeline,
 )
+from seamarkd.common.detectors import REBOOTED
 from seamarkd.common.json_records import from_json
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.model.accounts import LONGEST_GAP, OPEN, SINGLE_FAULTS
@@ -312,6 +314,65 @@ def test_ranks_that_were_lost_without_a_coordinator_did_not_compute() -> None:
     bench.epoch, bench.sequence = 2, 0
     bench.fail("node", 0, detector="never heard")
     assert bench.spent() == {"starting": 8.0, "productive": 20.0, "recovering": 200.0}
+
+
+@pytest.mark.parametrize("order", ["told, lost", "lost, told", "old step, told, error, lost", "error, lost, told"])
+def test_a_host_that_was_lost_with_the_head_costs_the_time_since_the_last_step(order: str) -> None:
+    bench = Ledger()
+    bench.begin()
+    bench.store()
+    bench.wait(10, steps=1)
+    bench.now += 100.0
+    bench.restart_coordinator()
+    bench.core.tick(bench.now)
+    bench.epoch, bench.sequence = 2, 0
+    bench.now += 5.0
+    for event in order.split(", "):
+        match event:
+            case "old step":  # it has waited at the agent
+                bench.send(JobProgress("job", {"job/0": 10}, {}))
+            case "told":
+                bench.send(JobProgress("job", {}, {}, stepped_ago=105.0))
+            case "error":
+                bench.fail("exception", 0, text="RuntimeError: Connection reset by peer")
+            case _:
+                bench.fail("node", 0, rank=0, node="head", detector=REBOOTED)
+    bench.now += 2.0
+    bench.quorum()
+    bench.first_step()
+    assert bench.spent() == {"starting": 8.0, "productive": 20.0, "recovering": 214.0}
+    assert [(fault.cause, fault.host, fault.rank_seconds) for fault in bench.faults()] == [("host lost", "head", 214.0)]
+    assert [incident.standstill for incident in bench.job.incidents.incidents] == [105.0]
+
+
+def test_the_standstill_counts_for_all_ranks_although_the_job_waits_for_a_node_before_the_loss_is_published() -> None:
+    bench = Ledger(nodes=2, min_nodes=2, max_nodes=2, nproc_per_node=1)
+    bench.begin()
+    bench.wait(5, steps=1)
+    bench.store()
+    bench.now += 100.0
+    bench.restart_coordinator()
+    bench.epoch, bench.sequence = 2, 0
+    bench.send(NodeLeft("job", "n0"))
+    bench.fail("node", 0, rank=0, detector=REBOOTED)
+    assert [fault.rank_seconds for fault in bench.faults()] == [200.0]
+
+
+def test_a_host_that_reboots_while_ranks_move_has_a_fault() -> None:
+    bench = Ledger()
+    bench.begin()
+    bench.fail("joined", 0)
+    bench.fail("node", 0, rank=0, node="head", detector=REBOOTED)
+    assert [(fault.cause, fault.host) for fault in bench.faults()] == [("host lost", "head")]
+
+
+def test_the_first_step_is_stored_at_once_for_the_next_coordinator() -> None:
+    bench = Ledger()
+    bench.run()
+    bench.quorum()
+    bench.store()
+    bench.first_step()
+    assert bench.core.accounts.is_due(bench.now)
 
 
 @pytest.mark.parametrize("recovered", [True, False])

@@ -25,8 +25,8 @@ from seamark.protocol.messages import (
     WorkerStarted,
 )
 from seamarkd.cli.show.why_output import show_incidents
-from seamarkd.common.detectors import NO_RANK_WORKS
-from seamarkd.common.timeline import segments, total
+from seamarkd.common.detectors import NEVER_HEARD, NO_RANK_WORKS, UNKNOWN
+from seamarkd.common.timeline import cost, segments, total
 from seamarkd.coordinator.model.incidents import IncidentLog
 
 MEMBERS = [Member(f"j/{rank}", f"i{rank}", rank, "n", rank) for rank in range(3)]
@@ -80,6 +80,29 @@ def test_one_quorum_ends_one_incident() -> None:
     failed(log, failure(2))
     assert answered(log, iteration=2)
     assert [(incident.number, incident.next_iteration) for incident in log.incidents] == [(1, 1), (2, 2)]
+
+
+def never_heard(at: float) -> Failure:
+    return msgspec.structs.replace(failure(0, at=at), incarnation=UNKNOWN, cause=Cause("node"), detector=NEVER_HEARD)
+
+
+def test_a_rank_whose_process_no_lighthouse_knew_can_be_lost_again() -> None:
+    log = IncidentLog()
+    for iteration, at in enumerate([1.0, 1.0, 50.0], start=1):
+        failed(log, never_heard(at))
+        answered(log, iteration)
+    assert [incident.failures[0].detected_at for incident in log.incidents] == [1.0, 50.0]
+
+
+def test_the_cost_of_a_loss_that_was_found_late_begins_with_the_last_step_even_before_the_boot() -> None:
+    log = IncidentLog()
+    failed(log, never_heard(1.0))
+    log.stood_still(100.0)
+    answered(log)
+    log.timeline(Timeline("j", "j/1", "i1", 0, 1, Stamps(first_step=3.0)))
+    (incident,) = log.incidents
+    assert (segments(incident)[0].duration, total(segments(incident))) == (100.0, 102.0)
+    assert cost(incident) == "102.00 rank-seconds"
 
 
 def test_a_changed_incident_is_returned_once() -> None:
