@@ -51,8 +51,16 @@ def test_a_job_runs_on_its_users_node() -> None:
 def test_the_nodes_of_all_users_have_the_slots_of_the_host_together() -> None:
     core = suite("", ALICE, BOB)
     assert submit(core, "a", ALICE, nproc_per_node=3)[1]
-    assert submit(core, "b", BOB, nproc_per_node=2)[1] == []
-    assert submit(core, "c", BOB, nproc_per_node=1)[1]
+    assert submit(core, "b", BOB, nproc_per_node=1)[1]
+    assert submit(core, "c", BOB, nproc_per_node=1)[1] == []
+
+
+def test_the_job_of_another_user_waits_for_its_turn() -> None:
+    core = suite("", ALICE, BOB)
+    assert submit(core, "a", ALICE, nproc_per_node=3)[1]
+    assert submit(core, "b", ALICE, nproc_per_node=2)[1] == []
+    assert submit(core, "c", BOB, nproc_per_node=1)[1] == []
+    assert core.jobs["c"].sentence == "waits for its turn, after b"
 
 
 def test_a_job_that_could_never_run_is_refused_with_the_cure() -> None:
