@@ -14,17 +14,8 @@ from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Effect, persist
-from seamarkd.coordinator.model.job import (
-    Job,
-    first_cause,
-    has_progressed,
-    host_at_start,
-    job_health,
-    no_further,
-    run_of,
-    success,
-    unwrapped,
-)
+from seamarkd.coordinator.model.fault_causes import first_cause, host_at_start, no_further
+from seamarkd.coordinator.model.job import Job, has_progressed, job_health, run_of, success, unwrapped
 from seamarkd.coordinator.model.notes import add_note
 from seamarkd.coordinator.model.policy import PolicyEvent, decide
 from seamarkd.coordinator.model.restart_limits import LONG_RUN

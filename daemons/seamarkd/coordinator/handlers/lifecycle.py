@@ -24,14 +24,13 @@ from seamarkd.coordinator.handlers.node_history import NodeHistory
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.model.cluster import NODE_SILENT, STOP_GRACE, SUSPENDED, UNHEARD, Cluster
 from seamarkd.coordinator.model.effects import CopyResult, Effect, ToLighthouse, persist
+from seamarkd.coordinator.model.fault_causes import count_fault, no_further
 from seamarkd.coordinator.model.gpus import assign
 from seamarkd.coordinator.model.job import (
     Job,
     State,
-    count_fault,
     dataset_status,
     job_health,
-    no_further,
     run_of,
     slots_by_node,
     success,

@@ -36,8 +36,8 @@ from seamarkd.coordinator.handlers.tcp_store import TcpStores
 from seamarkd.coordinator.handlers.unseen_losses import UnseenLosses
 from seamarkd.coordinator.model.cluster import UNHEARD, Cluster
 from seamarkd.coordinator.model.effects import Effect, ToLighthouse, persist
-from seamarkd.coordinator.model.fault_causes import cause_of, kind_of
-from seamarkd.coordinator.model.job import Job, count_fault, run_of, slots_by_node
+from seamarkd.coordinator.model.fault_causes import cause_of, count_fault, kind_of
+from seamarkd.coordinator.model.job import Job, run_of, slots_by_node
 from seamarkd.coordinator.model.links import explained
 from seamarkd.coordinator.model.node_states import begins_fault
 from seamarkd.coordinator.model.restart_limits import Fault

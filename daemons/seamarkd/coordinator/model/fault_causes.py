@@ -1,4 +1,4 @@
-"""What an incident says about the job itself: whether the fault is its own, and which rank and line caused it."""
+"""What incidents say about their job: whether a fault is its own, and which rank and line have caused it."""
 
 from __future__ import annotations
 
@@ -11,13 +11,53 @@ from seamark.shortening import without_full_stop
 from seamarkd.common.detectors import hangs_with_its_job
 from seamarkd.common.jobs import first_line
 from seamarkd.common.worker_exits import CRASHES
-from seamarkd.coordinator.model.restart_limits import Kind
+from seamarkd.coordinator.model.job import Job, has_progressed, run_of, slots_by_node
+from seamarkd.coordinator.model.restart_limits import Fault, Kind
 
 PLACES_NAMED = 3
 LINES_SHOWN = 20
 _FRAME = re.compile(r'File "(.*)", line (\d+), in (.*)')
 _DUMPED = re.compile(r'File "(.*)", line (\d+) in (.*)')
 """``faulthandler`` writes no comma there, and the innermost call first."""
+
+
+def count_fault(now: float, job: Job) -> None:
+    """Counts the latest incident, which is complete, if the job is to blame for it."""
+    incident = job.incidents.incidents[-1]
+    kind = kind_of(incident, shows_progress=not job.progress.shows_nothing)
+    if kind is None or job.spec.independent or job.limits_itself:
+        return
+    if job.state != "RUNNING" and job.progress.verdict(now, job.generation) != "go-on":
+        return  # the processes go on failing until they are stopped
+    run = run_of(job, incident.iteration)
+    if job.shards is not None and job.progress.is_higher("shards", job.shards.progress_count):
+        job.progress.saved(run)
+    is_bad_batch = kind == "own" and incident.iteration == job.bad_batch_in >= 0
+    job.progress.failed(Fault(run, now, "outage" if is_bad_batch else kind, incident.number))
+
+
+def first_cause(job: Job) -> tuple[str, list[str]]:
+    """The first fault since the job last got further, as a part of a sentence and with its lines; empty for none."""
+    faults = job.progress.faults
+    if not faults:
+        return "", []
+    # A fault that comes again says more than a kill that came before it.
+    incident = job.incidents.numbered(next((fault for fault in faults if fault.kind == "own"), faults[0]).incident)
+    host = host_at_start(job, _raised_on(incident)) if len(slots_by_node(job)) > 1 else ""
+    return cause_of(incident, job.spec.cwd) + host, _lines_of(incident)
+
+
+def host_at_start(job: Job, node: str) -> str:
+    """Names the node of an error before the first step, which often comes from what is installed there."""
+    return f" (on node {node})" if node and not has_progressed(job) else ""
+
+
+def no_further(job: Job) -> str:
+    """The result of a job that is given up. The lines of its first cause become those that the user sees."""
+    cause, job.log_tail = first_cause(job)
+    faults = job.progress.faults
+    also = ", also in new processes" if faults[0].run.generation < job.generation else ""
+    return f"{len(faults)} faults without getting further{also}; first cause: {cause}"
 
 
 def kind_of(incident: Incident, *, shows_progress: bool) -> Kind | None:
@@ -57,13 +97,13 @@ def cause_of(incident: Incident, directory: str) -> str:
     return f"rank {root.rank} {what}{place}"
 
 
-def raised_on(incident: Incident) -> str:
+def _raised_on(incident: Incident) -> str:
     """The node of the rank that raised an exception or exited with an error; empty for other faults."""
     root = _root(incident)
     return root.node if root.cause.kind in ("exception", "exit") else ""
 
 
-def lines_of(incident: Incident) -> list[str]:
+def _lines_of(incident: Incident) -> list[str]:
     """The traceback, or the end of the log. That of a rank that hangs has only the stacks of its threads."""
     cause = _root(incident).cause
     if cause.kind == "hang":

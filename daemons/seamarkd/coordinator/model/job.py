@@ -24,11 +24,10 @@ from seamark.protocol.messages import (
 )
 from seamarkd.common.host_clock import HostClock
 from seamarkd.common.jobs import ENDED, NO_PROGRESS
-from seamarkd.coordinator.model.fault_causes import cause_of, kind_of, lines_of, raised_on
 from seamarkd.coordinator.model.incidents import IncidentLog
 from seamarkd.coordinator.model.job_code import Sources
 from seamarkd.coordinator.model.policy import JobHealth
-from seamarkd.coordinator.model.restart_limits import Fault, Progress, RestartBudget, Run
+from seamarkd.coordinator.model.restart_limits import Progress, RestartBudget, Run
 from seamarkd.coordinator.model.saves import Disks, Incomplete, newest_saved, unsaved
 from seamarkd.coordinator.shards.service import JobShards
 
@@ -421,45 +420,6 @@ def has_progressed(job: Job) -> bool:
 def run_of(job: Job, iteration: int) -> Run:
     """The run with this iteration, in the present generation."""
     return Run(job.generation, max(iteration, 0) if job.wrapped else 0)
-
-
-def count_fault(now: float, job: Job) -> None:
-    """Counts the latest incident, which is complete, if the job is to blame for it."""
-    incident = job.incidents.incidents[-1]
-    kind = kind_of(incident, shows_progress=not job.progress.shows_nothing)
-    if kind is None or job.spec.independent or job.limits_itself:
-        return
-    if job.state != "RUNNING" and job.progress.verdict(now, job.generation) != "go-on":
-        return  # the processes go on failing until they are stopped
-    run = run_of(job, incident.iteration)
-    if job.shards is not None and job.progress.is_higher("shards", job.shards.progress_count):
-        job.progress.saved(run)
-    is_bad_batch = kind == "own" and incident.iteration == job.bad_batch_in >= 0
-    job.progress.failed(Fault(run, now, "outage" if is_bad_batch else kind, incident.number))
-
-
-def first_cause(job: Job) -> tuple[str, list[str]]:
-    """The first fault since the job last got further, as a part of a sentence and with its lines; empty for none."""
-    faults = job.progress.faults
-    if not faults:
-        return "", []
-    # A fault that comes again says more than a kill that came before it.
-    incident = job.incidents.numbered(next((fault for fault in faults if fault.kind == "own"), faults[0]).incident)
-    host = host_at_start(job, raised_on(incident)) if len(slots_by_node(job)) > 1 else ""
-    return cause_of(incident, job.spec.cwd) + host, lines_of(incident)
-
-
-def host_at_start(job: Job, node: str) -> str:
-    """Names the node of an error before the first step, which often comes from what is installed there."""
-    return f" (on node {node})" if node and not has_progressed(job) else ""
-
-
-def no_further(job: Job) -> str:
-    """The result of a job that is given up. The lines of its first cause become those that the user sees."""
-    cause, job.log_tail = first_cause(job)
-    faults = job.progress.faults
-    also = ", also in new processes" if faults[0].run.generation < job.generation else ""
-    return f"{len(faults)} faults without getting further{also}; first cause: {cause}"
 
 
 def job_health(job: Job) -> JobHealth:
