@@ -149,9 +149,12 @@ def stops(call):
 def holds_the_interpreters_lock(call):
     re.match(r"(a+)+$", "a" * 64 + "b")
 
+import seamark.inprocess.initialize
+
 HANGS = [sleeps, deadlocks, loops, stops, holds_the_interpreters_lock, *([computes] if OPTIONS else [])]
 
-@seamark.Wrapper(**OPTIONS)
+# It gets no further between its hangs, so only a limit of its own keeps the job from being given up.
+@seamark.Wrapper(initialize=seamark.inprocess.initialize.RetryController(max_iterations=20), **OPTIONS)
 def train(call: seamark.CallWrapper):
     dist.init_process_group("gloo")
     dist.all_reduce(torch.ones(1))
