@@ -6,11 +6,13 @@ import torch.distributed as dist
 from loop import Probe, train
 
 import seamark
+from seamark.inprocess.initialize import RetryController
 
 probe = Probe()
 
 
-@seamark.Wrapper()
+# The benchmark causes faults faster than the loop gets further. Without a limit of its own, the job would be given up.
+@seamark.Wrapper(initialize=RetryController(max_iterations=10**9))
 def main(call: seamark.CallWrapper) -> None:
     dist.init_process_group("gloo")
     train(probe, attempt=call.iteration, ping=call.ping)

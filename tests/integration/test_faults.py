@@ -91,6 +91,9 @@ def train(call: inprocess.CallWrapper, first, *, second):
     with open(HERE / f"said-{call.state.rank}", "a") as file:
         file.write(json.dumps({"pid": os.getpid(), "iteration": call.iteration, "fault": number}) + "\\n")
     dist.all_reduce(torch.ones(1))
+    # Further each time, because otherwise the job would be given up.
+    for _ in range(number + 1):
+        call.ping()
     if number < len(FAULTS):
         fault, ranks, _ = FAULTS[number]
         dist.barrier()
