@@ -16,6 +16,7 @@ SCRIPT = """
 import json, os, pathlib, re, signal, time
 import seamark, seamark.inprocess as inprocess
 import torch, torch.distributed as dist
+from seamark.inprocess.initialize import RetryController
 
 def sleeps(call):
     time.sleep(3600)
@@ -63,7 +64,9 @@ def finalize(state):
     if state.fn_exception is not None and "finalize me" in str(state.fn_exception):
         time.sleep(3600)
 
+# It gets no further between its hangs, so only a limit of its own keeps the job from being given up.
 @inprocess.Wrapper(
+    initialize=RetryController(max_iterations=20),
     soft_timeout=1.0, hard_timeout=2.0, initial_timeout=1.5, termination_grace_time=0.5, finalize=finalize
 )
 def train(call: inprocess.CallWrapper):

@@ -747,6 +747,8 @@ def test_two_that_stop_a_keeper_at_once_get_an_answer_or_an_error_each(directory
         async with keeper(directory) as session:
             both = await asyncio.gather(session.client.stop(0), session.client.stop(0), return_exceptions=True)
             assert all(one == [] or isinstance(one, KeeperError) for one in both), both
+            # An error may come while the keeper is still ending.
+            await until(lambda: not running(session.client.ready.pid), "the keeper to end")
             with pytest.raises(KeeperError) as error:
                 await session.client.stop(0)
             assert error.value.code == "closed"

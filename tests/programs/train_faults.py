@@ -23,6 +23,7 @@ import torch
 import torch.distributed as dist
 
 import seamark
+from seamark.inprocess.initialize import RetryController
 
 SLOW = 3.0
 libc = ctypes.CDLL(None)
@@ -147,7 +148,14 @@ HANGS = {"stopped", "keeps the lock", "waits in native code", "sleeps", "deadloc
 SLOW_AND_WELL = [lambda: compute(SLOW), save, save_in_section, wait_for_thread]
 
 
-@seamark.Wrapper(idle_timeout=2.0, hard_timeout=3.0, step_timeout=60.0, termination_grace_time=0.2)
+# This function gets no further between its faults. Without a limit of its own, the job would be given up.
+@seamark.Wrapper(
+    initialize=RetryController(max_iterations=10**9),
+    idle_timeout=2.0,
+    hard_timeout=3.0,
+    step_timeout=60.0,
+    termination_grace_time=0.2,
+)
 def train(call: seamark.CallWrapper, out: Path, faults: int, seed: str) -> None:
     number, rank = call.state.restarts, call.state.rank
     chance = random.Random(f"{seed}/{number}")
