@@ -112,7 +112,7 @@ class Progress:
         self._furthest: dict[Hashable, int] = {}
         self._most: dict[Hashable, int] = {}
         """The highest counts of the runs since the last new save."""
-        self._shows_steps = False
+        self._shows_steps = self._shows_collectives = False
         self._seen: dict[Hashable, None] = {}
         self._began: dict[Run, float] = {}
         self._start_errors: dict[str, tuple[Hashable, str]] = {}
@@ -129,6 +129,7 @@ class Progress:
             self._ended, self.ended_at = run, now
         counts = reached.steps, reached.optimizer_steps, reached.collectives
         self._shows_steps = self._shows_steps or any((*counts[:2], reached.saved_step))
+        self._shows_collectives = self._shows_collectives or reached.collectives > 0
         has_saved = self._is_new_save(reached, counts)
         if has_saved:
             self.saved(run)
@@ -189,7 +190,7 @@ class Progress:
     @property
     def shows_nothing(self) -> bool:
         """Whether no run has ended with a count. Then only the time can tell whether the job gets further."""
-        return not (self._shows_steps or self._furthest or self._most)
+        return not (self._shows_steps or self._shows_collectives or self._furthest)
 
     # --- faults ----------------------------------------------------------------------------------------------
 
