@@ -174,7 +174,7 @@ class Machines:
                 machine.lose_power()
 
     def cut_power(self, machines: Iterable[Machine]) -> None:
-        """Nobody hears a last word of them.
+        """Turns these machines off at once, so that they send no last message.
 
         Their networks end too. Otherwise the kernel would go on sending what their processes had written last.
         """

@@ -1,7 +1,7 @@
 """Finds directories of jobs whose file system hangs, such as a share whose server is gone.
 
-Whoever touches such a directory stands still, so a thread of its own tries each one. The agent itself asks before it
-uses a job's directory: without its heartbeats, the node would be lost for all other jobs too.
+A call on such a directory blocks its thread, so each directory is tried on a separate thread. The agent checks a job's
+directory before it uses it: a blocked agent sends no heartbeats, and its node would be lost for all other jobs too.
 """
 
 from __future__ import annotations
