@@ -27,7 +27,7 @@ from torch.utils.data import DataLoader
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import seamark
-from seamark.live import transfer
+from seamark.training import transfer
 
 parser = argparse.ArgumentParser()
 parser.add_argument("out", type=Path)

@@ -54,7 +54,7 @@ class Call:
         """Forgets all that a new process, or a new run of the script, would not know."""
         from seamark import notices
         from seamark.checkpointing import job_lock
-        from seamark.live import trainings
+        from seamark.training import trainings
 
         self.kept_live = None
         job_lock.unlock_all()

@@ -58,6 +58,8 @@ class CallWrapper:
         """Notes the time at which a phase of the restart has ended."""
         self.repeated_steps = -1
         """The committed steps that the ranks repeat after the last fault; -1: not known."""
+        self.state_source = ""
+        """Where the state has come from after the last fault: "ranks", "memory", "other host", "disk" or "new"."""
 
     def live(
         self,
@@ -98,9 +100,13 @@ class CallWrapper:
 
     def committed(self, step: int) -> None:
         """Counts a committed step as progress, as a checkpoint does."""
+        self.finished(step)
+        self.saved(step)
+
+    def finished(self, step: int) -> None:
+        """Notes that so many steps are done, although a fault may still undo the last ones."""
         self._page.step = step
         self.ping()
-        self.saved(step)
 
     def saved(self, step: int) -> None:
         """Notes that the state of this step is saved, which shows that the job gets further."""

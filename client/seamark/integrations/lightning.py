@@ -48,9 +48,9 @@ from seamark.integrations.saved_steps import newest_of_lightning, outdated_of_li
 from seamark.integrations.trainings import directory_of, next_training, tell_of_continuing
 from seamark.integrations.unsaved import name_unsaved
 from seamark.live.own_state import to_bytes
-from seamark.live.random_numbers import get_random_numbers, set_random_numbers
 from seamark.notices import report_save, tell_user
 from seamark.preemption import take_sigterm_back
+from seamark.training.random_numbers import get_random_numbers, set_random_numbers
 
 KEEP = 2
 """The newest checkpoints that are kept."""

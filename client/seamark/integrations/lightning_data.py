@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from seamark.live.random_numbers import mixed_seed
+from seamark.training.random_numbers import mixed_seed
 
 
 def set_order(trainer: Any, seed: int) -> bool:

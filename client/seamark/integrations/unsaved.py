@@ -7,8 +7,8 @@ import inspect
 from collections.abc import Iterable, Iterator
 from types import FunctionType
 
-from seamark.live.loop_source import definitions_of, is_of_script
 from seamark.notices import tell_user
+from seamark.training.loop_source import definitions_of, is_of_script
 
 SETUP = ("__init__", "setup", "configure_", "prepare_")
 """The names of methods that run again when a training continues begin so."""

@@ -11,8 +11,8 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from seamark.inprocess import frameworks
 from seamark.inprocess.exceptions import RestartAbort
-from seamark.live.state import TrainingState
 from seamark.notices import tell_user
+from seamark.training.state import TrainingState
 
 PORT = (
     "get the state from seamark.integrations.accelerate.live_state(accelerator, call, build, ...), pass the optimizer "

@@ -6,9 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from seamark.live.plan import Phase, Plan, Report, decide, parts_of
-
-Shard = tuple[int, ...]
-"""A part of the model: the place of a rank among those that share one; empty for a whole model."""
+from seamark.training.plain import Shard
 
 
 class InMemory(NamedTuple):

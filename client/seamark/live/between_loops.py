@@ -7,13 +7,13 @@ from typing import Any
 
 from torch import nn
 
-from seamark.live.data import Batches
-from seamark.live.group import gather
-from seamark.live.loop_source import Loop
 from seamark.live.misuse import ChangeOutsideCommit
 from seamark.live.own_state import OwnState
-from seamark.live.state import TrainingState
 from seamark.notices import tell_user
+from seamark.training.data import Batches
+from seamark.training.group import gather
+from seamark.training.loop_source import Loop
+from seamark.training.state import TrainingState
 
 MOST_NAMES = 8
 

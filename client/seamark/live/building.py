@@ -17,8 +17,8 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from seamark.live.plain import local
-from seamark.live.state import TrainingState
+from seamark.training.plain import local
+from seamark.training.state import TrainingState
 
 log = logging.getLogger("seamark.live")
 

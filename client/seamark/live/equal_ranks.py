@@ -13,12 +13,11 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_leaves
 
 from seamark.inprocess.exceptions import RestartAbort
-from seamark.live.agreement import Shard
-from seamark.live.group import gather
-from seamark.live.plain import is_sharded, local
-from seamark.live.state import TrainingState
-from seamark.live.transfer import Arrival, checksum, fingerprint, send_state
 from seamark.notices import tell_user
+from seamark.training.group import gather
+from seamark.training.plain import Shard, is_sharded, local
+from seamark.training.state import TrainingState
+from seamark.training.transfer import Arrival, checksum, fingerprint, send_state
 
 TOLERANCE = 1e-4
 """Different processors may round an update differently. Relative to the norm of a parameter, that is far less."""

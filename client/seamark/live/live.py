@@ -18,17 +18,17 @@ from seamark.inprocess import nccl
 from seamark.inprocess.exceptions import RestartInterrupt
 from seamark.live import equal_ranks
 from seamark.live.between_loops import IdleParameters, Resumption
-from seamark.live.data import Batch, Batches
-from seamark.live.group import connect_ahead, total
-from seamark.live.loop_source import Loop
 from seamark.live.misuse import StepChecks, Updates
 from seamark.live.own_state import Moment
 from seamark.live.plan import Phase
-from seamark.live.reach import variables_of
 from seamark.live.recovery import POSITIONS, Build, KeptTraining
 from seamark.notices import tell_user
 from seamark.preemption import EXIT_CODE, end_at_sigterm, preempted
 from seamark.replicas.state_format import pack
+from seamark.training.data import Batch, Batches
+from seamark.training.group import connect_ahead, total
+from seamark.training.loop_source import Loop
+from seamark.training.reach import variables_of
 
 if TYPE_CHECKING:
     from seamark.inprocess.call_wrapper import CallWrapper

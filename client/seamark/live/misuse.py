@@ -16,11 +16,11 @@ from seamark.inprocess.exceptions import RestartAbort
 from seamark.live.building import tensors_in
 from seamark.live.equal_ranks import hash_of, wrappers_of
 from seamark.live.own_state import OwnState
-from seamark.live.plain import is_sharded, local, parameters_of, to_plain
-from seamark.live.reach import reachable, used_by
-from seamark.live.state import TrainingState
-from seamark.live.transfer import checksum
 from seamark.notices import tell_user
+from seamark.training.plain import is_sharded, local, parameters_of, to_plain
+from seamark.training.reach import reachable, used_by
+from seamark.training.state import TrainingState
+from seamark.training.transfer import checksum
 
 WATCHED_STEPS = 100
 """For so many steps after each start, gradients are checked: it may make the processor wait for the GPU."""

@@ -20,11 +20,11 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from seamark.live.group import gather
-from seamark.live.plain import is_sharded
-from seamark.live.stateful import Value
 from seamark.notices import tell_user
 from seamark.replicas.state_format import DTYPES, memory_of, on_cpu
+from seamark.training.group import gather
+from seamark.training.plain import is_sharded
+from seamark.training.stateful import Value
 
 log = logging.getLogger("seamark.live")
 

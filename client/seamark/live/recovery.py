@@ -17,23 +17,23 @@ from seamark import gpu
 from seamark.environment import NODE
 from seamark.inprocess import nccl
 from seamark.live.accelerate_rules import AccelerateRules
-from seamark.live.agreement import Agreement, InMemory, Introduction, Shard, agree
+from seamark.live.agreement import Agreement, InMemory, Introduction, agree
 from seamark.live.between_loops import IdleParameters, name_continuation
 from seamark.live.building import build_to_load
 from seamark.live.equal_ranks import check_names
-from seamark.live.group import gather
 from seamark.live.misuse import Updates
 from seamark.live.own_state import OF_EACH_RANK, Moment, OwnState
-from seamark.live.plain import local
 from seamark.live.plan import Phase, Plan
-from seamark.live.positions import Positions
-from seamark.live.reach import shared_with
-from seamark.live.restoring import StateReader
-from seamark.live.saved import ATTEMPT, SavedStates, committed_steps
 from seamark.live.seeding import SEEDS, Seeding
-from seamark.live.state import TrainingState
-from seamark.live.trainings import OpenTraining
-from seamark.live.transfer import Arrival, send_state
+from seamark.training.group import gather
+from seamark.training.plain import Shard, local
+from seamark.training.positions import Positions
+from seamark.training.reach import shared_with
+from seamark.training.restoring import StateReader
+from seamark.training.saved import ATTEMPT, SavedStates, committed_steps
+from seamark.training.state import TrainingState
+from seamark.training.trainings import OpenTraining
+from seamark.training.transfer import Arrival, send_state
 
 if TYPE_CHECKING:
     from seamark.inprocess.call_wrapper import CallWrapper

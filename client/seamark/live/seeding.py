@@ -8,9 +8,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from seamark.live.group import gather
 from seamark.live.own_state import RANDOM_NUMBERS, to_bytes
-from seamark.live.random_numbers import (
+from seamark.notices import tell_user
+from seamark.training.group import gather
+from seamark.training.random_numbers import (
     BEFORE_STEPS,
     Seeds,
     get_random_numbers,
@@ -18,8 +19,7 @@ from seamark.live.random_numbers import (
     put_back_random_numbers,
     set_random_numbers,
 )
-from seamark.live.stateful import Value
-from seamark.notices import tell_user
+from seamark.training.stateful import Value
 
 SEEDS = " seeds"
 """In a packed state: the `Seeds`. Release 0.2.0 has saved none, and its default was 0."""

@@ -13,9 +13,9 @@ import pytest
 import torch
 from torch import nn
 
-from seamark.live import process_memory, transfer
 from seamark.live.building import build_to_load
-from seamark.live.state import TrainingState
+from seamark.training import process_memory, transfer
+from seamark.training.state import TrainingState
 
 OUTSIDE: dict[str, Any] = {}
 """What a function keeps beside the objects that it returns."""

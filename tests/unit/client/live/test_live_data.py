@@ -13,10 +13,10 @@ import pytest
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, RandomSampler
 
-from seamark.live.batch_digest import digest_of_batch
-from seamark.live.data import Batches, Position
-from seamark.live.positions import Division, Positions, _fitted
 from seamark.notices import tell_user
+from seamark.training.batch_digest import digest_of_batch
+from seamark.training.data import Batches, Position
+from seamark.training.positions import Division, Positions, _fitted
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")

@@ -371,8 +371,8 @@ def test_a_state_of_an_earlier_version_opens(call, tmp_path: Path, kind) -> None
 
 @pytest.mark.parametrize("kind", ["float32 in the state of a bfloat16 model", "channels_last and fused"])
 def test_a_loaded_optimizer_computes_as_the_one_that_was_saved(kind: str) -> None:
-    from seamark.live.state import TrainingState
     from seamark.replicas.state_format import pack, unpack
+    from seamark.training.state import TrainingState
 
     def build() -> TrainingState:
         torch.manual_seed(0)

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from seamark.live.plan import Phase, Report, decide, parts_of
-from seamark.live.saved import copies
+from seamark.training.saved import copies
 from support.proofs import size
 
 EMPTY, TORN, READY, WHOLE = Phase

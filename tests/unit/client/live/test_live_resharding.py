@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 
-from seamark.live.resharding import OFFSETS, OPTIMIZED, NewPart
+from seamark.training.resharding import OFFSETS, OPTIMIZED, NewPart
 
 WHOLE = {"weight": torch.arange(21.0).reshape(7, 3), "bias": torch.arange(2.0), "scale": torch.tensor(5.0)}
 NAMES = [["model", key] for key in WHOLE]

@@ -18,7 +18,7 @@ from torch.optim import lr_scheduler as schedules
 
 from seamark.live.live import Live
 from seamark.live.plan import Phase
-from seamark.live.random_numbers import set_random_numbers
+from seamark.training.random_numbers import set_random_numbers
 
 
 def build() -> dict[str, Any]:

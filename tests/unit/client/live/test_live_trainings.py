@@ -11,7 +11,7 @@ from torch import nn
 from seamark.checkpointing import job_lock
 from seamark.environment import SNAPSHOT_DIR
 from seamark.live.live import Live
-from seamark.live.trainings import Training, WrongDirectory, identify
+from seamark.training.trainings import Training, WrongDirectory, identify
 
 FOLD_0 = Training(0, (0, 0), "/fold0", has_ended=True)
 FOLD_1 = Training(1, (0, 1), "/fold1")

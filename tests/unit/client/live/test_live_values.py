@@ -17,8 +17,8 @@ from torch import nn
 from seamark.environment import SNAPSHOT_DIR
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.live.live import Live
-from seamark.live.loop_source import Loop
 from seamark.live.own_state import History, Moment, catch_up, from_bytes
+from seamark.training.loop_source import Loop
 
 
 class Fault(Exception):

@@ -17,10 +17,10 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 from torch.utils.data import IterableDataset
 
-from seamark.live.data import Batch, Batches, Position
-from seamark.live.group import gather, host_group, total
-from seamark.live.random_numbers import mixed_seed
 from seamark.notices import tell_user
+from seamark.training.data import Batch, Batches, Position
+from seamark.training.group import gather, host_group, total
+from seamark.training.random_numbers import mixed_seed
 
 log = logging.getLogger("seamark.live")
 

@@ -25,10 +25,10 @@ from seamark.checkpointing.files import path_of, steps
 from seamark.checkpointing.reading import examine
 from seamark.checkpointing.saving import remove, save_behind, writing
 from seamark.environment import SNAPSHOT_DIR
-from seamark.live.agreement import Shard
-from seamark.live.group import gather
-from seamark.live.transfer import Arrival, send_state
 from seamark.notices import report_found, report_save, tell_user
+from seamark.training.group import gather
+from seamark.training.plain import Shard
+from seamark.training.transfer import Arrival, send_state
 
 log = logging.getLogger("seamark.live")
 

@@ -15,9 +15,9 @@ from collections.abc import Iterable, Mapping
 import torch
 from torch import nn
 
-from seamark.live.group import gather
-from seamark.live.transfer import broadcast
 from seamark.replicas.state_format import CARRIERS, pack
+from seamark.training.group import gather
+from seamark.training.transfer import broadcast
 
 Key = tuple[str, str]
 """The name of a model, and the name of a buffer in it."""

@@ -14,11 +14,11 @@ from seamark import checkpoints
 from seamark.checkpointing.files import make_directory, names_in, path_of, steps
 from seamark.checkpointing.reading import examine
 from seamark.inprocess.exceptions import RestartAbort
-from seamark.live.agreement import Shard
-from seamark.live.group import gather
-from seamark.live.resharding import NewPart
-from seamark.live.saved import ATTEMPT, KEPT, PARTS, directory_of
-from seamark.live.transfer import Arrival, send_state
+from seamark.training.group import gather
+from seamark.training.plain import Shard
+from seamark.training.resharding import NewPart
+from seamark.training.saved import ATTEMPT, KEPT, PARTS, directory_of
+from seamark.training.transfer import Arrival, send_state
 
 log = logging.getLogger("seamark.live")
 

@@ -14,9 +14,9 @@ from typing import Any, Generic, NamedTuple, TypeVar
 import torch
 from torch.utils.data import IterableDataset
 
-from seamark.live.batch_digest import digest_of_batch
-from seamark.live.random_numbers import get_random_numbers, mixed_seed, own_random_numbers, put_back_random_numbers
 from seamark.notices import tell_user
+from seamark.training.batch_digest import digest_of_batch
+from seamark.training.random_numbers import get_random_numbers, mixed_seed, own_random_numbers, put_back_random_numbers
 
 Batch = TypeVar("Batch")
 

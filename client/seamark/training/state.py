@@ -11,8 +11,8 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils._pytree import tree_leaves
 
-from seamark.live.buffers import Buffers
-from seamark.live.plain import (
+from seamark.training.buffers import Buffers
+from seamark.training.plain import (
     from_plain,
     has_torch_format,
     is_sharded,
@@ -24,10 +24,10 @@ from seamark.live.plain import (
     to_gpu,
     to_plain,
 )
-from seamark.live.resharding import OFFSETS, OPTIMIZED, offsets
-from seamark.live.settings import Settings
-from seamark.live.stateful import Value, as_metric, as_value
-from seamark.live.transfer import checksum
+from seamark.training.resharding import OFFSETS, OPTIMIZED, offsets
+from seamark.training.settings import Settings
+from seamark.training.stateful import Value, as_metric, as_value
+from seamark.training.transfer import checksum
 
 BUFFERS = " buffers"
 """Behind the name of a model, in a packed state."""

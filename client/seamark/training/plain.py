@@ -10,6 +10,9 @@ import torch
 from torch import nn
 from torch.utils._pytree import keystr, tree_leaves_with_path, tree_map_with_path
 
+Shard = tuple[int, ...]
+"""A part of the model: the place of a rank among those that share one; empty for a whole model."""
+
 
 def local(tensor: Any) -> torch.Tensor:
     """The memory of a parameter on this rank: its shard, if it is sharded."""

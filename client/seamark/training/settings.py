@@ -15,7 +15,7 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils._pytree import tree_leaves
 
-from seamark.live.plain import to_plain
+from seamark.training.plain import to_plain
 
 UNCHANGING = {bool, float, int, type(None), str}
 """These values need no copy."""

@@ -15,9 +15,9 @@ import msgpack
 import torch
 import torch.distributed as dist
 
-from seamark.live import process_memory
-from seamark.live.group import host_group
 from seamark.replicas.state_format import pack, unpack
+from seamark.training import process_memory
+from seamark.training.group import host_group
 
 MESSAGE_BYTES = 32 << 20
 """Large tensors travel in pieces of this size. Smaller tensors travel together: about 100 single messages took 0.1 to

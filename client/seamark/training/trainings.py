@@ -18,10 +18,10 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 
 from seamark.checkpointing.job_lock import WrongDirectory, lock_directory, new_job_label, unlock_all
-from seamark.live.group import gather
-from seamark.live.random_numbers import get_random_numbers, put_back_random_numbers
-from seamark.live.saved import host_memory
 from seamark.notices import tell_user
+from seamark.training.group import gather
+from seamark.training.random_numbers import get_random_numbers, put_back_random_numbers
+from seamark.training.saved import host_memory
 
 LIST = "trainings"
 """The file in a host's memory with the `Known` trainings."""

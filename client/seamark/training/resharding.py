@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from seamark.live.plain import has_torch_format
+from seamark.training.plain import has_torch_format
 
 OFFSETS = " offsets"
 """Behind the name of a model in a packed state: for each parameter, where this part of it begins."""
