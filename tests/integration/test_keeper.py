@@ -509,11 +509,12 @@ def test_a_worker_sees_what_it_sees_under_plain_python(
             assert exited.forked is (not env)
             assert (exited.pid == spare) is (ahead and exited.forked)
             seen = json.loads(output)
-            # The agent says where it is, and the page is one descriptor more.
+            # The agent says where it is, and the page and the memory are two descriptors more.
             del seen["env"]["SEAMARK_ADDRESS"]
             page = int(seen["env"].pop("SEAMARK_PROGRESS_FD"))
             assert page > 2
-            seen["fds"] -= 1
+            assert int(seen["env"].pop("SEAMARK_MEMORY_FD")) > 2
+            seen["fds"] -= 2
             plain = subprocess.run(
                 ["env", "--default-signal", sys.executable, *(["-m"] if module else []), *argv],
                 cwd=cwd,

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from .huge_pages import with_huge_pages
+from .memory import MEMORY_FD
 from .records import PROGRESS_FD
 from .store import Store
 from .worker import Worker
@@ -34,6 +35,8 @@ class ChildSpec:
     gate: int | None
     stdin: bool = False
     """Whether it keeps the keeper's standard input."""
+    memory: int | None = None
+    """The job's memory. It is the keeper's own descriptor, which a forked child has under the same number."""
 
 
 def fork() -> int:
@@ -81,6 +84,9 @@ class ForkedChild:
         os.set_inheritable(spec.page, True)
         os.environ.clear()
         os.environ.update(spec.env | {PROGRESS_FD: str(spec.page)})
+        if spec.memory is not None:
+            os.set_inheritable(spec.memory, True)
+            os.environ[MEMORY_FD] = str(spec.memory)
         for number in (signal.SIGUSR1, signal.SIGUSR2):
             # Ignoring a signal drops a pending one. It was sent before this process was a rank, and would end it now.
             signal.signal(number, signal.SIG_IGN)
@@ -132,10 +138,15 @@ def spawn(spec: ChildSpec, program: str) -> int:
         actions.append((os.POSIX_SPAWN_DUP2, spec.task.listener, 4))
     if spec.gate is not None:
         actions.append((os.POSIX_SPAWN_DUP2, spec.gate, 4))
+    env = with_huge_pages(spec.env) | {PROGRESS_FD: "3"}
+    if spec.memory is not None:
+        # This comes last, because one of the others may have the number 5.
+        actions.append((os.POSIX_SPAWN_DUP2, spec.memory, 5))
+        env[MEMORY_FD] = "5"
     return os.posix_spawn(
         sys.executable,
         [sys.executable, program, *arguments(spec.task, held=spec.gate is not None)],
-        with_huge_pages(spec.env) | {PROGRESS_FD: "3"},
+        env,
         file_actions=actions,
         setsigmask=(),
         setsigdef=signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP},

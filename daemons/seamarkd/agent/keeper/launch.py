@@ -22,6 +22,7 @@ from .first_import import rehearse_import
 from .job_code import JobCode
 from .log import log_line
 from .marks import mark_of, put_mark
+from .memory import MEMORY_FD, new_memory
 from .preload import Preloaded, why_environment_needs_exec, why_unsafe_to_fork
 from .processes import show_command_line, start_time
 from .records import Record, Records, blank_page, write_identity
@@ -54,10 +55,13 @@ class Launcher:
         self._preloaded = preloaded
         self._store_sockets: dict[tuple[str, int], socket.socket] = {}
         self._spare: Spare | None = None
+        self._memory: int | None = None
 
     def launch(self, request: Message, records: Records) -> Record | ForkedChild:
         """Returns the new process's record; in a forked child itself, the `ForkedChild`."""
         kind = text(request, "kind")
+        if self._memory is None and self._spare is None:
+            self._memory = new_memory()
         if kind == "worker":
             return self._start(request, worker_task(request))
         if kind == "store":
@@ -97,6 +101,7 @@ class Launcher:
             if isinstance(task, Store):
                 child_owned.callback(os.close, task.listener)
             env = environment(request)
+            env.pop(MEMORY_FD, None)
             if isinstance(task, Worker):
                 env["OMP_NUM_THREADS"] = str(task.num_threads)
             log = open_log(text(request, "log"))
@@ -115,7 +120,8 @@ class Launcher:
             )
             self.code.restore()
             env |= self.code.variables(env)
-            spec = ChildSpec(task, env, log, page, gate, flag(request, "stdin"))
+            memory = self._memory if isinstance(task, Worker) else None
+            spec = ChildSpec(task, env, log, page, gate, flag(request, "stdin"), memory)
             forked_at = time.monotonic()
             pid = self._take_spare(spec) or fork() if why_exec is None else spawn(spec, self.code.program)
             if pid == 0:
@@ -123,6 +129,8 @@ class Launcher:
                 undo.pop_all()
                 if keeper_gate is not None:
                     os.close(keeper_gate)
+                if memory is None and self._memory is not None:
+                    os.close(self._memory)
                 return ForkedChild(lambda: spec)
             fork_seconds = time.monotonic() - forked_at
             undo.callback(os.kill, pid, signal.SIGKILL)
