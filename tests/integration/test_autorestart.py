@@ -298,6 +298,23 @@ def test_the_end_of_a_child(tmp_path: Path, text: str, code: int, lives: int) ->
     assert ("gives up after 10 short lives" in job.text()) == (lives == 10)
 
 
+KEEPS_NOTES = """
+from seamark.host_memory import host_memory
+area = host_memory().area("lives")
+area.write_note(area.read_note() + RANK.encode())
+if LIFE < 3:
+    os.kill(os.getpid(), signal.SIGKILL)
+given = os.system("test -e /proc/self/fd/$SEAMARK_MEMORY_FD") == 0
+print("note", area.read_note(), "given to a program", given)
+"""
+
+
+def test_the_monitor_keeps_the_memory_of_its_rank_for_the_next_child(tmp_path: Path) -> None:
+    with launched(tmp_path, KEEPS_NOTES, delay=0.01) as job:
+        assert job.finish() == [0], job.text()
+    assert "note b'000' given to a program False" in job.text()
+
+
 def test_signals_are_forwarded_and_after_sigterm_nothing_is_started_again(tmp_path: Path) -> None:
     text = (
         "import subprocess\n"

@@ -23,12 +23,14 @@ from typing import Any, NamedTuple, NoReturn
 
 from seamark import environment as names
 from seamark import progress
+from seamark._base.own_descriptor import keep_in_this_process
+from seamark.host_memory import MEMFD_NAME
 from seamark.monitor import marks
 from seamark.monitor.launch import Place
 from seamark.monitor.own_code import OwnCode
 from seamark.monitor.patience import MAX_RESTART_DELAY, MAX_SHORT_LIVES, Lives
 from seamark.monitor.processes import END_TIMEOUT, Service, StoreService, Watched
-from seamark.system_calls import pidfd_open, pidfd_wait
+from seamark.system_calls import memfd_create, pidfd_open, pidfd_wait
 
 JOIN_MARGIN = 60.0
 """Seconds beyond the longest delay that the other ranks wait for a new process."""
@@ -105,6 +107,12 @@ class Monitor:
         self._signals: list[int] = []
         self._wakeup_fd = -1
         self._woken, self._wake = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+        self._memory: int | None = None
+        """The file in which each child leaves its state for the next one (``seamark.host_memory``)."""
+        try:
+            self._memory = memfd_create(MEMFD_NAME)
+        except OSError as error:
+            self._print(f"can't create the memory for snapshots, so this rank gets none: {error.strerror}")
 
     def run(self) -> None:
         """Return in each child, and never in the monitor."""
@@ -354,6 +362,10 @@ class Monitor:
         }
         if place.hosted:
             os.environ[names.JOB_LIGHTHOUSE] = place.lighthouse
+        os.environ.pop(names.MEMORY_FD, None)
+        if self._memory is not None:
+            os.environ[names.MEMORY_FD] = str(self._memory)
+            keep_in_this_process(self._memory)
 
     def _child_ended(self) -> None:
         child = self._child

@@ -60,7 +60,7 @@ class KeeperClient:
             slot: the member that the worker fills.
             incarnation: the id of this process.
             argv: the script and its arguments; with ``module``, the module's name and its arguments.
-            env: the whole environment. The keeper adds OMP_NUM_THREADS and SEAMARK_PROGRESS_FD.
+            env: the whole environment. The keeper adds OMP_NUM_THREADS, SEAMARK_PROGRESS_FD and SEAMARK_MEMORY_FD.
             cwd: the working directory.
             log: the file to which the worker's output is appended.
             num_threads: the threads of torch and of numpy's linear algebra.

@@ -136,6 +136,7 @@ class Keepers:
         running = self._jobs.get(job)
         if running is not None:
             running.keeper_process = ProcessId(keeper.ready.pid, keeper.ready.start_time)
+            running.hold_memory(keeper.ready.pid)
             self._jobs.write_record(job)
         return keeper
 

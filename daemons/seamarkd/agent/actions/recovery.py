@@ -73,6 +73,7 @@ class Recovery:
                 recovered=asyncio.Event(),
             ),
         )
+        running.hold_memory(record.keeper_process.pid, *(worker.process.pid for worker in job.workers.values()))
         for worker in [one for one in job.workers.values() if one.orphan]:
             self._recover_orphan(job, running, worker)
         work = asyncio.ensure_future(self._finish(job, running, job.stopping))
@@ -96,6 +97,8 @@ class Recovery:
         processes: list[ProcessHandle] = []
         try:
             keeper = await connecting
+            # The record does not name a keeper that was still importing.
+            running.hold_memory(keeper.ready.pid)
             processes = await keeper.list_processes()
         except KeeperError as error:
             log.error("job %s: its keeper is gone (%s): its workers live on without one", job.name, error)

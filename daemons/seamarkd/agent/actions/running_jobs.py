@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
+import threading
 from collections.abc import Awaitable, Callable, Coroutine, ItemsView
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -20,6 +22,7 @@ from seamarkd.agent.host.log_files import stderr_copy
 from seamarkd.agent.host.log_limits import LogWatch
 from seamarkd.agent.host.own_logs import create_log
 from seamarkd.agent.host.state_directory import JobRecord, JobRecords
+from seamarkd.agent.keeper.memory import find_memory
 from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.effects import Effect
 from seamarkd.agent.rules.state import Node, ProcessId
@@ -44,6 +47,15 @@ def _set() -> asyncio.Event:
     event = asyncio.Event()
     event.set()
     return event
+
+
+def _close_in_background(memory: int) -> None:
+    """The last close frees the memory. With many gigabytes, that would keep the agent from its heartbeats."""
+    try:
+        threading.Thread(target=os.close, args=(memory,), name="seamark-free").start()
+    except RuntimeError:
+        # The system has no room for another thread.
+        os.close(memory)
 
 
 class RunningJob(Struct):
@@ -84,6 +96,13 @@ class RunningJob(Struct):
     """The process id of a keeper without a copy of Seamark, once an upgrade is known to have replaced its files."""
     sources_size: int = -1
     """How many bytes of the log of the user's files the coordinator knows; negative if it was told nothing."""
+    memory: int | None = None
+    """A descriptor of the job's memory (``keeper/memory.py``), for the next keeper if this one is killed."""
+
+    def hold_memory(self, *pids: int) -> None:
+        """Opens the job's memory, if one of these processes has it."""
+        if self.memory is None:
+            self.memory = find_memory(self.keeper_socket, pids)
 
     def let_go(self) -> None:
         """Closes the connection and all descriptors; the processes live on."""
@@ -96,6 +115,9 @@ class RunningJob(Struct):
         if self.store_handle is not None:
             self.store_handle.close()
             self.store_handle = None
+        if self.memory is not None:
+            _close_in_background(self.memory)
+            self.memory = None
 
     def set_store(self, handle: ProcessHandle | None) -> None:
         """Sets the store's process; None: there is none."""

@@ -55,7 +55,7 @@ class WorkerStarter:
         limits: how much of the workers' output is kept.
         address: the agent's socket for workers.
         digests: the file in which a job's workers note the checkpoints that they have hashed.
-        snapshots: the directory in the host's memory for states of a job's training.
+        snapshots: a job's directory in /dev/shm, which only ranks of release 0.2.0 use.
         errors: the file to which a worker may write the exception that ends it.
         defaults: environment variables that the job may override.
         overrides: environment variables that override the job's.
@@ -224,6 +224,8 @@ def environment(
     spec = roster.spec
     local_world_size = sum(other.node == slot.node for other in roster.slots)
     env = job_environment(spec.env, gpus, roster.gpus.get(slot.node))
+    # The job may come from another job's worker, and keepers of earlier releases would pass its number on.
+    env.pop(names.MEMORY_FD, None)
     if interface := _interface(roster):
         env |= torch_sockets(interface, env)
     env |= {

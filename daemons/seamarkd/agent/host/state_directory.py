@@ -39,6 +39,7 @@ log = logging.getLogger(__name__)
 UNFINISHED = ".tmp"
 CODE = ".code"
 SNAPSHOTS = Path("/dev/shm") / f"seamark-{os.geteuid()}"
+"""Only ranks of release 0.2.0 keep their state here. Later ones use the job's memory (``keeper/memory.py``)."""
 
 
 class JobRecord(Struct):
@@ -117,7 +118,7 @@ class JobRecords:
         return self._path(job).with_suffix(CODE)
 
     def snapshots(self, job: str) -> Path:
-        """The directory in this host's memory for states of the job's training."""
+        """The directory in which ranks of release 0.2.0 keep the states of the job's training."""
         return self._snapshots / quote(job, safe="")
 
     def error_file(self, job: str, incarnation: str) -> Path:

@@ -43,6 +43,8 @@ never uses a GPU. On SIGHUP, it creates its socket again if that was removed.
     job_code        the job's copy of Seamark, and the log of the user's files that workers run
     code_copy       making that copy; a link to `seamark._base.code_copy`
     source_files    writing that log; a link to `seamark._base.source_files`
+    memory          the job's memory on this node, which outlives workers, keepers and agents
+    own_descriptor  programs that a worker starts don't get that memory; a link to `seamark._base.own_descriptor`
     worker          running a script as `__main__`
     stderr_copy     noting which parts of a worker's log are its stderr
     endings         workers whose script is over, while their destructors run

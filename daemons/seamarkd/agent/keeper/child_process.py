@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from .huge_pages import with_huge_pages
-from .memory import MEMORY_FD
+from .memory import AFTER_EXEC, MEMORY_FD
 from .records import PROGRESS_FD
 from .store import Store
 from .worker import Worker
@@ -85,7 +85,6 @@ class ForkedChild:
         os.environ.clear()
         os.environ.update(spec.env | {PROGRESS_FD: str(spec.page)})
         if spec.memory is not None:
-            os.set_inheritable(spec.memory, True)
             os.environ[MEMORY_FD] = str(spec.memory)
         for number in (signal.SIGUSR1, signal.SIGUSR2):
             # Ignoring a signal drops a pending one. It was sent before this process was a rank, and would end it now.
@@ -140,9 +139,9 @@ def spawn(spec: ChildSpec, program: str) -> int:
         actions.append((os.POSIX_SPAWN_DUP2, spec.gate, 4))
     env = with_huge_pages(spec.env) | {PROGRESS_FD: "3"}
     if spec.memory is not None:
-        # This comes last, because one of the others may have the number 5.
-        actions.append((os.POSIX_SPAWN_DUP2, spec.memory, 5))
-        env[MEMORY_FD] = "5"
+        # This comes last, because one of the others may have that number.
+        actions.append((os.POSIX_SPAWN_DUP2, spec.memory, AFTER_EXEC))
+        env[MEMORY_FD] = str(AFTER_EXEC)
     return os.posix_spawn(
         sys.executable,
         [sys.executable, program, *arguments(spec.task, held=spec.gate is not None)],

@@ -22,7 +22,7 @@ from .first_import import rehearse_import
 from .job_code import JobCode
 from .log import log_line
 from .marks import mark_of, put_mark
-from .memory import MEMORY_FD, new_memory
+from .memory import MEMORY_FD
 from .preload import Preloaded, why_environment_needs_exec, why_unsafe_to_fork
 from .processes import show_command_line, start_time
 from .records import Record, Records, blank_page, write_identity
@@ -47,21 +47,20 @@ class Launcher:
         environ: the environment that the keeper was started with.
         preloaded: the modules that forked workers have loaded.
         code: the job's copy of Seamark.
+        memory: the descriptor of the job's memory, if it has one.
     """
 
-    def __init__(self, environ: Mapping[str, str], preloaded: Preloaded, code: JobCode) -> None:
+    def __init__(self, environ: Mapping[str, str], preloaded: Preloaded, code: JobCode, memory: int | None) -> None:
+        self._memory = memory
         self.code = code
         self._environ = environ
         self._preloaded = preloaded
         self._store_sockets: dict[tuple[str, int], socket.socket] = {}
         self._spare: Spare | None = None
-        self._memory: int | None = None
 
     def launch(self, request: Message, records: Records) -> Record | ForkedChild:
         """Returns the new process's record; in a forked child itself, the `ForkedChild`."""
         kind = text(request, "kind")
-        if self._memory is None and self._spare is None:
-            self._memory = new_memory()
         if kind == "worker":
             return self._start(request, worker_task(request))
         if kind == "store":
@@ -101,6 +100,7 @@ class Launcher:
             if isinstance(task, Store):
                 child_owned.callback(os.close, task.listener)
             env = environment(request)
+            # A job that another job's worker has submitted has the number of that worker's descriptor.
             env.pop(MEMORY_FD, None)
             if isinstance(task, Worker):
                 env["OMP_NUM_THREADS"] = str(task.num_threads)

@@ -1,19 +1,58 @@
-"""The job's memory on this node: a file in memory in which workers leave their state for the workers after them."""
+"""The job's memory on this node: a file in memory in which workers leave their state for the workers after them.
+
+The keeper, its agent and all workers hold it open, and the kernel frees it when the last of them has closed it. So a
+new keeper or agent finds it in /proc, by its name. Only workers read and write it (`seamark.host_memory`).
+"""
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
+import hashlib
+import os
+from collections.abc import Iterable
+
 from .log import log_line
+from .marks import marked
 from .system_calls import memfd_create
 
 # As in seamark.environment and seamark.host_memory.
 MEMORY_FD = "SEAMARK_MEMORY_FD"
 MEMORY_NAME = "seamark-memory"
 
+AFTER_EXEC = 5
+"""The number of the descriptor in a worker that is started by exec."""
 
-def new_memory() -> int | None:
-    """The descriptor of an empty file; None if the system refuses."""
+
+def keepers_memory(socket_path: str) -> int | None:
+    """For a new keeper: the memory that its agent or a worker has, or else an empty one. None if the system refuses."""
     try:
-        return memfd_create(MEMORY_NAME)
+        fd = find_memory(socket_path, [os.getppid(), *marked()])
+        if fd is None:
+            fd = memfd_create(_name(socket_path))
+        try:
+            # `spawn` overwrites the lower numbers before it duplicates this descriptor.
+            return fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, AFTER_EXEC + 1)
+        finally:
+            os.close(fd)
     except OSError as error:
         log_line(f"can't create the memory for snapshots, so workers get none: {error.strerror}")
         return None
+
+
+def find_memory(socket_path: str, pids: Iterable[int]) -> int | None:
+    """A new descriptor of the memory of the job whose keepers listen there; None if none of these processes has it."""
+    wanted = f"/memfd:{_name(socket_path)} (deleted)"
+    for pid in pids:
+        with contextlib.suppress(OSError):
+            for number in os.listdir(f"/proc/{pid}/fd"):
+                path = f"/proc/{pid}/fd/{number}"
+                with contextlib.suppress(OSError):
+                    if os.readlink(path) == wanted:
+                        return os.open(path, os.O_RDWR | os.O_CLOEXEC)
+    return None
+
+
+def _name(socket_path: str) -> str:
+    # The path has a random part. It is the same for all keepers of a job on this node, and for no other job.
+    return f"{MEMORY_NAME}-{hashlib.blake2b(os.fsencode(socket_path), digest_size=8).hexdigest()}"

@@ -17,6 +17,7 @@ from .job_code import DIRECTORY, JobCode, back_up_own_copy
 from .launch import Launcher
 from .log import log_line
 from .loop import Keeper
+from .memory import keepers_memory
 from .preload import PRELOAD, THREAD_VARIABLES, preload
 from .processes import show_command_line
 from .source_files import SOURCE_FILES
@@ -34,6 +35,8 @@ def keep(options: argparse.Namespace) -> Task:
         listener = Listener(listen(options.socket))
     except CannotListenError as error:
         sys.exit(str(error))
+    # This comes before the imports, during which the last other process that has the memory may end.
+    memory = keepers_memory(options.socket)
     environ = dict(os.environ)
     # Otherwise the libraries loaded now start threads. Each worker gets an environment of its own.
     os.environ.update(dict.fromkeys(THREAD_VARIABLES, "1"))
@@ -43,7 +46,7 @@ def keep(options: argparse.Namespace) -> Task:
     preloaded = preload(filter(None, options.preload.split(",")))
     if preloaded.reason:
         log_line(f"workers are started by exec, not forked: {preloaded.reason}")
-    keeper = Keeper(options.job, listener, Launcher(environ, preloaded, code), preloaded, options.linger)
+    keeper = Keeper(options.job, listener, Launcher(environ, preloaded, code, memory), preloaded, options.linger)
     forked = keeper.serve()
     if forked is not None:
         return forked.become(keeper.close)

@@ -20,6 +20,8 @@ from typing import Any, NoReturn
 
 from .first_import import hide_torch, use_threads
 from .init_again import give_each_group_new_keys
+from .memory import MEMORY_FD
+from .own_descriptor import keep_in_this_process
 from .processes import has_runnable_thread
 from .records import PROGRESS_FD, write_status
 from .source_files import SOURCE_FILES
@@ -52,6 +54,8 @@ class Worker:
 
     def run(self) -> None:
         copy_stderr()
+        if MEMORY_FD in os.environ:
+            keep_in_this_process(int(os.environ[MEMORY_FD]))
         try:
             os.chdir(self.cwd)
         except OSError as error:

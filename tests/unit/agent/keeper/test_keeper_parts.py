@@ -13,10 +13,11 @@ from typing import Any
 import pytest
 
 import seamark.environment
+import seamark.host_memory
 import seamark.progress
 from seamarkd.agent.actions.connect_keeper import KEEPER
 from seamarkd.agent.actions.keeper_answers import ProcessInfo
-from seamarkd.agent.keeper import records, worker
+from seamarkd.agent.keeper import memory, records, worker
 from seamarkd.agent.keeper.child_process import PROGRAM, add_options, arguments, task_of
 from seamarkd.agent.keeper.huge_pages import restore, with_huge_pages
 from seamarkd.agent.keeper.launch import worker_task
@@ -67,6 +68,8 @@ def test_the_keeper_and_the_client_use_the_same_names_and_layout() -> None:
     assert records.PROGRESS_FD == seamark.progress.PROGRESS_FD
     assert records.PROGRESS_BYTES == seamark.progress.PAGE_SIZE
     assert records.PROGRESS_NAME == seamark.progress.MEMFD_NAME
+    assert memory.MEMORY_FD == seamark.environment.MEMORY_FD
+    assert memory.MEMORY_NAME == seamark.host_memory.MEMFD_NAME
     assert worker.CHECKPOINT_DIR == seamark.environment.CHECKPOINT_DIR
     assert worker.CHECKPOINT_SECONDS == seamark.environment.CHECKPOINT_SECONDS
     fd = records.blank_page()

@@ -1,0 +1,39 @@
+"""A descriptor that a process keeps when it executes another program, and that programs which it starts don't get.
+
+The keeper has a symbolic link to this file, which therefore imports only the standard library.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+from collections.abc import Callable
+from typing import Any
+
+
+def keep_in_this_process(fd: int) -> None:
+    """Linux has one flag for both kinds of exec. So it is set only while this very process calls ``os.exec*``."""
+    pid, file = os.getpid(), os.fstat(fd)
+
+    def set_inheritable(inheritable: bool) -> None:
+        # The script may have forked, or have closed the file and opened another one with its number.
+        with contextlib.suppress(OSError):
+            if os.getpid() == pid and os.path.samestat(os.fstat(fd), file):
+                os.set_inheritable(fd, inheritable)
+
+    def wrapped(execute: Callable[..., None]) -> Callable[..., None]:
+        @functools.wraps(execute)
+        def with_descriptor(*args: Any, **kwargs: Any) -> None:
+            set_inheritable(True)
+            try:
+                execute(*args, **kwargs)
+            finally:
+                set_inheritable(False)
+
+        return with_descriptor
+
+    set_inheritable(False)
+    # The other functions of this family call these two.
+    for name in ("execv", "execve"):
+        setattr(os, name, wrapped(getattr(os, name)))
