@@ -49,7 +49,8 @@ def worker_page(incarnation: str) -> ProgressPage:
 @functools.cache
 def _worker_page(incarnation: str, pid: int) -> ProgressPage:
     page = ProgressPage.from_env(incarnation)
-    _canaries.append(Canaries(page))
+    if page.shared:
+        _canaries.append(Canaries(page))
     return page
 
 

@@ -41,6 +41,11 @@ STDERR_COPY = "SEAMARK_STDERR_COPY"
 """The file beside a worker's log in which it repeats what it writes to ``sys.stderr``."""
 ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
 """The file to which ``torch.distributed.elastic.multiprocessing.errors.record`` writes the exception of a script."""
+IDLE_TIMEOUT = "SEAMARK_IDLE_TIMEOUT"
+STEP_TIMEOUT = "SEAMARK_STEP_TIMEOUT"
+"""The user sets these two for loops of ``seamark.track`` outside of the wrapper: seconds, or ``none``."""
+PLAIN_LOOP_ROUTE = "#loops"
+"""Follows the incarnation in the identity of the socket that a worker has for such loops."""
 RESTART_ALL_EXIT_CODE = 119
 """A worker ends with this code if it can't restart in process, and neither can the others: all are restarted."""
 STORE_OFFSET = 2

@@ -72,6 +72,11 @@ def preempted() -> bool:
     return _sigterm_received
 
 
+def has_sigterm() -> bool:
+    """The same as ``preempted()``, but it does not change what SIGTERM does."""
+    return _sigterm_received
+
+
 def take_sigterm_back() -> None:
     """Handles SIGTERM as after ``preempted()`` again, when a framework has replaced the handler by its own."""
     if _handler_installed:

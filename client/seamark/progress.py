@@ -47,7 +47,7 @@ _SECTIONS = range(32, 32 + _SECTION_WORDS * MAX_SECTIONS, _SECTION_WORDS)
 _PID, _START_TIME, _MARK, _NAMES_BYTES, _NAMES = range(160, 165)
 # How far the function has got since it was entered (``failures/progress_signs.py``).
 _CALL, _PINGS_AT_ENTRY, _OPTIMIZER_STEPS, _COLLECTIVES, _SAVED_STEP, _HAS_SAVED, _WEIGHTS, _ERROR = range(480, 488)
-_INTERRUPTED, _LIMITS_ITSELF = range(488, 490)
+_INTERRUPTED, _LIMITS_ITSELF, _TRACKED, _PLAIN_LOOP = range(488, 492)
 # The number of threads that write a checkpoint.
 _WRITING = 506
 # Word 507 has the exit status, which a worker writes for its keeper.
@@ -89,7 +89,7 @@ class Phase(enum.IntEnum):
     """What a worker's wrapper does, as far as it matters to the agent."""
 
     OUTSIDE = 0
-    """Not in a wrapped function, or the script has suspended the timeouts."""
+    """Neither in a wrapped function nor in a tracked loop, or the script has suspended the timeouts."""
     WAITING = 1
     """It waits for other ranks."""
     WORKING = 2
@@ -229,6 +229,10 @@ class ProgressPage:
     error = _Number(_ERROR)
     interrupted = _Flag(_INTERRUPTED)
     limits_itself = _Flag(_LIMITS_ITSELF)
+    tracked = _Flag(_TRACKED)
+    """Whether the script has called ``seamark.track``."""
+    in_plain_loop = _Flag(_PLAIN_LOOP)
+    """Whether the worker is in a loop of ``seamark.track`` outside of the wrapper."""
 
     def __init__(self, fd: int) -> None:
         """Map the page behind ``fd`` for reading. The caller may close ``fd`` afterwards.
@@ -325,6 +329,14 @@ class ProgressPage:
         self.set_writing(False)
         for section in _SECTIONS:
             self._words[section] = 0
+        self._begin(phase)
+
+    def watch_plain_loop(self, is_inside: bool) -> None:
+        """Begin or end a loop of ``seamark.track`` outside of the wrapper. Sections around it stay open."""
+        self.in_plain_loop = is_inside
+        self._begin(Phase.WORKING if is_inside else Phase.OUTSIDE)
+
+    def _begin(self, phase: Phase) -> None:
         self._words[_PINGS_BEFORE] = self._words[_PINGS]
         self._words[_PHASE] = phase
         self.sign()
@@ -421,6 +433,11 @@ class ProgressPage:
         """The part of a data set that the worker works on."""
         words = self._words
         return InHand(words[_LEASE], words[_BATCH] - 1, words[_START], words[_STOP]) if words[_LEASE] else None
+
+    @property
+    def watched_iteration(self) -> int:
+        """The iteration that a hang would end; -1 in a plain loop, which belongs to none."""
+        return -1 if self.in_plain_loop else self.iteration
 
     @property
     def got_somewhere(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from types import EllipsisType
@@ -54,8 +55,8 @@ class CallWrapper:
         """Keeps the results of this iteration's aborted collectives from being saved."""
         self.kept_live: KeptTraining | None = None
         """The training state of the last iteration, if this process has one."""
-        self.stamp: Callable[[str], None] = lambda name: None
-        """Notes the time at which a phase of the restart has ended."""
+        self.stamps: dict[str, float] = {}
+        """When the phases of the last restart ended, by the names in ``Stamps``."""
         self.repeated_steps = -1
         """The committed steps that the ranks repeat after the last fault; -1: not known."""
         self.state_source = ""
@@ -91,6 +92,10 @@ class CallWrapper:
         from seamark.live.live import Live
 
         return Live(self, build, directory, every=every, seed=seed)
+
+    def stamp(self, phase: str) -> None:
+        """Notes that a phase of the restart has ended now."""
+        self.stamps[phase] = time.monotonic()
 
     def next_place(self) -> tuple[int, int]:
         """Where the script calls `live` now: the number of this wrapped call, and that of the ``live`` in it."""

@@ -66,23 +66,23 @@ class Interrupter:
     """Runs a function in the main thread so that another thread can end it.
 
     Args:
-        signum: the signal to use. It must not have a handler.
+        signum: the signal to use. It must not have a handler. None for a function that is never interrupted.
 
     Raises:
         RestartError: this is not the main thread, or the signal has a handler.
     """
 
-    def __init__(self, signum: int = DEFAULT_SIGNAL) -> None:
-        if threading.current_thread() is not threading.main_thread():
+    def __init__(self, signum: int | None = DEFAULT_SIGNAL) -> None:
+        if signum is not None and threading.current_thread() is not threading.main_thread():
             raise RestartError(
                 "seamark.Wrapper must be called from the main thread: only it can be interrupted by a signal"
             )
-        if signal.getsignal(signum) is not signal.SIG_DFL:
+        if signum is not None and signal.getsignal(signum) is not signal.SIG_DFL:
             raise RestartError(
                 f"signal {signum} has a handler already: choose another with Wrapper(interrupt_signal=...)"
             )
-        self._signum = signum
-        self._main = threading.get_ident()
+        self._signum = signum or 0
+        self._main = threading.main_thread().ident or 0
         self._armed: int | None = None
         self._atomic = 0
         self._aborted = -1
@@ -91,7 +91,8 @@ class Interrupter:
         self._ignored = 0
         self._left = threading.Condition()
         self._outside = True
-        signal.signal(signum, self._handle)
+        if signum is not None:
+            signal.signal(signum, self._handle)
 
     def close(self) -> None:
         """Release the signal."""

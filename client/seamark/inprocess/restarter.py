@@ -54,6 +54,7 @@ from seamark.inprocess.rendezvous import EnvRendezvous
 from seamark.inprocess.session import Session
 from seamark.inprocess.spare_store import SpareStore
 from seamark.inprocess.state import NODE_KEY, Mode, State, export
+from seamark.inprocess.tracked_loops import running
 from seamark.notices import tell_user
 from seamark.progress import Phase, Timeouts
 from seamark.protocol.messages import QuorumAnswer, Stamps, StoreAddress
@@ -102,7 +103,6 @@ class Restarter:
         self._ask_for_replacement_at = 0.0
         self._explained = -1
         """The last iteration whose stacks were written to the log."""
-        self._stamps: dict[str, float] = {}
         self._end_stamps: dict[int, dict[str, float]] = {}
         """By iteration: when this rank heard of its end, and had cut its groups. The times of the restart before it may
         not be reported yet."""
@@ -118,7 +118,6 @@ class Restarter:
         """The iteration's client of the job's TCPStore."""
         self._grad_enabled: bool = sys.modules["torch"].is_grad_enabled()
         self.call = CallWrapper(self._interrupter, self._page)
-        self.call.stamp = self._stamp
         os.environ.update(nccl.settings(os.environ))
         # A wrapped function may have run before this one.
         forget_process_group()
@@ -142,9 +141,6 @@ class Restarter:
     def __enter__(self) -> Restarter:
         return self
 
-    def _stamp(self, phase: str) -> None:
-        self._stamps[phase] = time.monotonic()
-
     def _call_at_ping(self, action: Callable[[], None]) -> None:
         self._page.at_ping = action
 
@@ -167,7 +163,8 @@ class Restarter:
     def run(self, function: Callable[[], T]) -> T:
         """Call the function until an iteration has completed on all ranks."""
         try:
-            return typing.cast(T, self._iterate(function))
+            with running(self.call):
+                return typing.cast(T, self._iterate(function))
         except BaseException as error:
             if isinstance(error, RestartAbort) and self._session.aborted is None:
                 self._session.abort_job(error.reason)
@@ -179,7 +176,7 @@ class Restarter:
         result: object = returned.ABSENT
         while True:
             self._back_off()
-            self._stamps["joined"] = time.monotonic()
+            self.call.stamp("joined")
             self._page.enter(Phase.WAITING)
             quorum = self._session.join(self._keys, after_fault=after_fault)
             if quorum is None:
@@ -187,7 +184,7 @@ class Restarter:
                     result = self._recall()
                 break
             self._quorum = quorum
-            self._stamps["answered"] = time.monotonic()
+            self.call.stamp("answered")
             self._page.enter(Phase.WORKING)
             forget_recorded_error()
             self._update_state(quorum)
@@ -318,6 +315,7 @@ class Restarter:
         signs_of(self._page).begin(self._session.call)
         self._page.iteration = self.call.iteration = quorum.iteration
         self.call.state = self._state
+        self.call.repeated_steps, self.call.state_source = -1, ""
         fence.current = self.call.fence = Fence(self._interrupter, quorum.iteration)
         if dropped:
             self._page.discarded = True
@@ -354,7 +352,7 @@ class Restarter:
             # The function has stored ``call.ping`` in a variable, and still calls this method.
             return
         self._pinged = self.call.iteration
-        self._stamps["first_step"] = time.monotonic()
+        self.call.stamp("first_step")
         # Starting a thread takes locks of Python's own, which an interrupt must not leave locked.
         with self._interrupter.atomic():
             self.call.ping = self._page.ping
@@ -394,7 +392,7 @@ class Restarter:
         self._leave()
         gpu.empty_cache()
         self._left_open.name_processes()
-        self._stamps["left"] = time.monotonic()
+        self.call.stamp("left")
         self._reported = False
         _, aborting = self._user_abort
         if aborting is not None:
@@ -445,13 +443,13 @@ class Restarter:
         if self._reported or self._quorum is None:
             return
         self._reported = True
-        stamps, self._stamps = self._stamps | self._end_stamps.pop(self._ended_iteration, {}), {}
+        call = self.call
+        stamps, call.stamps = call.stamps | self._end_stamps.pop(self._ended_iteration, {}), {}
         ready = self._groups.ready_at
         if ready is not None and ready >= stamps["answered"]:
             stamps["group_ready"] = ready
-        self._session.timeline(
-            self._ended_iteration, self._quorum.iteration, Stamps(**stamps, repeated_steps=self.call.repeated_steps)
-        )
+        report = Stamps(**stamps, repeated_steps=call.repeated_steps, state_source=call.state_source)
+        self._session.timeline(self._ended_iteration, self._quorum.iteration, report)
 
     # --- monitor thread ------------------------------------------------------------------------------------
 

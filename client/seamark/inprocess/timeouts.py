@@ -10,6 +10,9 @@ from types import EllipsisType
 from seamark.inprocess.exceptions import TimeoutError
 from seamark.progress import Timeouts
 
+IDLE, STEP, HARD, GRACE = 60.0, 3600.0, 90.0, 5.0
+"""The defaults, in seconds."""
+
 
 def seconds(duration: float | timedelta) -> float:
     """Convert a duration to seconds. Raises a ValueError if it is not above 0."""

@@ -24,7 +24,7 @@ from seamark.inprocess.interrupt import DEFAULT_SIGNAL
 from seamark.inprocess.rank_assignment import DEFAULT, Assignment
 from seamark.inprocess.restarter import Restarter
 from seamark.inprocess.script_stores import share_job_store
-from seamark.inprocess.timeouts import timeouts
+from seamark.inprocess.timeouts import GRACE, HARD, IDLE, STEP, timeouts
 from seamark.inprocess.torch_support import check_torch
 from seamark.value_checks import suggest
 
@@ -97,13 +97,13 @@ class Wrapper:
         completion: Component | None = None,
         terminate: Component | None = None,
         soft_timeout: float | timedelta | EllipsisType | None = ...,
-        hard_timeout: float | timedelta | None = 90.0,
+        hard_timeout: float | timedelta | None = HARD,
         initial_timeout: float | timedelta | None = None,
         out_of_section_timeout: float | timedelta | None = None,
         timeout_safety_factor: float | None = None,
-        termination_grace_time: float | timedelta = 5.0,
-        idle_timeout: float | timedelta | None = 60.0,
-        step_timeout: float | timedelta | None = 3600.0,
+        termination_grace_time: float | timedelta = GRACE,
+        idle_timeout: float | timedelta | None = IDLE,
+        step_timeout: float | timedelta | None = STEP,
         enabled: bool = True,
         interrupt_signal: int = DEFAULT_SIGNAL,
         rank_filter: Assignment | None = None,

@@ -16,9 +16,18 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from seamark.protocol.messages import Failure, Incident, Stamps
+from seamark.shortening import listed
 
-MOMENTS = tuple(name for name in Stamps.__struct_fields__ if name != "repeated_steps")
+MOMENTS = tuple(name for name in Stamps.__struct_fields__ if name not in ("repeated_steps", "state_source"))
 """The fields of ``Stamps`` that are times."""
+SOURCES = {
+    "ranks": "the memory of the ranks",
+    "memory": "the host's memory",
+    "other host": "the memory of another host",
+    "disk": "the disk",
+    "new": "the script, because none was saved",
+}
+"""Where a rank's state can come from, the nearest first."""
 SAME_CLOCK = 1.0
 """Seconds that an answer may take. If a rank had it later, or before it was sent, the rank's clock is another one."""
 LONGEST = 3_600.0
@@ -110,10 +119,45 @@ def cost(incident: Incident) -> str:
     text = f"{sum(max(0.0, end - start) for end in ends):.2f} rank-seconds"
     if incident.failures[0].cause.kind == "hang":
         text = f"the hang itself, and {text}"
-    steps = max((stamps.repeated_steps for stamps in incident.stamps.values()), default=-1)
-    if steps < 0:
-        return text
-    return f"{text}, {steps or 'no'} {'step' if steps < 2 else 'steps'} repeated"
+    return ", ".join(filter(None, (text, repeated(incident))))
+
+
+def repeated_steps(incident: Incident) -> int:
+    """The finished steps that the ranks computed again; -1 if that is not known."""
+    return max((stamps.repeated_steps for stamps in incident.stamps.values()), default=-1)
+
+
+def repeated(incident: Incident) -> str:
+    """The same as a text; empty if it is not known."""
+    steps = repeated_steps(incident)
+    return f"{steps or 'no'} {'step' if steps < 2 else 'steps'} repeated" if steps >= 0 else ""
+
+
+def state_sources(incident: Incident) -> dict[str, list[int]]:
+    """Where the state has come from, the nearest source first, with the ranks that got it there."""
+    ranks = {member.member: rank for rank, member in enumerate(incident.members)}
+    found: dict[str, list[int]] = {source: [] for source in SOURCES}
+    for member, stamps in incident.stamps.items():
+        place = member.rpartition("/")[2]
+        found.setdefault(stamps.state_source, []).append(ranks.get(member, int(place) if place.isdecimal() else -1))
+    return {source: sorted(users) for source, users in found.items() if source and users}
+
+
+def state_origin(incident: Incident) -> str:
+    """The same as a text; empty if it is not known."""
+    sources = state_sources(incident)
+    if len(sources) == 1:
+        return "".join(f"from {SOURCES.get(source, source)}" for source in sources)
+    return "; ".join(
+        f"rank{'s' * (len(ranks) > 1)} {listed(ranks)} from {SOURCES.get(source, source)}"
+        for source, ranks in sources.items()
+    )
+
+
+def restart_seconds(incident: Incident) -> float | None:
+    """If new processes followed without a quorum: from the failure to the first step of the last one; None for none."""
+    last = max((stamps.first_step for stamps in incident.stamps.values()), default=-1.0)
+    return max(0.0, last - min(failure.published_at for failure in incident.failures)) if last >= 0 else None
 
 
 def on_one_clock(incident: Incident) -> Incident:

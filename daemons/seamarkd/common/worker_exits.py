@@ -11,6 +11,8 @@ from seamark.shortening import shortened, without_full_stop
 
 ABORT_EXIT_CODE = 130
 """The worker raised RestartAbort: the job ends without a restart."""
+TERMINATED = frozenset({128 + signal.SIGTERM, -signal.SIGTERM})
+"""The statuses of a worker that was asked to end."""
 PREEMPTION_GRACE = 30.0
 """Seconds that workers have for an emergency checkpoint when their host is taken away."""
 LONGEST_GRACE = 300.0

@@ -25,6 +25,8 @@ class GroupFailures:
 
     def __init__(self, group: GroupQuorum) -> None:
         self._group = group
+        self._idle_processes: dict[str, float] = {}
+        """By incarnation: until when a process counts as idle in its plain loop."""
 
     # --- losses --------------------------------------------------------------------------------------------
 
@@ -134,6 +136,8 @@ class GroupFailures:
         state = group.membership.members.get(report.member)
         if state is None or state.incarnation != report.incarnation:
             return []
+        if report.iteration < 0 and report.cause.kind == "hang":
+            return self._plain_loop_hangs(now, report, state.slot)
         if group.session.done or report.iteration != group.session.iteration:
             return []
         if report.holds and not self._hangs(now, report):
@@ -143,6 +147,21 @@ class GroupFailures:
             # The members that wait are the newcomers: they need not ask again.
             return published
         return [*published, *group.requests.reset(f"{report.member} failed"), *group.answer_if_ready(now)]
+
+    def _plain_loop_hangs(self, now: float, report: MemberFaulted, slot: Slot) -> list[Effect]:
+        """A hang outside of the wrapper ends no iteration: the coordinator restarts all processes.
+
+        While it does not, the agents go on reporting, and the hang is published again.
+        """
+        group = self._group
+        if report.holds:
+            idle = self._idle_processes
+            idle[report.incarnation] = now + report.holds
+            living = (group.membership.members[member].incarnation for member in group.membership.living)
+            if not all_idle(now, living, (), idle):
+                return []
+            idle.clear()
+        return [Publish(group.job, group.events.failure(group.name, fault(now, report, slot)))]
 
     def _hangs(self, now: float, report: MemberFaulted) -> bool:
         """Whether the whole job hangs, now that one more member reports no progress."""

@@ -6,10 +6,10 @@ saves a checkpoint.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 
-def all_idle(now: float, members: Collection[str], returned: Collection[str], idle: Mapping[str, float]) -> bool:
+def all_idle(now: float, members: Iterable[str], returned: Collection[str], idle: Mapping[str, float]) -> bool:
     """Whether the job hangs.
 
     Args:

@@ -56,6 +56,7 @@ class FaultCost(Part, frozen=True):
         rank_seconds: the time in which ranks did not compute anything new because of the fault.
         steps: how many steps the ranks had to repeat; -1 if unknown.
         count: if a job fails very often, one record stands for so many faults with the same cause and host.
+        state_source: where the state came from after the fault, as in ``Stamps``. If ranks differ, it is the farthest.
     """
 
     job: Name
@@ -69,6 +70,7 @@ class FaultCost(Part, frozen=True):
     rank_seconds: Seconds = 0.0
     steps: Annotated[int, Meta(ge=-1)] = -1
     count: Count = 1
+    state_source: Short = ""
 
 
 class ReportRequest(Message, frozen=True):

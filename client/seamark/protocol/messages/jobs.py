@@ -245,6 +245,7 @@ class StopWorkers(Message, frozen=True):
     """The coordinator asks an agent to stop all workers of a job, before a restart of all or for good (``final``).
 
     ``abort``: why a worker ended the job. Workers that listen then have a moment to end by themselves.
+    ``hangs``: the job hangs. Workers in loops of ``seamark.track`` first say where they are.
     """
 
     type_id = 58
@@ -256,6 +257,10 @@ class StopWorkers(Message, frozen=True):
     grace: Duration
     final: bool
     abort: Text = ""
+    hangs: bool = False
+
+    def for_first_release(self) -> Self:
+        return replace(self, hangs=False)
 
 
 class WorkersStopped(Message, frozen=True):

@@ -95,9 +95,11 @@ class JobStatus(Message, frozen=True):
     """Why a save has failed, until a later one succeeds."""
     saved: Text = ""
     """When the job has ended: a sentence on the newest step that is on the disk."""
+    tracked: bool = False
+    """The script uses ``seamark.track``."""
 
     def for_first_release(self) -> Self:
-        return replace(self, notes=[], unsaved="", saved="")
+        return replace(self, notes=[], unsaved="", saved="", tracked=False)
 
 
 class StopJob(Message, frozen=True):
@@ -173,6 +175,11 @@ class Incident(Part, frozen=True):
     standstill: Duration = 0.0
     """If a node was lost while no lighthouse watched it: seconds from the job's last step to the first failure."""
 
+    def for_first_release(self) -> Self:
+        """Without what release 0.1.0 refuses."""
+        stamps = {member: stamps.for_first_release() for member, stamps in self.stamps.items()}
+        return replace(self, standstill=0.0, stamps=stamps)
+
 
 class Incidents(Message, frozen=True):
     """The coordinator tells the incidents of a job, oldest first."""
@@ -186,7 +193,7 @@ class Incidents(Message, frozen=True):
     """Unix time of each incident; -1 if unknown."""
 
     def for_first_release(self) -> Self:
-        return replace(self, dates=[], incidents=[replace(incident, standstill=0.0) for incident in self.incidents])
+        return replace(self, dates=[], incidents=[incident.for_first_release() for incident in self.incidents])
 
 
 class StatusRequest(Message, frozen=True):

@@ -131,6 +131,7 @@ class JobProgress(Message, frozen=True):
     ``committed``: by member, the step of its live state or replica group; ``step`` counts the pings of a process.
     ``reached``: a worker has ended, or has left an iteration after a fault.
     ``stepped_ago``: seconds since the node's last step, for a new coordinator; negative if it is not told.
+    ``tracked``: a worker uses ``seamark.track``.
     """
 
     type_id = 56
@@ -143,10 +144,13 @@ class JobProgress(Message, frozen=True):
     committed: dict[str, int] = {}
     reached: Reached | None = None
     stepped_ago: Moment = -1.0
+    tracked: bool = False
 
     def for_first_release(self) -> Self:
         """The message without the fields that release 0.1.0 refuses."""
-        return replace(self, checkpointed_ago=-1.0, saving={}, committed={}, reached=None, stepped_ago=-1.0)
+        return replace(
+            self, checkpointed_ago=-1.0, saving={}, committed={}, reached=None, stepped_ago=-1.0, tracked=False
+        )
 
 
 class Stamps(Part, frozen=True):
@@ -164,6 +168,12 @@ class Stamps(Part, frozen=True):
     state_ready: Moment = -1.0
     repeated_steps: Iteration = -1
     """Committed steps that all ranks compute again; -1: not known."""
+    state_source: Short = ""
+    """Where the rank's state has come from (``CallWrapper.state_source``); empty: not known."""
+
+    def for_first_release(self) -> Self:
+        """Without what release 0.1.0 refuses."""
+        return replace(self, state_agreed=-1.0, state_ready=-1.0, repeated_steps=-1, state_source="")
 
 
 class Joined(Part, frozen=True):
@@ -195,6 +205,7 @@ class Timeline(Message, frozen=True):
     """A worker tells the coordinator, through its agent, how long its way from a fault to the next step took.
 
     With ``whereabouts`` the message comes at once, from the worker or from its agent, and says nothing else.
+    ``plain_loop``: it is about a loop outside of the wrapper, which has no iterations.
     """
 
     type_id = 57
@@ -206,10 +217,11 @@ class Timeline(Message, frozen=True):
     iteration: Count
     stamps: Stamps
     whereabouts: Whereabouts | None = None
+    plain_loop: bool = False
 
     def for_first_release(self) -> Self:
         """Without what release 0.1.0 refuses."""
-        return replace(self, stamps=replace(self.stamps, state_agreed=-1.0, state_ready=-1.0, repeated_steps=-1))
+        return replace(self, stamps=self.stamps.for_first_release(), plain_loop=False)
 
 
 class SaveReport(Part, frozen=True):

@@ -19,12 +19,14 @@ from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, NamedTuple
 
 from seamark._base.proc import stat_fields
+from seamark.environment import PLAIN_LOOP_ROUTE
 from seamark.hangs.callstack import collective, dumped_threads, in_users_code
 from seamark.progress import Phase, ProgressPage
 from seamark.protocol.messages import RANKS, Cause, Failure, FailureEvent, Stamps, Timeline, Whereabouts
 from seamarkd.agent.actions.worker_watch import Hang, WorkerWatch
 from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.effects import Effect, ToCoordinator, ToWorker
+from seamarkd.agent.rules.hang import Verdict
 from seamarkd.agent.rules.signals import handles
 
 log = logging.getLogger(__name__)
@@ -39,6 +41,7 @@ PAUSE = 0.02
 MOST_CALLS = 20
 MOST_BYTES = 1 << 20
 STDERR = 2
+NO_ANSWER = "does not answer, and the job hangs"
 
 
 class HangFinder:
@@ -68,6 +71,9 @@ class HangFinder:
         hang = watch.look(now, sessions.failed_iteration(job))
         found = self._core.node.find(job, incarnation)
         name = found[1].member if found else f"process {pid}"
+        if hang is not None and hang.iteration < 0 and found and found[0].spec.independent:
+            # No other rank waits for this one, and it can't restart in process.
+            hang = Hang(hang.iteration, Verdict("hard", hang.verdict.text), 0.0)
         if hang is not None and hang.verdict.kind in ("hard", "stopped"):
             log.warning("job %s: %s: %s", job, name, hang.verdict.text)
             self._spawn(self._end(job, incarnation, pid, watch.page, hang))
@@ -77,12 +83,11 @@ class HangFinder:
                 log.warning("job %s: %s: %s", job, name, hang.verdict.text)
             self._perform(self._core.workers.hangs(now, job, incarnation, *hang))
         page = watch.page
-        if page.phase is Phase.WORKING and sessions.unexplained(job, incarnation, page.iteration):
+        if page.phase is Phase.WORKING and sessions.unexplained(job, incarnation, page.watched_iteration):
             turns, since = self._silent.get(incarnation, (-1, now))
             self._silent[incarnation] = turns, since = page.turns, since if page.turns == turns else now
             if now - since >= LOCKED_AFTER:
-                why = "does not answer, and the job hangs"
-                self._spawn(self._explain(job, incarnation, pid, page, why, locked=True))
+                self._spawn(self._explain(job, incarnation, pid, page, NO_ANSWER, locked=True))
         else:
             self._silent.pop(incarnation, None)
 
@@ -92,22 +97,30 @@ class HangFinder:
         if found is not None:
             # Set first: the worker may end in any way from now on.
             found[1].hang = hang.verdict.text
+        why = f"is ended: {hang.verdict.text}"
+        await self.ask_where(job, incarnation, pid, page, why, stopped=hang.verdict.kind == "stopped")
+        self._perform(self._core.workers.hangs(time.monotonic(), job, incarnation, *hang))
+
+    async def ask_where(
+        self, job: str, incarnation: str, pid: int, page: ProgressPage, why: str, *, stopped: bool = False
+    ) -> None:
+        """Has a worker say where it is. If it can't, this agent writes ``why`` and what it sees to the worker's log."""
         # ValueError: the worker has ended, and its page is closed.
         with contextlib.suppress(ValueError):
-            locked = hang.verdict.kind != "stopped" and await self._ask(job, incarnation, page)
-            await self._explain(job, incarnation, pid, page, f"is ended: {hang.verdict.text}", locked=locked)
-        self._perform(self._core.workers.hangs(time.monotonic(), job, incarnation, *hang))
+            locked = not stopped and await self._ask(job, incarnation, page)
+            await self._explain(job, incarnation, pid, page, why, locked=locked)
 
     async def _ask(self, job: str, incarnation: str, page: ProgressPage) -> bool:
         """Asks the worker where it is. True if even its monitor thread is blocked."""
-        sessions, iteration, turns = self._core.sessions, page.iteration, page.turns
+        sessions, iteration, turns = self._core.sessions, page.watched_iteration, page.turns
         found = self._core.node.find(job, incarnation)
         if found is None or sessions.is_explained(incarnation, iteration):
             return False
         now = time.monotonic()
         cause = Cause(kind="hang")
         failure = Failure("faulted", found[1].member, incarnation, 0, "", iteration, cause, -1.0, now, now, "agent")
-        self._perform([ToWorker(incarnation, FailureEvent(job, RANKS, 0, 0, failure))])
+        route = incarnation + PLAIN_LOOP_ROUTE if iteration < 0 else incarnation
+        self._perform([ToWorker(route, FailureEvent(job, RANKS, 0, 0, failure))])
         while time.monotonic() < now + PATIENCE:
             await asyncio.sleep(LOOK_AGAIN)
             if sessions.is_explained(incarnation, iteration):
@@ -124,7 +137,7 @@ class HangFinder:
             why: the reason, for users.
             locked: no thread runs Python there, so the signal handler is safe.
         """
-        iteration = page.iteration
+        iteration = page.watched_iteration
         found = self._core.node.find(job, incarnation)
         if found is None or self._core.sessions.is_explained(incarnation, iteration):
             return

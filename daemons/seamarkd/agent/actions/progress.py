@@ -34,13 +34,14 @@ class ProgressReader:
             pages = {worker.handle.process.slot: worker.watch.page for worker in running.workers.values()}
             steps = {member: page.pings for member, page in pages.items()}
             checkpoints = {member: page.checkpoint for member, page in pages.items()}
-            if (steps, checkpoints) != running.steps:
+            tracked = any(page.tracked for page in pages.values())
+            if (steps, checkpoints) != running.steps or tracked != running.tracked:
                 if any(pings and pings != running.steps[0].get(member) for member, pings in steps.items()):
                     running.stepped_at = time.monotonic()
-                running.steps = (steps, checkpoints)
+                running.steps, running.tracked = (steps, checkpoints), tracked
                 saving = {member: page.saving_ms / 1_000 for member, page in pages.items() if page.saving_ms}
                 committed = {member: page.step for member, page in pages.items() if page.step}
-                self._tell(JobProgress(name, steps, checkpoints, saving=saving, committed=committed))
+                self._tell(JobProgress(name, steps, checkpoints, saving=saving, committed=committed, tracked=tracked))
         return PROGRESS_INTERVAL
 
     def report_fault(self, join: Join) -> None:
@@ -83,4 +84,4 @@ def reached(job: str, page: ProgressPage) -> JobProgress:
         interrupted=page.interrupted,
         limits_itself=page.limits_itself,
     )
-    return JobProgress(job, {}, {}, reached=found)
+    return JobProgress(job, {}, {}, reached=found, tracked=page.tracked)

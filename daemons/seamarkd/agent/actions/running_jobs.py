@@ -85,6 +85,8 @@ class RunningJob(Struct):
     recovered: asyncio.Event = field(default_factory=_set)
     """Not set while the agent still finds out which processes of an earlier agent live."""
     steps: tuple[dict[str, int], dict[str, int]] = field(default_factory=lambda: ({}, {}))
+    tracked: bool = False
+    """The coordinator was told that a worker uses ``seamark.track``."""
     stepped_at: float | None = None
     """When this agent last saw a new step of a worker."""
     emptied: asyncio.Event = field(default_factory=asyncio.Event)

@@ -10,6 +10,7 @@ import time
 
 from seamarkd.agent.actions.checkpoints import CheckpointNews
 from seamarkd.agent.actions.exits import Exits
+from seamarkd.agent.actions.hang_stacks import NO_ANSWER, HangFinder
 from seamarkd.agent.actions.keeper_answers import KeeperError
 from seamarkd.agent.actions.orphans import Orphan
 from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob
@@ -29,6 +30,7 @@ class Stopper:
 
     def __init__(self, context: AgentContext, exits: Exits, news: CheckpointNews) -> None:
         self._core, self._jobs, _, self._perform = context
+        self._hangs = HangFinder(context.core, context.perform, context.tasks.spawn)
         self._exits = exits
         self._news = news
 
@@ -63,6 +65,8 @@ class Stopper:
         """Stops a job as ordered, and reports that it has stopped."""
         running = self._jobs.get(order.job)
         if running is not None:
+            if order.hangs:
+                await self._ask_where(order.job, running)
             if order.patience:
                 await running.recovered.wait()
             if order.patience and running.workers:
@@ -75,6 +79,15 @@ class Stopper:
             else:
                 await self._news.look(order.job)
         self._perform(self._core.stopped(time.monotonic(), order.job, final=order.final))
+
+    async def _ask_where(self, job: str, running: RunningJob) -> None:
+        await asyncio.gather(
+            *(
+                self._hangs.ask_where(job, incarnation, worker.handle.process.pid, worker.watch.page, NO_ANSWER)
+                for incarnation, worker in running.workers.items()
+                if worker.watch.page.in_plain_loop
+            )
+        )
 
     async def end_job(self, job: str, running: RunningJob, grace: float, *, final: bool = True) -> None:
         """Ends all workers by SIGTERM, and SIGKILL ``grace`` seconds later; with ``final`` also the store and

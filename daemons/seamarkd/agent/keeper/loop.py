@@ -388,7 +388,9 @@ class Keeper:
         """Returns whether the stop is complete and the keeper has to end."""
         stop.asked |= self._endings.keys()
         # A restart waits for all that are in the way, because a new rank on another host could find an old one's store.
-        awaited = {pid for pid in self._failed_endings() if stop.final or self._endings[pid].is_in_the_way()}
+        # When the grace time is over, the others are killed too: their destructors would slow the new workers down.
+        ends_all = stop.final or now >= stop.deadline
+        awaited = {pid for pid in self._failed_endings() if ends_all or self._endings[pid].is_in_the_way()}
         below = self._descendants()
         if below is not None:
             below = {pid: below[pid] for pid in below.keys() - (self._failed_endings() - awaited)}

@@ -17,7 +17,12 @@ from itertools import compress
 from typing import Any
 
 # torch._dynamo is imported by the first DistributedDataParallel anyway, which takes seconds.
-SEAMARK = ("seamark.inprocess.wrapper", "seamark.live.live")
+SEAMARK = (
+    "seamark.inprocess.wrapper",
+    "seamark.inprocess.plain_loops",
+    "seamark.live.live",
+    "seamark.tracking.tracked",
+)
 PRELOAD = ("numpy", "torch", "torch.distributed", "torch.nn.parallel", "torch._dynamo", *SEAMARK)
 # The job's interpreter needn't have these.
 OPTIONAL = SEAMARK

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
+from seamark.environment import PLAIN_LOOP_ROUTE
 from seamark.protocol.messages import (
     AbortJob,
     Acknowledged,
@@ -199,7 +200,7 @@ class Agent:
                 return self.workers.stuck(now, incarnation, message)
             case Timeline() | AbortJob() | SharedState():
                 if isinstance(message, Timeline) and message.whereabouts is not None:
-                    self.sessions.explain(incarnation, message.ended_iteration)
+                    self.sessions.explain(incarnation.removesuffix(PLAIN_LOOP_ROUTE), message.ended_iteration)
                 return [ToCoordinator(message)]
             case ShardRequest() | ShardsRequest() | ReportFailure():
                 return self._about_shards(incarnation, message)

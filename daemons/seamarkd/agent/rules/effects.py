@@ -119,6 +119,7 @@ class StopJobHere(Struct, frozen=True):
     """Stop all workers of a job; with ``final`` also its store and keeper. The shell answers with ``stopped``.
 
     ``patience``: seconds that the workers have to end by themselves before they get a signal.
+    ``hangs``: workers in plain loops are first asked where they are.
     """
 
     job: str
@@ -126,6 +127,7 @@ class StopJobHere(Struct, frozen=True):
     grace: float
     final: bool
     patience: float = 0.0
+    hangs: bool = False
 
 
 Effect: TypeAlias = (

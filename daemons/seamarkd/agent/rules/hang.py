@@ -143,7 +143,7 @@ class Reading(NamedTuple):
         timeouts = page.timeouts
         return cls(
             phase=page.phase,
-            iteration=page.iteration,
+            iteration=page.watched_iteration,
             signs=page.signs,
             pings=page.pings,
             pings_before=page.pings_before,
@@ -226,7 +226,7 @@ class HangWatch:
             self._written = 0.0
         if reading.worked:
             self._work = now
-        if reading.iteration > reading.given_up:
+        if not 0 <= reading.iteration <= reading.given_up:
             self._given_up = None
         elif self._given_up is None:
             self._given_up = now

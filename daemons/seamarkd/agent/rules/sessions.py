@@ -37,12 +37,16 @@ class Sessions:
         return 0 <= iteration <= hung and not self.is_explained(incarnation, iteration)
 
     def is_explained(self, incarnation: str, iteration: int) -> bool:
-        """Whether the worker's log says where it hung in this iteration."""
-        return self._explained.get(incarnation, -1) >= iteration
+        """Whether the worker's log says where it hung in this iteration, or with -1 in its plain loop."""
+        known = self._explained.get(incarnation)
+        return known is not None and (known == iteration or known > iteration >= 0)
 
     def explain(self, incarnation: str, iteration: int) -> None:
         """The worker's log says where it hung in this iteration."""
-        self._explained[incarnation] = max(iteration, self._explained.get(incarnation, -1))
+        living = {worker for job in self._node.jobs.values() for worker in job.workers}
+        self._explained = {worker: known for worker, known in self._explained.items() if worker in living}
+        if not self.is_explained(incarnation, iteration):
+            self._explained[incarnation] = iteration
 
     def failed_iteration(self, job: str) -> int:
         """The last iteration that ended by a failure; -1 if none did."""
@@ -72,8 +76,6 @@ class Sessions:
                 # It had completed the previous call of the wrapped function.
                 worker.completed = False
         present = {member.incarnation for member in answer.members}
-        living = {incarnation for each in self._node.jobs.values() for incarnation in each.workers}
-        self._explained = {one: iteration for one, iteration in self._explained.items() if one in living}
         job.losses = [report for report in job.losses if report.incarnation in present]
         if job.store_loss is not None and job.store_loss.store == answer.store:
             job.store_loss = None

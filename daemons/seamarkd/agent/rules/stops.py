@@ -49,7 +49,7 @@ class Stops:
             told = TellWorkers(job.name, JobAborted(job.name, order.abort))
             stop = StopJobHere(job.name, order.generation, grace, order.final, ABORT_PATIENCE)
             return [Remember(job.name), told, stop]
-        return [Remember(job.name), StopJobHere(job.name, order.generation, grace, order.final)]
+        return [Remember(job.name), StopJobHere(job.name, order.generation, grace, order.final, hangs=order.hangs)]
 
     def leave(self, job: Job) -> list[Effect]:
         """On a node that drains, stops the job's keeper and store once its last worker has ended."""

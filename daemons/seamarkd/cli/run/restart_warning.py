@@ -6,7 +6,8 @@ from seamark.protocol.messages import JobStatus
 
 WARNING = (
     "warning: the script is started again. Unless it loads its last checkpoint by itself, it begins at its first step "
-    "and may overwrite its checkpoints: then stop the job now. With --max-restarts 0, a failure ends the job instead"
+    "and may overwrite its checkpoints: then stop the job now. With --max-restarts 0, a failure ends the job instead. "
+    "With seamark.track, the script goes on at the step where it was"
 )
 
 
@@ -24,7 +25,7 @@ class RestartWarning:
             # A command that attaches after a restart is too late to warn, and can't tell what the script uses.
             self._needed = not restarted
         # After a restart of all processes, a job has an iteration even if it has no wrapped function.
-        if status.datasets or (status.generation == 0 and status.iteration >= 0):
+        if status.datasets or status.tracked or (status.generation == 0 and status.iteration >= 0):
             self._needed = False
         if not (self._needed and restarted):
             return ""

@@ -60,13 +60,14 @@ def as_tables(accounts: Accounts, by: By | None) -> Lines:
 
 
 def _faults(faults: list[FaultCost], amount: _Amount) -> Table:
-    table = _table("when", "cause", "host", "job/rank", ">cost", ">steps")
+    has_sources = any(fault.state_source for fault in faults)
+    table = _table("when", "cause", "host", "job/rank", ">cost", ">steps", *["state from"] * has_sources)
     for fault in faults:
         rank = f"{fault.job}/{fault.rank}" if fault.rank >= 0 else fault.job
         cause = f"{fault.cause} ({fault.count} times)" if fault.count > 1 else fault.cause
         steps = str(fault.steps) if fault.steps >= 0 else "?"
         cells = (date_and_time(fault.at), cause, fault.host or UNKNOWN, rank, amount(fault.rank_seconds), steps)
-        table.add_row(*map(printable, cells))
+        table.add_row(*map(printable, [*cells, *[fault.state_source or "?"] * has_sources]))
     return table
 
 

@@ -9,7 +9,7 @@ from rich.text import Text
 from seamark.protocol.messages import Failure, Incident, ShardDecision
 from seamarkd.cli.show.history import Target
 from seamarkd.common.jobs import first_line
-from seamarkd.common.timeline import Segment, beginning, cost, segments, total
+from seamarkd.common.timeline import Segment, beginning, cost, repeated, restart_seconds, segments, state_origin, total
 from seamarkd.views.failures import began_at, describe, first_check, subject_of
 from seamarkd.views.text import date_and_time, printable, styled
 
@@ -82,6 +82,8 @@ def _show_incident(console: Console, incident: Incident, *, every_rank: bool) ->
     console.print(styled(f"{detected}{len(incident.members)} ranks, ", (f"{seconds * 1e3:.1f} ms", "bold"), " in all"))
     if incident.stamps:
         console.print(styled(f"   cost: {cost(incident)}"))
+    if origin := state_origin(incident):
+        console.print(styled(f"   state: {origin}"))
     console.print(_phases(rows, seconds))
     if every_rank:
         console.print(_ranks(incident))
@@ -103,6 +105,12 @@ def _without_quorum(incident: Incident) -> list[str]:
         for failure in incident.failures
         if failure.member in incident.started
     ]
+    if incident.stamps:
+        seconds = restart_seconds(incident)
+        step = "" if seconds is None else f"; the next step was done {seconds * 1e3:.1f} ms after the failure"
+        lines = lines or [f"all processes were restarted{step}"]
+        if state := ", ".join(filter(None, (state_origin(incident), repeated(incident)))):
+            lines.append(f"state: {state}")
     return lines or ["no restart in process followed: all workers or only this rank were restarted, or the job ended"]
 
 

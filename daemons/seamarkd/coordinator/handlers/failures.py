@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 
 from seamark.protocol.messages import WorkerExited
-from seamarkd.common.worker_exits import ABORT_EXIT_CODE, NOT_STARTED, UNKNOWN_STATUS, exception_in, failure
+from seamarkd.common.worker_exits import ABORT_EXIT_CODE, NOT_STARTED, TERMINATED, UNKNOWN_STATUS, exception_in, failure
 from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.model.cluster import Cluster
@@ -69,9 +69,15 @@ class Failures:
             node = next(slot.node for slot in job.slots if slot.member == report.member)
             return self.node_lost(now, job, node, drains=report.drains)
         job.failed.add(report.member)
+        job.hangs = job.hangs or bool(report.hang)
         if hopeless := _can_not_start(now, job, report):
             return self._lifecycle.end(now, job, "FAILED", f"rank {rank} {how}, {hopeless}")
-        return self._apply_policy(now, job, "worker-failed", f"rank {rank} {how}")
+        return self._apply_policy(now, job, "worker-failed", f"rank {rank} {how}", asked=report.status in TERMINATED)
+
+    def loop_hangs(self, now: float, job: Job, why: str) -> list[Effect]:
+        """The ranks hang outside of the wrapper, so only new processes help."""
+        job.hangs = True
+        return self.charged_restart(now, job, why)
 
     def progressed(self, now: float, job: Job, at: float = math.inf) -> list[Effect]:
         """Forgets faults and restarts before a checkpoint, which was made ``at`` this time or now."""
@@ -100,12 +106,14 @@ class Failures:
             case _:
                 return []
 
-    def charged_restart(self, now: float, job: Job, why: str, *, notice: str = "") -> list[Effect]:
+    def charged_restart(
+        self, now: float, job: Job, why: str, *, notice: str = "", after_fault: bool = True
+    ) -> list[Effect]:
         """Restarts all workers and charges ``--max-restarts``. The job ends when no restart is left."""
         if job.budget.spend(now):
             job.process_restarts += 1
             job.notice = notice or job.notice
-            return self._lifecycle.restart(now, job, f"{why}; all workers are restarted")
+            return self._lifecycle.restart(now, job, f"{why}; all workers are restarted", after_fault=after_fault)
         match job.spec.max_restarts:
             case 0:
                 tried = "--max-restarts 0 allows no restart"
@@ -167,7 +175,7 @@ class Failures:
             # If the node is back at once, it introduces itself.
             self._cluster.nodes.pop(node, None)
         charged = charged and not draining and not cut_off
-        return [*effects, *self._without_node(now, job, node, members, why, charged=charged)]
+        return [*effects, *self._without_node(now, job, node, members, why, charged=charged, asked=bool(draining))]
 
     def host_rebooted(self, now: float, job: Job, node: str) -> list[Effect]:
         """The node is back without the job's processes. The job is not charged for the power loss of its host."""
@@ -179,7 +187,7 @@ class Failures:
         return self._lifecycle.restart(now, job, f"node {node} has rebooted; all workers are restarted")
 
     def _without_node(
-        self, now: float, job: Job, node: str, members: set[str], why: str, *, charged: bool
+        self, now: float, job: Job, node: str, members: set[str], why: str, *, charged: bool, asked: bool
     ) -> list[Effect]:
         if not members or job.state not in ("STARTING", "RUNNING"):
             return []
@@ -199,13 +207,16 @@ class Failures:
             for member in members:
                 if member in job.processes and not job.processes[member].alive:
                     del job.processes[member]
-        effects = self._apply_policy(now, job, "node-lost", why, charged=charged)
+        effects = self._apply_policy(now, job, "node-lost", why, charged=charged, asked=asked)
         return [*effects, *self._lifecycle.run_if_all_started(job)] if goes_on else effects
 
     def _apply_policy(
-        self, now: float, job: Job, event: PolicyEvent, why: str, *, charged: bool = True
+        self, now: float, job: Job, event: PolicyEvent, why: str, *, charged: bool = True, asked: bool = False
     ) -> list[Effect]:
-        """Asks the policy about an event and carries out its verdict. ``why`` describes the event to the user."""
+        """Asks the policy about an event and carries out its verdict. ``why`` describes the event to the user.
+
+        ``asked``: the worker or node was asked to leave, so the other ranks may be saving.
+        """
         health = job_health(job)
         match decide(event, health):
             case "succeed":
@@ -220,9 +231,11 @@ class Failures:
             case "restart":
                 if job.spec.policy == "min-healthy":
                     why += f"; {health.groups_healthy} worker groups are well, fewer than {health.groups_needed}"
-                if charged and not self._cluster.drains(job):
-                    return self.charged_restart(now, job, why, notice=unwrapped(job))
-                return self._lifecycle.restart(now, job, f"{why}; all workers are restarted")
+                drains = self._cluster.drains(job)
+                fault = not (asked or drains)
+                if charged and not drains:
+                    return self.charged_restart(now, job, why, notice=unwrapped(job), after_fault=fault)
+                return self._lifecycle.restart(now, job, f"{why}; all workers are restarted", after_fault=fault)
             case _:
                 job.sentence = f"{why}; {health.groups_healthy} worker groups go on" if why else job.sentence
                 return [persist(job)]

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from seamark.failures.backoff import SHORT_LIFE, pause
 from seamark.protocol.messages import JobEnded, PrepareJob, StopWorkers, StoreAddress, StoreReady, WorkersStopped
 from seamark.shortening import listed
+from seamarkd.common.detectors import hangs_with_its_job
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.worker_exits import LONGEST_GRACE, PREEMPTION_GRACE
 from seamarkd.coordinator.handlers.job_details import in_use, out_of_use
@@ -189,7 +190,7 @@ class Lifecycle:
         self._cluster.counts.process_restarts += job.generation > 0
         for members in (job.processes, job.finished, job.discarded, job.failed, job.pings, job.step):
             members.clear()
-        job.completed = job.wrapped = False
+        job.completed = job.wrapped = job.hangs = False
         job.generation_started_at = now
         job.progress.began(now, run_of(job, 0))
         job.started_placement = 0
@@ -266,8 +267,9 @@ class Lifecycle:
 
     # --- stop ------------------------------------------------------------------------------------------------
 
-    def restart(self, now: float, job: Job, sentence: str) -> list[Effect]:
+    def restart(self, now: float, job: Job, sentence: str, *, after_fault: bool = False) -> list[Effect]:
         """Stops all workers and starts them again. ``sentence`` says why."""
+        job.after_fault = after_fault
         if job.state == "RUNNING":
             began = job.generation_started_at
             worked = job.last_step_at > began or now - began >= SHORT_LIFE
@@ -327,6 +329,7 @@ class Lifecycle:
             grace=_grace(job),
             final=ends or job.new_keepers,
             abort=abort,
+            hangs=job.hangs,
         )
 
     def workers_stopped(self, now: float, route: bytes, report: WorkersStopped) -> list[Effect]:
@@ -363,6 +366,9 @@ class Lifecycle:
             return self._suspended(now, job) if job.outcome == "PENDING" else self._ended(now, job)
         if job.incidents.restarted():
             count_fault(now, job)
+            if hangs_with_its_job(cause := job.incidents.incidents[-1].failures[0]):
+                # Only now it is known which rank the others had waited for.
+                self._history.faulted(now, cause.node)
         result, job.provisional_result = job.provisional_result, ""
         if job.progress.verdict(now, job.generation) == "end":
             return self.end(now, job, "FAILED", no_further(job))
@@ -370,6 +376,9 @@ class Lifecycle:
             if not job.budget.spend(now):
                 return self.end(now, job, "FAILED", result)
             job.process_restarts += 1
+        if job.tracked and job.progress.got_further_in(job.generation):
+            # The steps of a short run are known only now that all ranks have told how far they got.
+            job.failed_starts = 0
         if seconds := pause(job.failed_starts):
             job.restart_at = now + seconds
             job.sentence += f" in {seconds:.1f} s"
@@ -423,6 +432,9 @@ def _moved_ranks_run(job: Job) -> bool:
 
 def _grace(job: Job) -> float:
     """Seconds between SIGTERM and SIGKILL. A worker that is suspended or upgraded needs time to save a checkpoint."""
+    if job.state == "RESTARTING" and job.after_fault and job.tracked and not job.new_keepers:
+        # The state is in the memory of the hosts, and a rank may wait for ever in a collective with a dead peer.
+        return 0.0
     saves = job.outcome == "PENDING" if job.state == "STOPPING" else job.new_keepers
     return PREEMPTION_GRACE if saves else STOP_GRACE
 

@@ -170,6 +170,8 @@ class LighthouseEvents:
 
     def _failure(self, now: float, job: Job, event: FailureEvent) -> list[Effect]:
         failure = event.failure
+        if failure.kind == "faulted" and failure.cause.kind == "hang" and failure.iteration < 0:
+            return self._loop_hangs(now, job, event)
         if failure.iteration >= 0 or job.iteration < 0 or not job.wrapped:
             # Otherwise the rank was lost before it joined the session, and the session goes on.
             is_new = self._cluster.add_failure(now, job, event, alone=job.spec.independent and not job.wrapped)
@@ -213,6 +215,19 @@ class LighthouseEvents:
                 # Which rank the others wait for is not known yet.
                 job.sentence = f"restarts: {first_line(failure.cause.text)}"
         return released
+
+    def _loop_hangs(self, now: float, job: Job, event: FailureEvent) -> list[Effect]:
+        """A hang outside of the wrapper. It is published again and again until its processes have ended."""
+        failure = event.failure
+        process = job.processes.get(failure.member)
+        if job.state != "RUNNING" or process is None or process.incarnation != failure.incarnation:
+            return []
+        self._cluster.add_failure(now, job, event, alone=False)
+        why = without_full_stop(first_line(failure.cause.text))
+        if not hangs_with_its_job(failure):
+            self._history.faulted(now, failure.node)
+            why = f"rank {failure.rank} hangs: {why}"
+        return self._failures.loop_hangs(now, job, why)
 
     def _quorum(self, now: float, job: Job, event: QuorumEvent) -> list[Effect]:
         if event.generation != job.generation or event.iteration <= job.iteration:

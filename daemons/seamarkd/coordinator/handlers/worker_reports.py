@@ -149,6 +149,7 @@ class WorkerReports:
         if any(pings and pings != job.pings.get(member) for member, pings in report.step.items()):
             job.store_missing_since = -1.0
             job.last_step_at = now
+        job.tracked = job.tracked or report.tracked
         job.pings.update(report.step)
         job.step.update(report.step | report.committed)
         checkpoint = max(report.checkpoint.values(), default=0)
@@ -173,6 +174,12 @@ class WorkerReports:
         if job is None:
             return []
         process = job.processes.get(report.member)
+        if report.whereabouts is None and report.ended_iteration < 0 and process is not None:
+            is_current = process.incarnation == report.incarnation
+            if is_current and job.incidents.first_timeline(now, report):
+                return [persist(job)]
+        if report.plain_loop and report.whereabouts is None:
+            return []
         if not job.incidents.timeline(report, process.node if process is not None else ""):
             return []
         recovered = job.incidents.recovered(report.iteration) if report.whereabouts is None else None

@@ -20,6 +20,7 @@ from seamark.protocol.messages import Cause, Failure, FaultCost, Incident
 from seamark.shortening import shortened
 from seamarkd.common.detectors import is_planned
 from seamarkd.common.jobs import first_line
+from seamarkd.common.timeline import repeated_steps, state_sources
 from seamarkd.common.worker_exits import signal_name
 from seamarkd.coordinator.model.job import Job
 
@@ -217,6 +218,14 @@ def described(fault: FaultCost, job: Job, root: Failure) -> FaultCost:
     host = root.node or (job.store_node if root.cause.kind == "store" else "")
     cause, text = (shortened(words, LONGEST_TEXT) for words in (cause_word(root.cause), first_line(root.cause.text)))
     return replace(fault, cause=cause, text=text, host=host, rank=root.rank)
+
+
+def with_state(fault: FaultCost, incident: Incident) -> FaultCost:
+    """The record with where the ranks have found their state after the incident, and the steps that they repeat."""
+    sources, steps = state_sources(incident), repeated_steps(incident)
+    if not sources:
+        return fault
+    return replace(fault, state_source=[*sources][-1], steps=steps if steps >= 0 else fault.steps)
 
 
 def stood_still(root: Failure) -> float:

@@ -36,6 +36,7 @@ from seamarkd.coordinator.model.accounting import (
     TimeSheet,
     described,
     is_fault,
+    with_state,
 )
 from seamarkd.coordinator.model.job import Job
 
@@ -160,7 +161,8 @@ class Accounts:
         match message:
             case Timeline(whereabouts=None):
                 if message.stamps.first_step >= 0:
-                    self._first_step(job, account, message.iteration, message.stamps.repeated_steps)
+                    iteration = job.iteration if message.plain_loop else message.iteration
+                    self._first_step(job, account, iteration, message.stamps.repeated_steps)
             case JobProgress():
                 self._progress(now, job, account, message)
             case LeaseShard() if job.spec.independent:
@@ -194,6 +196,8 @@ class Accounts:
         unanswered = job.incidents.unanswered if job.wrapped else -2
         if iteration <= unanswered or iteration < job.iteration:
             return  # of an iteration that a fault has ended
+        if job.tracked and not (job.wrapped or job.spec.independent) and job.incidents.unanswered > -2:
+            return  # of processes that a fault has ended
         account.step_iteration = max(account.step_iteration, iteration)
         account.standstill = None
         if account.outage is not None:
@@ -211,7 +215,10 @@ class Accounts:
         account.saved_steps = account.steps
         self._charge(account)
         if account.charged in account.records:
-            account.records[account.charged] = replace(account.records[account.charged], steps=steps)
+            known = account.records[account.charged]
+            account.records[account.charged] = replace(
+                known, steps=known.steps if known.state_source and known.steps >= 0 else steps
+            )
 
     def _progress(self, now: float, job: Job, account: JobAccount, report: JobProgress) -> None:
         if report.stepped_ago >= 0 and (outage := account.outage) is not None and now <= outage.ends:
@@ -265,7 +272,8 @@ class Accounts:
         root = incident.failures[0]
         if incident.number <= account.incidents:
             key = account.latest.get(incident.number, "")
-            if key in account.records and (new := described(account.records[key], job, root)) != account.records[key]:
+            known = account.records.get(key)
+            if known is not None and (new := with_state(described(known, job, root), incident)) != known:
                 account.records[key] = new
                 self._urgent.add(account.job)
             elif not key and incident.number == account.incidents and account.interrupted and is_fault(incident):

@@ -17,6 +17,7 @@ from seamark.protocol.messages import (
     FailureEvent,
     Incident,
     QuorumEvent,
+    Stamps,
     Timeline,
     Whereabouts,
     WorkerExited,
@@ -50,6 +51,8 @@ class IncidentLog:
         """By iteration and rank: where the rank was when a hang ended the iteration."""
         self._told_by: dict[tuple[int, int], tuple[str, str, str]] = {}
         """By iteration and rank: the member, incarnation and node of that rank."""
+        self._restarted_after = 0
+        """The number of the incident that has caused the last restart of all workers; 0 if none did."""
         self._changed: set[int] = set()
         self._unaccounted: set[int] = set()
 
@@ -144,6 +147,9 @@ class IncidentLog:
 
     def restarted(self) -> bool:
         """A restart of all workers closes the open incident, because no quorum follows it. False if none is open."""
+        self._restarted_after = self.count if self._open else 0
+        # All hangs outside of the wrapper have the iteration -1.
+        self._whereabouts.pop(-1, None)
         if not self._open:
             return False
         self._open = False
@@ -204,6 +210,26 @@ class IncidentLog:
                 return True
         return False
 
+    def first_timeline(self, now: float, report: Timeline) -> bool:
+        """Adds the first timeline of a new process to the incident for which it was started, if no quorum ended that.
+
+        Nothing compares the clocks of the hosts in such a restart. But a worker reports its first step at once, so the
+        only time that is kept is that of the report. Returns False if there is no such incident.
+        """
+        for position in self._latest():
+            incident = self.incidents[position]
+            if incident.closed and (incident.number == self._restarted_after or report.member in incident.started):
+                if report.member in incident.stamps and not report.plain_loop:
+                    return False  # of a later wrapped call
+                stamps = Stamps(
+                    first_step=now if report.stamps.first_step >= 0 else -1.0,
+                    repeated_steps=report.stamps.repeated_steps,
+                    state_source=report.stamps.state_source,
+                )
+                self._change(position, replace(incident, stamps={**incident.stamps, report.member: stamps}))
+                return True
+        return False
+
     def recovered(self, iteration: int) -> Incident | None:
         """The incident before this iteration, if all ranks have made a step since."""
         found = next((incident for incident in reversed(self.incidents) if incident.next_iteration == iteration), None)
@@ -221,6 +247,8 @@ class IncidentLog:
         known = self._whereabouts.get(iteration, {})
         for position in self._latest() if known else ():
             incident = self.incidents[position]
+            if iteration < 0 and incident.number <= self._restarted_after:
+                break
             ended = [failure for failure in incident.failures if failure.iteration == iteration]
             hangs = [failure for failure in ended if failure.cause.kind in ("hang", "stuck")]
             if hangs:
@@ -271,7 +299,7 @@ class IncidentLog:
                 for incident in self.incidents[-RECENT:]
                 for known in incident.failures
             )
-        hangs = hangs_with_its_job(failure)
+        hangs = hangs_with_its_job(failure) and failure.iteration >= 0
         return any(
             (hangs and hangs_with_its_job(known) and known.iteration == failure.iteration)
             or (

@@ -118,6 +118,7 @@ class JobRecord(Struct, frozen=True, rename=_STORED_NAMES):
     code_generation: int = -1
     new_keepers: bool = False
     started_placement: int = 0
+    tracked: bool = False
 
 
 class Process(Struct):
@@ -217,6 +218,12 @@ class Job(Struct):
     """By member: its committed steps if it has told them, otherwise its pings."""
     checkpoint: int = 0
     wrapped: bool = False
+    tracked: bool = False
+    """The script uses ``seamark.track``, so its state is in the memory of its hosts."""
+    after_fault: bool = False
+    """A fault has caused the present restart, and no rank could finish a step any more."""
+    hangs: bool = False
+    """The workers of this generation are stopped because of a hang."""
     state_version: int = 0
     """Version of the state that the workers share (``call.state_dict``)."""
     state_text: str = ""
@@ -366,6 +373,7 @@ def status(job: Job, now: float, request: int = 0) -> JobStatus:
         notes=job.notes.copy(),
         unsaved=unsaved(job.disks),
         saved=newest_saved(job.disks, job.checkpoint) if ended else "",
+        tracked=job.tracked,
     )
 
 
@@ -414,7 +422,9 @@ def members(job: Job) -> list[MemberStatus]:
 def has_progressed(job: Job) -> bool:
     """Whether a rank has made a step. With independent ranks, a leased shard counts as a step."""
     shard = job.spec.independent and job.shards is not None and job.shards.any_leased
-    return shard or job.last_step_at > 0.0 or job.checkpoint > 0
+    # The steps of a short run are known only from the report of its end.
+    reached = job.tracked and not job.progress.shows_nothing
+    return shard or reached or job.last_step_at > 0.0 or job.checkpoint > 0
 
 
 def run_of(job: Job, iteration: int) -> Run:
@@ -454,8 +464,8 @@ def success(job: Job) -> str:
 
 
 def unwrapped(job: Job) -> str:
-    """Tells the user why policy ``replace`` restarts all ranks; empty if the wrapper is used."""
-    if job.wrapped or job.spec.policy != "replace":
+    """Tells the user why policy ``replace`` restarts all ranks; empty if the script expects that, or is wrapped."""
+    if job.wrapped or job.tracked or job.spec.policy != "replace":
         return ""
     return (
         "no rank used seamark.Wrapper before the failure, and only a wrapped function can restart in process: all "

@@ -183,6 +183,10 @@ class Progress:
         self._further = max(self._further, run)
         self.faults = [fault for fault in self.faults if fault.run >= run]
 
+    def got_further_in(self, generation: int) -> bool:
+        """Whether the processes of this generation got further than earlier ones."""
+        return self._further.generation == generation
+
     def run_at(self, time: float, present: Run) -> Run:
         """The run that the job was in at this time, as far as it matters to its faults."""
         return next((fault.run for fault in self.faults if fault.at >= time), present)

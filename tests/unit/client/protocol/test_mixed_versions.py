@@ -72,6 +72,7 @@ NEW = {
     *("CoordinatorStatus.gpus", "GpuUse", "NodeStatus.gpus", "NodeStatus.free_gpus"),
     *("SharedState.notice",),  # if 0.1.0 drops it, the rank's log still has the warning
     *("JobStatus.notes", "JobStatus.unsaved", "JobStatus.saved", "SaveReport"),
+    *("JobProgress.tracked", "JobStatus.tracked", "StopWorkers.hangs", "Timeline.plain_loop", "Stamps.state_source"),
     *("Welcome.tell_code", "JobCode", "CodeAccepted"),
 }
 """Messages and fields that release 0.1.0 refuses. Whoever sends one asks ``takes_new_fields`` first, or knows otherwise
