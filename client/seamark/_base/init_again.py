@@ -1,16 +1,24 @@
 """Lets a script call ``init_process_group`` again after ``destroy_process_group``.
 
 torch gives the new group the store and the keys of the old one. So a rank that comes early reads the old addresses of
-the others, and fails or hangs. Keepers use this module, so it needs only the standard library.
+the others, and fails or hangs. This module also shortens the wait for rank 0's store. Keepers use it, so it needs only
+the standard library.
 """
 
 from __future__ import annotations
 
 import functools
 import os
+import socket
+import struct
 import sys
+import time
 from collections.abc import Iterator
 from typing import Any
+
+STORE_PATIENCE = 10.0
+"""Seconds after which the wait for rank 0's store is left to torch."""
+SHORTEST_PAUSE = 0.004
 
 
 def give_each_group_new_keys() -> None:
@@ -33,3 +41,35 @@ def give_each_group_new_keys() -> None:
 
     vars(with_new_keys)["master_store"] = None
     c10d.rendezvous = with_new_keys
+    _connect_without_pause(master_port)
+
+
+def _connect_without_pause(master_port: str | None) -> None:
+    """A rank that comes before rank 0 would sleep for half a second in torch, which is most of a restart."""
+    module: Any = sys.modules.get("torch.distributed.rendezvous")
+    create: Any = getattr(module, "_create_c10d_store", None)
+    if create is None:
+        return
+
+    @functools.wraps(create)
+    def when_it_listens(hostname: str, port: int, rank: int, *args: Any, **kwargs: Any) -> Any:
+        began = time.monotonic()
+        if rank != 0 and str(port) == master_port:
+            while is_refused(hostname, port) and (waited := time.monotonic() - began) < STORE_PATIENCE:
+                time.sleep(max(SHORTEST_PAUSE, waited / 20))
+        return create(hostname, port, rank, *args, **kwargs)
+
+    module._create_c10d_store = when_it_listens
+
+
+def is_refused(host: str, port: int) -> bool:
+    """Whether the host says that nothing listens on this port. Other errors are left to torch."""
+    try:
+        with socket.create_connection((host, port), timeout=1.0) as probe:
+            if probe.getsockname() != probe.getpeername():
+                return False
+            # The kernel has given the probe this very port. A reset frees it at once for rank 0.
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            return True
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)
