@@ -67,4 +67,19 @@ def train():
         dist.destroy_process_group()
 
 
-(seamark.Wrapper()(train) if "wrapped" in sys.argv else train)()
+def left_early():
+    with watched(current_call()):
+        yield
+
+
+def train_and_close():
+    earlier.close()
+    train()
+
+
+if "wrapped" in sys.argv:
+    # A loop outside of the wrapper, whose generator is closed late, must not disturb the wrapped function.
+    next(earlier := left_early())
+    seamark.Wrapper()(train_and_close)()
+else:
+    train()

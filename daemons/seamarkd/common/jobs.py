@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from seamark.protocol.messages import JobStatus
+
 ENDED: frozenset[str] = frozenset({"SUCCEEDED", "FAILED", "ABORTED", "CANCELLED"})
 """The states that a job never leaves."""
 NO_PROGRESS = "makes no progress"
@@ -10,6 +12,11 @@ LATE = 60.0
 """Seconds after the end of a short job in which the command of another host may still come for its result."""
 SESSION_STRIDE = 100
 """Iterations reserved for the processes of one generation."""
+
+
+def restarts_of(status: JobStatus) -> int:
+    """The restarts that a user expects to see: for a tracked job without the wrapper, those of all processes."""
+    return max(status.restarts, status.generation) if status.tracked else status.restarts
 
 
 def first_line(text: str) -> str:

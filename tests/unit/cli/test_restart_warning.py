@@ -14,6 +14,7 @@ FAILED = replace(PLAIN, state="RESTARTING", process_restarts=1)
 AGAIN = replace(PLAIN, generation=1, iteration=0, process_restarts=1)
 MOVED = replace(AGAIN, process_restarts=0)
 STATUSES = {"plain": PLAIN, "wrapped": WRAPPED, "failed": FAILED, "again": AGAIN, "moved": MOVED}
+STATUSES["tracked"] = replace(FAILED, tracked=True)
 
 
 @pytest.mark.parametrize(
@@ -25,6 +26,7 @@ STATUSES = {"plain": PLAIN, "wrapped": WRAPPED, "failed": FAILED, "again": AGAIN
         ("plain moved", ["moved"]),
         ("plain wrapped again", []),
         ("again again", []),
+        ("plain tracked again", []),
     ],
 )
 def test_only_the_first_restart_of_a_script_without_the_wrapper_gives_a_warning(

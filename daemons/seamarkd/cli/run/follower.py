@@ -35,7 +35,7 @@ from seamarkd.cli.run.nonblocking_output import in_background
 from seamarkd.cli.run.rank_output import Lines, RankOutput
 from seamarkd.cli.run.restart_warning import RestartWarning
 from seamarkd.cli.run.shard_progress import ShardProgress
-from seamarkd.common.jobs import ENDED
+from seamarkd.common.jobs import ENDED, restarts_of
 from seamarkd.exit_codes import ABORTED, CONFIGURATION, FAILED, INTERRUPTED, SUCCEEDED, TERMINATED
 from seamarkd.remote.client import DaemonClient, first_request
 from seamarkd.remote.errors import RefusedError, UnreachableError
@@ -304,8 +304,8 @@ def progress_line(status: JobStatus, shards: str) -> Text:
     parts = [
         f"{status.alive}/{status.world_size} ranks",
         shards,
-        f"iteration {max(status.iteration, 0)}" if steps else "",
-        f"{status.restarts} restarts" if steps else "",
+        f"iteration {max(status.iteration, 0)}" if steps and not status.tracked else "",
+        f"{restarts_of(status)} restarts" if steps else "",
         f"step {status.step}" if steps else "",
         f"{status.running_for:.0f} s",
         status.sentence,

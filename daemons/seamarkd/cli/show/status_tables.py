@@ -14,6 +14,7 @@ from rich.table import Table
 from rich.text import Text
 
 from seamark.shortening import shortened
+from seamarkd.common.jobs import restarts_of
 from seamarkd.views.status import (
     MEMBERS_SHOWN,
     DaemonRow,
@@ -230,7 +231,7 @@ def _job(row: JobRow) -> Row:
         "submitted": date_and_time(submitted_at) if submitted_at >= 0 else "",
         "state": job.state.lower(),
         "iteration": str(max(job.iteration, 0)),
-        "restarts": str(job.restarts),
+        "restarts": str(restarts_of(job)),
         "ranks": f"{job.alive}/{job.world_size}",
         "step": str(job.step),
         "details": shortened(row.sentence, SENTENCE_SHOWN),

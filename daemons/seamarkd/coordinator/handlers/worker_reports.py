@@ -174,14 +174,9 @@ class WorkerReports:
         if job is None:
             return []
         process = job.processes.get(report.member)
-        if report.whereabouts is None and report.ended_iteration < 0 and process is not None:
-            is_current = process.incarnation == report.incarnation
-            if is_current and job.incidents.first_timeline(now, report):
-                return [persist(job)]
-        if report.plain_loop and report.whereabouts is None:
-            return []
+        is_current = process is not None and process.incarnation == report.incarnation
         if not job.incidents.timeline(report, process.node if process is not None else ""):
-            return []
+            return [persist(job)] if is_current and job.incidents.first_timeline(now, report) else []
         recovered = job.incidents.recovered(report.iteration) if report.whereabouts is None else None
         if recovered is not None:
             self._cluster.counts.recovered(recovered)

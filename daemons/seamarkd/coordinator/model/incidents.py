@@ -204,7 +204,7 @@ class IncidentLog:
             return due and self._explain(report.ended_iteration)
         for position in range(len(self.incidents) - 1, -1, -1):
             incident = self.incidents[position]
-            if incident.next_iteration == report.iteration:
+            if incident.next_iteration == report.iteration and not report.plain_loop:
                 stamps = {**incident.stamps, report.member: report.stamps}
                 self._change(position, replace(incident, stamps=stamps))
                 return True
@@ -216,9 +216,10 @@ class IncidentLog:
         Nothing compares the clocks of the hosts in such a restart. But a worker reports its first step at once, so the
         only time that is kept is that of the report. Returns False if there is no such incident.
         """
-        for position in self._latest():
+        for position in self._latest() if report.stamps.state_source else ():
             incident = self.incidents[position]
-            if incident.closed and (incident.number == self._restarted_after or report.member in incident.started):
+            replaced_alone = report.plain_loop and incident.closed and report.member in incident.started
+            if replaced_alone or incident.number == self._restarted_after:
                 if report.member in incident.stamps and not report.plain_loop:
                     return False  # of a later wrapped call
                 stamps = Stamps(
