@@ -28,16 +28,12 @@ for signal in TERM USR1 USR2; do
 done
 srun --no-kill --kill-on-bad-exit=0 --wait=0 "${PYTHON:-python}" "$@" &
 ranks=$!
-# A signal also ends `wait`.
-while
-    wait "$ranks"
-    kill -0 "$ranks" 2>/dev/null
-do :; done
+while kill -0 "$ranks" 2>/dev/null; do sleep 0.2; done
+# If a trapped signal interrupts `wait` just when the process ends, bash loses the exit code. So wait only once it has
+# ended. At the time limit, Slurm's SIGTERM may come even later: it must not end squeue or scontrol.
+trap '' TERM USR1 USR2
 wait "$ranks"
 code=$?
-# At the time limit, Slurm's SIGTERM may reach this script only after the ranks have ended.
-# It must not end squeue or scontrol.
-trap '' TERM
 # Don't queue a cancelled job again.
 if ((code == 143)) && [[ $(squeue --noheader --jobs="$job" --format="%T %r") =~ ^RUNNING|TimeLimit$ ]]; then
     scontrol requeue "$job"

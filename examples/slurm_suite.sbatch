@@ -83,12 +83,11 @@ coproc daemons {
 step=$daemons_PID
 exec {life}>&"${daemons[1]}" {said}<&"${daemons[0]}" {daemons[1]}>&- {daemons[0]}<&-
 
-# A signal also ends `wait`.
+# If a trapped signal interrupts `wait` just when the process ends, bash loses the exit code. So wait only once it has
+# ended. At the time limit, Slurm's SIGTERM may come even later: it must not end squeue or scontrol.
 wait_for() {
-    while
-        wait "$1"
-        kill -0 "$1" 2>/dev/null
-    do :; done
+    while kill -0 "$1" 2>/dev/null; do sleep 0.2; done
+    trap '' TERM USR1 USR2
     wait "$1"
 }
 
@@ -111,9 +110,6 @@ elif ((code == 0)); then
 fi
 exec {life}>&-
 wait_for "$step"
-# At the time limit, Slurm's SIGTERM may reach this script only after the ranks have ended.
-# It must not end squeue or scontrol.
-trap '' TERM
 # Don't queue a cancelled job again.
 if ((code == 143)) && [[ $(squeue --noheader --jobs="$job" --format="%T %r") =~ ^RUNNING|TimeLimit$ ]]; then
     scontrol requeue "$job"

@@ -13,6 +13,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -20,8 +21,9 @@ import pytest
 
 from support.checkout import PROGRAMS, ROOT
 from support.proofs import size
+from support.removal import remove_in_use
 from support.slurm import KILL_WAIT, Cluster, cluster, why_no_cgroups, why_not
-from support.standalone import wait_for
+from support.standalone import DEADLINE, wait_for
 
 pytestmark = [
     pytest.mark.inprocess,
@@ -189,23 +191,32 @@ class Job:
         path = self.home / f"output-{NO_TASK if task is None else task}"
         return path.read_text() if path.exists() else ""
 
-    def wait_for(self, what: str, condition: Callable[[], object]) -> None:
+    def wait_for(self, what: str, condition: Callable[[], object], deadline: float = DEADLINE) -> None:
         """While it waits or runs."""
 
         def true_while_it_runs() -> object:
-            assert condition() or self.slurm.queued(), f"{what}: {self.text()}"
+            # The condition may become true, and the job end, between two looks.
+            assert condition() or self.slurm.queued() or condition(), f"{what}: the job has ended"
             return condition()
 
+        with self._explained():
+            wait_for(what, true_while_it_runs, deadline)
+
+    @contextmanager
+    def _explained(self) -> Iterator[None]:
+        """Adds to a failure what Slurm says of the job, the job's output, and Slurm's logs."""
         try:
-            wait_for(what, true_while_it_runs)
+            yield
         except AssertionError as error:
+            state = self.slurm.command("scontrol", "show", "job", str(self.number), check=False)
             outputs = "\n".join(path.read_text() for path in self.home.glob("output-*"))
-            raise AssertionError(f"{error}\n{outputs}\n{self.slurm.logs()}") from None
+            raise AssertionError(f"{error}\n{state}\n{outputs}\n{self.slurm.logs()}") from None
 
     def finish(self, task: int | None = None) -> tuple[str, str]:
         """State and exit code, once nothing is left of any job."""
-        wait_for("its end", lambda: not self.slurm.queued(), 150.0)
-        wait_for("all that it started to be gone", lambda: not self.slurm.traces())
+        with self._explained():
+            wait_for("its end", lambda: not self.slurm.queued(), 150.0)
+            wait_for("all that it started to be gone", lambda: not self.slurm.traces())
         found = self.slurm.job(self.number if task is None else f"{self.number}_{task}")
         return found["JobState"], found["ExitCode"]
 
@@ -294,7 +305,7 @@ def test_the_end_of_the_time_has_a_job_begin_anew(slurm: Cluster, tmp_path: Path
     (tmp_path / "saved").touch()
     (tmp_path / "hears.sh").write_text(HEARS)
     job = Job(slurm, tmp_path, ("--time=1", "--signal=USR1@1", *ALONE), "hears.sh", PYTHON="bash")
-    wait_for("its second life", lambda: job.text().count("up\n") == 4, 170.0)
+    job.wait_for("its second life", lambda: job.text().count("up\n") == 4, 170.0)
     assert "DUE TO TIME LIMIT" in job.text()
     assert job.text().count("saved\n") == 2
     (tmp_path / "finish").touch()
@@ -349,7 +360,8 @@ def suite(slurm: Cluster, home: Path, *options: str, flags: tuple[str, ...] = ()
 def entered(home: Path, rank: int) -> list[dict[str, Any]]:
     """What a rank says at each entry."""
     file = home / f"said-{rank}"
-    return [json.loads(line) for line in file.read_text().splitlines()] if file.exists() else []
+    lines = file.read_text().splitlines(keepends=True) if file.exists() else []
+    return [json.loads(line) for line in lines if line.endswith("\n")]
 
 
 def wait_entered(job: Job, times: int, ranks: Iterable[int] = range(4)) -> None:
@@ -383,8 +395,13 @@ def test_nothing_stays_on_the_nodes(
     if end == "cancelled":
         slurm.command("scancel", str(job.number))
     else:
-        (shell,) = (line for line in slurm.left("slurm_script") if "bash " in line and "train.py" in line)
-        os.kill(int(shell.partition(":")[0]), signal.SIGKILL)
+
+        def shell() -> str:
+            # A child that the shell has just forked has the same command line.
+            found = [line for line in slurm.left("slurm_script") if "bash " in line and "train.py" in line]
+            return found[0] if len(found) == 1 else ""
+
+        os.kill(int(wait_for("the batch script alone", shell).partition(":")[0]), signal.SIGKILL)
     assert job.finish() == result, job.text()
 
 
@@ -439,7 +456,7 @@ def test_a_suite_outlives_a_node(slurm: Cluster, tmp_path: Path) -> None:
     finally:
         slurm.start_node("n2")
     for directory in (slurm.home / "tmp").glob("seamark.*"):
-        shutil.rmtree(directory)  # the lost host's
+        remove_in_use(directory)  # the lost host's
     assert job.finish() == ("COMPLETED", "0:0"), job.text()
     assert entered(tmp_path, stay[0])[-1]["world"] == 2
 
