@@ -532,6 +532,7 @@ def _exit_at_once(code: int) -> NoReturn:
 def _report_to_shards(error: Exception) -> None:
     """Tell the coordinator what ended this iteration, if shards are open: it decides about them by that."""
     sharding = sys.modules.get("seamark.sharding")
-    if sharding is not None:
+    # An error that only says that a peer went away fails no shard. Its report would be used for the next failure.
+    if sharding is not None and not is_communication_error(error):
         with suppress(Exception):
             sharding.report_exception(error)

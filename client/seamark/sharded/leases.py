@@ -248,7 +248,7 @@ class Shards:
         return self.current if self.current is not None and self.current.open else None
 
     def tell(self, kind: str, batch: int | Batch | None, text: str) -> None:
-        """Report a failure of this process, without waiting for an answer."""
+        """Report a failure of this process, with the shard and the batch that it works on."""
         shard = self.in_hand
         if shard is not None:
             batch = shard.current if batch is None else batch

@@ -35,6 +35,8 @@ REPEAT_INTERVAL = 1.0
 """Seconds after which an unanswered request is sent again."""
 WAIT_INTERVAL = 5.0
 """Seconds after which a worker that was told to wait for a shard asks again."""
+REPORT_TIMEOUT = 1.0
+"""Seconds that a failed worker waits until the coordinator has its report."""
 WARNING_INTERVAL = 10.0
 """Seconds of waiting after which a warning says what the worker waits for."""
 
@@ -113,22 +115,41 @@ class Line:
         about = {"job": who.job, "member": who.member, "consumer": self._consumer, "dataset": self._dataset}
         return _Pending(message(request=request, **about, **fields), request, now, now)
 
+    def _new_query(self, **fields: Any) -> _Pending:
+        request, now = next(self._requests), time.monotonic()
+        message = ShardsRequest(request, self._worker.job, self._dataset, consumer=self._consumer, **fields)
+        return _Pending(message, request, now, now)
+
     def page(self, first: int) -> ShardsPage:
         """A page of the data set's shards, beginning with this number."""
         with self._lock:
-            request, now = next(self._requests), time.monotonic()
-            message = ShardsRequest(request, self._worker.job, self._dataset, first, consumer=self._consumer)
-            page = self._exchange(_Pending(message, request, now, now), ShardsPage)
+            page = self._exchange(self._new_query(first=first), ShardsPage)
         assert page is not None
         return page
 
     def tell_failure(self, kind: str, batch: int, text: str, lease_id: int, start: int = 0, stop: int = 0) -> None:
-        """Report a failure of this process. There is no answer."""
+        """Report a failure of this process, and wait until the coordinator has the report.
+
+        The coordinator learns over other connections that the iteration or the process has ended, and decides at once.
+        Without the report it would blame the oldest shard of each consumer in this process.
+        """
         who = self._worker
         if os.getpid() == self._pid:
             self._send(
                 ReportFailure(who.job, who.member, who.incarnation, kind, batch, text, lease_id, start=start, stop=stop)
             )
+            self._wait_for_delivery()
+
+    def _wait_for_delivery(self) -> None:
+        """A report has no answer. Messages keep their order, so the answer to a later query shows that it arrived."""
+        # A request that holds the lock may wait for ever, and this call may be in a signal handler that interrupts it.
+        if not self._lock.acquire(blocking=False):
+            return
+        try:
+            with suppress(ShardError):
+                self._exchange(self._new_query(limit=1), ShardsPage, REPORT_TIMEOUT)
+        finally:
+            self._lock.release()
 
     def _exchange(self, pending: _Pending, kind: type[T], patience: float = math.inf) -> T | None:
         if os.getpid() != self._pid:
@@ -143,7 +164,7 @@ class Line:
                 log.warning("data set %s: waiting for %.0f s: %s", self._dataset, now - pending.began, pending.reason)
             self._socket.poll(max(1, int((min(pending.repeat_at, until) - now) * 1_000)))
             answer = self._receive()
-            if isinstance(answer, Refused):
+            if isinstance(answer, Refused) and answer.request in (0, pending.request):
                 raise ShardError(answer.reason)
             if not isinstance(answer, kind) or getattr(answer, "request", None) != pending.request:
                 continue

@@ -158,6 +158,9 @@ class LoopLine(Line):
         assert isinstance(message, ReportFailure)
         self.world.shards.failure_reported(message)
 
+    def _wait_for_delivery(self) -> None:
+        """Nothing is on its way."""
+
     def page(self, first: int) -> ShardsPage:
         """All shards that are written down."""
         rows = (row for _, row in sorted(self.world.disk.rows.items()))

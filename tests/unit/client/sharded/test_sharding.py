@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 import os
+import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import numpy as np
@@ -15,8 +17,10 @@ import seamark
 from seamark import sharding
 from seamark.environment import WorkerEnvironment
 from seamark.notices import tell_user
-from seamark.protocol.messages import CompleteShard, Dataset, LeaseShard, ShardLease
-from seamark.sharding import Line, Shard, ShardError
+from seamark.protocol.messages import CompleteShard, Dataset, LeaseShard, ReportFailure, ShardLease
+from seamark.sharded import requests
+from seamark.sharding import Line, Shard, ShardError, Shards
+from seamarkd.coordinator.shards.classification import Evidence
 from support.shard_socket import INCARNATION, ShardServer
 
 
@@ -240,6 +244,38 @@ def test_an_exception_is_reported_with_the_shard_and_the_batch_in_hand(shard_ser
     (last,) = shard_server.wait_reports(1)
     assert (last.kind, last.batch, last.lease_id) == ("oom", 1, leased.lease_id)
     assert last.text.endswith("MemoryError: 8 GB\n")
+
+
+def test_a_slow_coordinator_has_the_report_before_it_can_hear_of_the_fault(
+    shard_server: ShardServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    batches = iter(seamark.ShardDataset("set", size=8, shard_size=4, batch_size=2))
+    batch = whole(batches)
+    read_ahead = Shards(batch.dataset, "worker-1").ahead(30.0)
+    assert read_ahead is not None
+    store = shard_server.shards.failure_reported
+
+    def store_late(report: ReportFailure) -> None:
+        time.sleep(0.1)
+        store(report)
+
+    monkeypatch.setattr(shard_server.shards, "failure_reported", store_late)
+    monkeypatch.setattr(requests, "REPORT_TIMEOUT", 30.0)
+    with pytest.raises(MemoryError), batch:
+        raise MemoryError
+    sharding.report_exception(MemoryError())
+    shard_server.shards.failed(0.0, INCARNATION, Evidence())
+    decisions = [(decision.lease_id, decision.batch, decision.kind) for decision in shard_server.shards.decisions]
+    assert decisions == [(batch.lease.lease_id, 0, "oom")]
+
+
+def test_a_report_does_not_wait_long_for_a_coordinator_that_is_away(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(requests, "REPORT_TIMEOUT", 0.01)
+    who = WorkerEnvironment(f"ipc://{tmp_path}/nobody", "job", "job/0", "i", 1, "n", 0, 1)
+    with closing(Line(who, "i#set/0", "set")) as line:
+        line.tell_failure("oom", 0, "", 1)
 
 
 def split(shard_server: ShardServer) -> seamark.sharding.Shard:
