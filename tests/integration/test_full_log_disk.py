@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import shutil
 from pathlib import Path
 
 import pytest
 
 from seamarkd.agent.host.full_disk import is_written
 from seamarkd.common.worker_exits import LOG_DISK_FULL
+from support.removal import remove_in_use
 from support.standalone import wait_for
 from support.suite import small_disk, suite
 
@@ -62,7 +62,7 @@ def test_ended_jobs_make_room_and_a_failure_names_the_disk(tmp_path: Path) -> No
             third.close()
 
         # Nothing is left that could make room.
-        shutil.rmtree(disk / "second")
+        remove_in_use(disk / "second")
         said = " ".join(run("fourth", 40_000, 1).split())
         assert f"{LOG_DISK_FULL} ({place}/fourth)" in said
         assert (disk / "first" / USERS).read_text() == "a user's own"

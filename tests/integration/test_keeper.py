@@ -44,6 +44,7 @@ from support.keepers import (
     play,
     running,
 )
+from support.removal import remove_in_use
 from support.standalone import until, wait_for
 
 pytestmark = pytest.mark.integration
@@ -1027,7 +1028,7 @@ def test_a_keeper_whose_socket_was_removed_listens_again_when_it_is_asked(direct
             if gone == "the socket":
                 (home / "keeper").unlink()
             else:
-                shutil.rmtree(home)
+                remove_in_use(home)
             ready = session.client.ready
             born = ProcessId(ready.pid, ready.start_time)
             later = Session(home)

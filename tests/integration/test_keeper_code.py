@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 import pytest
 
 from support.keepers import CLIENT, FORCE_EXEC, Session, keeper, play, running
+from support.removal import remove_in_use
 from support.standalone import until
 
 pytestmark = pytest.mark.integration
@@ -20,7 +20,7 @@ def test_a_copy_that_was_removed_is_there_again_for_the_next_worker(directory: P
     async def scenario() -> None:
         async with keeper(directory, code_directory=str(directory / "code")) as session:
             assert session.client.ready.copied
-            shutil.rmtree(directory / "code")
+            remove_in_use(directory / "code")
             exited, printed = await session.run("worker", session.script(WHERE), env=env)
             assert (exited.status, printed) == (0, f"{directory}/code/copy/site-packages/seamark/passwords.py\n")
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import signal
 from pathlib import Path
 
@@ -13,6 +12,7 @@ import pytest
 from seamark.checkpointing.files import names_in, steps
 from support.checkout import PROGRAMS
 from support.proofs import size
+from support.removal import remove_in_use
 from support.standalone import Run, standalone, wait_for
 from support.suite import Suite, suite
 
@@ -130,7 +130,7 @@ def lose(made: Suite, run: Run, step: int, ranks: list[int]) -> None:
     for one in victims:
         one.suspend()
     for directory in memory:
-        shutil.rmtree(directory)
+        remove_in_use(directory)
     for one in victims:
         one.kill()
     (run.out / f"go_{step}").touch()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 import signal
 import sys
 from pathlib import Path
@@ -17,6 +16,7 @@ from seamarkd.agent.host.processes import end_processes
 from seamarkd.agent.rules.state import ProcessId
 from support.keepers import FORCE_EXEC, Session, play, running, until
 from support.keepers import environment as plain_environment
+from support.removal import remove_in_use
 
 pytestmark = pytest.mark.integration
 
@@ -62,7 +62,7 @@ def test_all_processes_are_found_without_any_file(directory: Path, more: dict[st
         await session.start("2", script, env=environment(2), held=True)
         family = [[int(pid) for pid in (await session.printed(f"{rank}"))[0].split()] for rank in range(2)]
         ready = session.client.ready
-        shutil.rmtree(run)
+        remove_in_use(run)
 
         assert leftovers.keepers(run) == [
             leftovers.LivingKeeper("job", str(run / "keeper-1"), ProcessId(ready.pid, ready.start_time))

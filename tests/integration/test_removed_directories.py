@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import random
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,6 +11,7 @@ import pytest
 
 from support.census import Census, lives, no_rank_twice
 from support.proofs import SEED, size
+from support.removal import remove_in_use
 from support.standalone import EVERY, STEPS, Run, wait_for
 from support.suite import Suite, suite
 
@@ -41,8 +41,11 @@ def test_run_directory_agent_and_rank_are_lost_in_any_order(cluster: Suite, tmp_
     for seed in range(SEED, SEED + ROUNDS):
         chance = random.Random(seed)
         agent, rank = chance.choice(["agent-0", "agent-1"]), chance.randrange(4)
+        # On a busy machine the training would otherwise be over before the last fault.
+        end = tmp_path / f"end-{seed}"
+        arguments = (*SLOWLY, "--end-after", str(end))
         with contextlib.closing(
-            cluster.run(tmp_path / str(seed), *TWO_BY_TWO, name=f"removed-{seed}", arguments=SLOWLY)
+            cluster.run(tmp_path / str(seed), *TWO_BY_TWO, name=f"removed-{seed}", arguments=arguments)
         ) as run:
             for number in range(4):
                 run.wait_step(number, 5, 0)
@@ -52,11 +55,12 @@ def test_run_directory_agent_and_rank_are_lost_in_any_order(cluster: Suite, tmp_
                     if fault == agent:
                         cluster.kill(agent)
                     elif fault == "run directory":
-                        shutil.rmtree(cluster.home / "run")
+                        remove_in_use(cluster.home / "run")
                     else:
                         run.kill(rank)
                     step = min(run.reports(0)[-1].get("step", 0) + chance.randrange(12), STEPS - EVERY)
                     wait_for("some steps", lambda step=step: run.reports(0)[-1].get("step", 0) >= step)
+                end.touch()
                 assert finish(run, census, cluster) == {undisturbed}
             print(f"seed {seed}: {', '.join(order)}; {len(run.incidents())} incidents, {census.looks} looks")
 
@@ -64,25 +68,31 @@ def test_run_directory_agent_and_rank_are_lost_in_any_order(cluster: Suite, tmp_
 def test_ranks_without_any_record_are_ended_before_others_start(
     cluster: Suite, tmp_path: Path, undisturbed: str
 ) -> None:
-    with contextlib.closing(cluster.run(tmp_path, *TWO_BY_TWO, name="unknown", arguments=SLOWLY)) as run:
+    arguments = (*SLOWLY, "--end-after", str(tmp_path / "end"))
+    with contextlib.closing(cluster.run(tmp_path, *TWO_BY_TWO, name="unknown", arguments=arguments)) as run:
         for rank in range(4):
             run.wait_step(rank, 5, 0)
         with Census(run) as census:
             with cluster.without("agent-0"):
-                shutil.rmtree(cluster.home / "run" / "seamark" / "agent-0")
+                remove_in_use(cluster.home / "run" / "seamark" / "agent-0")
                 for home in (cluster.state / "agents").glob("host-*"):
-                    shutil.rmtree(home)
+                    remove_in_use(home)
+            (tmp_path / "end").touch()
             assert finish(run, census, cluster) == {undisturbed}
 
 
 def test_down_stops_ranks_that_no_daemon_knows(tmp_path: Path) -> None:
-    with suite(tmp_path / "s") as lost, contextlib.closing(lost.run(tmp_path / "r", *TWO_BY_TWO, name="left")) as run:
+    endless = ("--end-after", str(tmp_path / "never"))
+    with (
+        suite(tmp_path / "s") as lost,
+        contextlib.closing(lost.run(tmp_path / "r", *TWO_BY_TWO, name="left", arguments=endless)) as run,
+    ):
         for rank in range(4):
             run.wait_step(rank, 1, 0)
         pids = [run.pid(rank) for rank in range(4)]
         lost.kill_everything()
         assert "ranks of left do: seamark up continues these jobs" in " ".join(lost.command("status", code=2).split())
-        shutil.rmtree(lost.home / "run")
+        remove_in_use(lost.home / "run")
         assert "stopped jobs without a daemon" in lost.command("down")
         assert not any(map(lives, pids))
         assert "nothing is running" in lost.command("down")

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from seamarkd.coordinator.handlers.adoption import ENDED_UNSEEN
+from support.removal import remove_in_use
 from support.standalone import Run, wait_for
 from support.suite import Suite
 
@@ -85,7 +86,7 @@ def test_jobs_go_on_under_a_new_head_from_a_copy_that_is_older_than_their_starts
         third = start("c", *TWO_NODES)
         processes = [run.pid(rank) for run in (second, third) for rank in range(2)]
         old.kill_everything()
-        shutil.rmtree(old.state)
+        remove_in_use(old.state)
 
         said = new.command("restore", str(copy))
         assert "jobs in the copy: 2; not ended: a, b" in said

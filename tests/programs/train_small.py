@@ -41,6 +41,7 @@ parser.add_argument("--init-pause", type=int, default=0, help="iterations in whi
 parser.add_argument("--raise-in", type=int, nargs=2, default=(0, 0), help="iterations in which rank 1 raises soon")
 parser.add_argument("--counts", action="store_true", help="report threads and descriptors at each step")
 parser.add_argument("--until", type=Path, help="once this file is there, the last step is the number in it")
+parser.add_argument("--end-after", type=Path, help="the last step waits for this file")
 parser.add_argument("--timeout", type=float, default=1800.0, help="of the process group, in seconds")
 parser.add_argument("--soft-timeout", type=float, default=60.0)
 parser.add_argument("--hard-timeout", type=float, default=90.0)
@@ -140,6 +141,9 @@ def train(call: seamark.CallWrapper) -> str:
     for step in itertools.count(resumed + 1):
         if step > last_step():
             break
+        while options.end_after and step == last_step() and not options.end_after.exists():
+            call.ping()
+            time.sleep(0.02)
         until = time.monotonic() + options.pause
         obey()
         if options.raise_at == f"{rank}:{step}" and call.iteration == options.raise_during:
