@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import errno
 import fcntl
 import mmap
 import os
@@ -56,8 +57,16 @@ class Area(NamedTuple):
     def write_note(self, note: bytes) -> None:
         """Replaces the note."""
         (_, older), ((count, _, _), _) = sorted(self._heads())
-        os.pwrite(self.fd, note, older + _NOTE_HEAD.size)
+        if os.pwrite(self.fd, note, older + _NOTE_HEAD.size) < len(note):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         os.pwrite(self.fd, _NOTE_HEAD.pack(count + 1, len(note), zlib.crc32(note)), older)
+
+    def allocated(self) -> int:
+        """The size of the data."""
+        try:
+            return os.lseek(self.fd, self.start + _DATA, os.SEEK_HOLE) - self.start - _DATA
+        except OSError:  # the file ends before
+            return 0
 
     def allocate(self, size: int) -> None:
         """Gives the data this size. Without that, a lack of memory would end the process when it writes (SIGBUS)."""
@@ -131,7 +140,7 @@ class HostMemory:
         return names
 
     def _add(self, name: str, number: int) -> str:
-        assert len(name) <= _NAME_BYTES
+        assert len(name.encode()) <= _NAME_BYTES
         os.pwrite(self._fd, name.encode().ljust(_NAME_BYTES, b"\0"), number * _NAME_BYTES)
         return name
 

@@ -40,6 +40,9 @@ CARRIERS: dict[int, torch.dtype] = {
 """By size, the type as which the bits of a tensor are copied: some kernels lack some types."""
 
 
+_SCALARS = {type(None), bool, float, str, bytes}
+
+
 class HealingError(RuntimeError):
     """A state could not be fetched; the message says from where, and why. The caller keeps its own state."""
 
@@ -70,7 +73,7 @@ class _Packer:
 
     def convert(self, value: object) -> object:
         kind = type(value)
-        if value is None or kind in (bool, float, str, bytes):
+        if kind in _SCALARS:
             return value
         if kind is int:
             return _packed_int(value)  # type: ignore[arg-type]
@@ -87,6 +90,10 @@ class _Packer:
         return [LIST if kind is list else TUPLE, *self._items(value)]  # type: ignore[arg-type]
 
     def _items(self, items: list[object] | tuple[object, ...]) -> list[object]:
+        # A snapshot packs histories and the states of generators in each step, so these need no call for each item.
+        kinds = set(map(type, items))
+        if kinds <= _SCALARS or (kinds == {int} and min(items) >= -(2**63) and max(items) < 2**64):  # type: ignore
+            return list(items)
         converted = []
         self._path.append(0)
         for index, item in enumerate(items):

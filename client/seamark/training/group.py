@@ -7,7 +7,8 @@ without an error. NCCL would also need ``torch.cuda.set_device``.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable
+import weakref
+from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -17,39 +18,84 @@ import torch.distributed as dist
 from seamark.inprocess import communicators, nccl
 
 DESCRIPTION = "seamark"
+BACKGROUND = "seamark snapshots"
 TIMEOUT = timedelta(days=1)
 """A rank may evaluate for hours while the others wait for its vote. Hangs are found in another way."""
+
+_owners: dict[str, weakref.ref[object]] = {}
+"""By the name of a group."""
+
+
+def own_rank() -> int:
+    """0 in a script without a process group."""
+    return int(dist.get_rank()) if dist.is_initialized() else 0
+
+
+def world_size() -> int:
+    """1 in a script without a process group."""
+    return int(dist.get_world_size()) if dist.is_initialized() else 1
 
 
 def host_group() -> Any:
     """The default group if it takes tensors on the CPU, otherwise one of Seamark's own. All ranks make it together."""
-    # At this level, torch compares the ranks' counts of operations, which differ once two ranks have sent a state.
-    checks_counts = dist.get_debug_level() == dist.DebugLevel.DETAIL
-    if "cpu:" in dist.get_backend_config() and not checks_counts:
+    if "cpu:" in dist.get_backend_config() and dist.get_debug_level() != dist.DebugLevel.DETAIL:
         return dist.group.WORLD
-    for group in dist.distributed_c10d._world.pg_map:
-        if group.group_desc == DESCRIPTION:
-            return group
+    return next((group for group in _groups() if group.group_desc == DESCRIPTION), None) or _new_group(DESCRIPTION)
+
+
+def group_for(owner: object) -> Any:
+    """A new group for a thread in the background; None for a single rank. All ranks make it together.
+
+    Once its owner is freed, the next call destroys it.
+    """
+    for group in _groups():
+        if group.group_desc == BACKGROUND and _owners[group.group_name]() is None:
+            dist.destroy_process_group(group)
+    if world_size() == 1:
+        return None
+    group = _new_group(BACKGROUND)
+    _owners[group.group_name] = weakref.ref(owner)
+    return group
+
+
+def foreground_groups() -> list[Any]:
+    """All process groups but those of `group_for`."""
+    return [group for group in _groups() if group.group_desc != BACKGROUND]
+
+
+def _groups() -> list[Any]:
+    return list(dist.distributed_c10d._world.pg_map)
+
+
+def _new_group(description: str) -> Any:
+    # At the level DETAIL, torch compares the ranks' counts of operations, which differ once two have sent a state.
     level = dist.get_debug_level()
     try:
-        dist.set_debug_level(dist.DebugLevel.INFO if checks_counts else level)
-        return dist.new_group(backend="gloo", timeout=TIMEOUT, group_desc=DESCRIPTION)
+        dist.set_debug_level(dist.DebugLevel.INFO if level == dist.DebugLevel.DETAIL else level)
+        return dist.new_group(backend="gloo", timeout=TIMEOUT, group_desc=description)
     finally:
         dist.set_debug_level(level)
 
 
-def gather(value: Any) -> list[Any]:
+def gather(value: Any, group: Any = None) -> list[Any]:
     """The value of each rank, by rank."""
-    found: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(found, value, group=host_group())
+    found: list[Any] = [value] * world_size()
+    if len(found) > 1:
+        dist.all_gather_object(found, value, group=group or host_group())
     return found
 
 
+def totals(numbers: Sequence[int], group: Any = None) -> list[int]:
+    """The sum of each number over all ranks, in 64 bits."""
+    sums = torch.tensor(numbers, dtype=torch.int64, device="cpu")
+    if world_size() > 1:
+        dist.all_reduce(sums, group=group or host_group())
+    return list(sums.tolist())
+
+
 def total(number: int) -> int:
-    """The sum of a number over all ranks."""
-    numbers = torch.tensor([number], device="cpu")
-    dist.all_reduce(numbers, group=host_group())
-    return int(numbers)
+    """The same for one number."""
+    return totals([number])[0]
 
 
 def connect_ahead(parameters: Iterable[Any], given_up: Callable[[], bool]) -> None:

@@ -1,0 +1,197 @@
+"""A snapshot in the host's memory: its tensors are the data of an area, and its `Description` is the area's note.
+
+The note is emptied before the data is written, and is written last. So a slot has a whole snapshot or none.
+"""
+
+from __future__ import annotations
+
+import errno
+import mmap
+import weakref
+from collections.abc import Collection
+
+import msgspec
+import torch
+import xxhash
+
+from seamark.host_memory import Area, HostMemory
+from seamark.snapshots.checksums import Content
+from seamark.snapshots.limits import free_bytes
+from seamark.snapshots.retention import Version
+from seamark.training.layout import Fingerprint
+from seamark.training.plain import Shard
+
+PREFIX = "snapshot "
+ELSEWHERE = -1
+"""The offset of a tensor that another rank has stored."""
+
+
+class Entry(msgspec.Struct, array_like=True):
+    """One object of a state: its skeleton (``replicas/state_format.py``), and its tensors with their offsets."""
+
+    skeleton: bytes
+    contents: list[Content]
+    offsets: list[int]
+
+    def fingerprint(self) -> Fingerprint:
+        """Equal for equal objects."""
+        size = len(self.skeleton) + sum(content.size for content in self.contents)
+        return Fingerprint(size, xxhash.xxh3_64_intdigest(msgspec.msgpack.encode((self.skeleton, self.contents))))
+
+
+class Description(msgspec.Struct, array_like=True):
+    """The snapshot of one rank.
+
+    Attributes:
+        shard: the rank's part of the model.
+        entries: by the keys of the packed state.
+        size: the bytes of data in the slot.
+        mirrored: the first bytes of these, which a copy on another host has.
+    """
+
+    version: Version
+    rank: int
+    shard: Shard
+    entries: dict[str, Entry]
+    size: int
+    mirrored: int
+
+    def encode(self) -> bytes:
+        """As the note of a slot."""
+        return msgspec.msgpack.encode(self)
+
+
+def decode(note: bytes) -> Description | None:
+    """The description in a note; None if it has none."""
+    try:
+        return msgspec.msgpack.decode(note, type=Description)
+    except msgspec.DecodeError:
+        return None
+
+
+class Slot:
+    """Room for one snapshot.
+
+    Attributes:
+        description: of the snapshot in it, as this process has read or written it.
+    """
+
+    def __init__(self, area: Area) -> None:
+        self._area = area
+        self._mapping: mmap.mmap | None = None
+        self._unpin: weakref.finalize[[int, mmap.mmap], Slot] | None = None
+        self.description = decode(area.read_note())
+
+    @property
+    def version(self) -> Version | None:
+        """That of the snapshot in it."""
+        return self.description.version if self.description else None
+
+    @property
+    def capacity(self) -> int:
+        """The bytes that it has for data."""
+        return self._area.allocated()
+
+    def clear(self) -> None:
+        """Drops the snapshot. The memory stays, because filling new pages takes several times as long."""
+        self.description = None
+        self._area.write_note(b"")
+
+    def prepare(self, size: int) -> None:
+        """Clears the slot, and gives it room for so many bytes.
+
+        Raises:
+            OSError: the host has too little memory.
+        """
+        self.clear()
+        mapped = len(self._mapping) if self._mapping else 0
+        # With some room to spare, because a history grows in each step.
+        wanted = -(-(size + size // 64 + 1) // mmap.PAGESIZE) * mmap.PAGESIZE
+        if not size <= mapped <= wanted + size // 16 or not mapped:
+            if wanted - self.capacity > free_bytes() * 3 // 4:
+                raise OSError(errno.ENOMEM, "too little memory is free")
+            self._unmap()
+            self._area.allocate(wanted)
+            self._mapping = self._area.map(wanted)
+
+    def publish(self, description: Description) -> None:
+        """Makes the snapshot valid."""
+        self._area.write_note(description.encode())
+        self.description = description
+
+    def free(self) -> None:
+        """Drops the snapshot, and gives its memory back."""
+        self.description = None
+        self._unmap()
+        self._area.free()
+
+    def data(self, offset: int, size: int) -> torch.Tensor:
+        """These bytes of the slot, as a tensor with a storage of its own."""
+        if not size:
+            return torch.empty(0, dtype=torch.uint8, device="cpu")
+        if self._mapping is None:
+            assert self.description is not None
+            self._mapping = self._area.map(self.description.size)
+        return torch.frombuffer(self._mapping, dtype=torch.uint8, count=size, offset=offset)
+
+    def pin(self) -> None:
+        """Lets a GPU copy into the slot while the processor goes on. If CUDA refuses, the processor waits instead."""
+        if self._unpin is None and self._mapping is not None:
+            address = self.data(0, 1).data_ptr()
+            is_pinned = not int(torch.cuda.cudart().cudaHostRegister(address, len(self._mapping), 1))  # for all GPUs
+            self._unpin = weakref.finalize(self, _unpin, address if is_pinned else 0, self._mapping)
+            self._unpin.atexit = False
+
+    def _unmap(self) -> None:
+        if self._unpin is not None:
+            self._unpin()
+        self._mapping = self._unpin = None
+
+
+def _unpin(address: int, _: mmap.mmap) -> None:
+    """The mapping is an argument so that it lives until CUDA has let go of it."""
+    if address:
+        torch.cuda.cudart().cudaHostUnregister(address)
+
+
+class Slots:
+    """The slots for one rank in a host's memory. The rank itself fills them, or on another host its receiver."""
+
+    def __init__(self, memory: HostMemory, rank: int) -> None:
+        self._memory = memory
+        self._prefix = f"{PREFIX}{rank} "
+        self._slots = [Slot(area) for area in memory.areas(self._prefix).values()]
+
+    def take(self, size: int, kept: Collection[Version], most: int) -> Slot | None:
+        """A cleared slot of this size; None if `most` slots have snapshots that are kept. Raises as `Slot.prepare`."""
+        free = [slot for slot in self._slots if slot.version not in kept]
+        if len(self._slots) - len(free) >= most:
+            return None
+        if not free:
+            free = [Slot(self._memory.area(f"{self._prefix}{len(self._slots)}"))]
+            self._slots += free
+        slot = max(free, key=lambda slot: slot.capacity)
+        slot.prepare(size)
+        return slot
+
+    def having(self, version: Version) -> Slot:
+        """The slot with this snapshot."""
+        return next(slot for slot in self._slots if slot.version == version)
+
+    def count(self, kept: Collection[Version]) -> int:
+        """How many have a snapshot that is kept."""
+        return sum(slot.version in kept for slot in self._slots)
+
+    def shrink(self, kept: Collection[Version], spare: int) -> None:
+        """Frees the slots without a kept snapshot, but for so many."""
+        free = sorted((slot for slot in self._slots if slot.version not in kept), key=lambda slot: -slot.capacity)
+        for slot in free[spare:]:
+            slot.free()
+
+
+def slots_in(memory: HostMemory) -> dict[int, list[Slot]]:
+    """By rank, all slots of a training on this host."""
+    found: dict[int, list[Slot]] = {}
+    for name, area in memory.areas(PREFIX).items():
+        found.setdefault(int(name.split()[1]), []).append(Slot(area))
+    return found
