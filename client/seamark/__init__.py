@@ -1,17 +1,16 @@
 """Seamark keeps distributed PyTorch training alive when processes or hosts fail.
 
-Restart a training function in the same process after a fault of any rank:
+After a fault of any rank, this loop goes on at the step that was interrupted:
 
-    @seamark.Wrapper()
-    def train(call: seamark.CallWrapper) -> None:
-        torch.distributed.init_process_group("gloo")
-        newest = seamark.checkpoints.latest("ckpt")
-        ...  # load it, and train; call.ping() once per step
+    state = seamark.track("ckpt", model=model, optimizer=optimizer)
+    for step in state.steps(10_000):
+        ...  # the loop as it was
 
 Start the script with ``seamark run --standalone --nproc-per-node 4 train.py``. The README has a complete example.
 
     help(...)                        what it is for
-    seamark.Wrapper                  restarts after faults and hangs, and their options
+    seamark.track                    a loop that loses at most one step; it returns a seamark.Tracked
+    seamark.Wrapper                  restarts a function in the same process after faults and hangs
     seamark.unwrapped                the same function for --restart-policy any-failed
     seamark.CallWrapper              what the training function receives: rank, store, ping()
     seamark.checkpoints              checkpoints that survive crashes
@@ -67,6 +66,8 @@ if TYPE_CHECKING:
     from seamark.sharding import ShardError as ShardError
     from seamark.sharding import report_failure as report_failure
     from seamark.sharding import shards as shards
+    from seamark.tracking.tracked import Tracked as Tracked
+    from seamark.tracking.tracked import track as track
 
 _HOMES = {
     "CallWrapper": "seamark.inprocess.wrapper",
@@ -84,6 +85,7 @@ _HOMES = {
     "ShardDataset": "seamark.shard_dataset",
     "ShardError": "seamark.sharding",
     "State": "seamark.inprocess.state",
+    "Tracked": "seamark.tracking.tracked",
     "Wrapper": "seamark.inprocess.wrapper",
     "batches": "seamark.sharded.collecting",
     "map_failure": "seamark.failures.exceptions",
@@ -93,6 +95,7 @@ _HOMES = {
     "results": "seamark.sharded.results",
     "section": "seamark.sections",
     "shards": "seamark.sharding",
+    "track": "seamark.tracking.tracked",
     "unwrapped": "seamark.inprocess.unwrapped",
 }
 __all__ = [*_HOMES, "checkpoints"]

@@ -9,7 +9,7 @@ import logging
 import os
 import secrets
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ from seamark.shortening import shortened
 log = logging.getLogger("seamark")
 
 LONGEST_TEXT = 2_000
+MOST_NAMES = 8
 ANSWER_TIMEOUT_MS = 1_000
 AWAY_TIMEOUT_MS = 20
 """For the report of a save if the last message got no answer: a missing agent must not slow the training down."""
@@ -39,6 +40,20 @@ def tell_user(text: str) -> None:
     """
     _warn(text)
     _send(notice=without_passwords(text))
+
+
+def abort_job(reason: str) -> None:
+    """Say why the job can't go on, and have it ended without a restart."""
+    from seamark.protocol.messages import AbortJob
+
+    if not hand_over(AbortJob, _sendable(reason)):
+        _warn(reason)
+
+
+def some(texts: Sequence[str], between: str) -> str:
+    """The first few, and how many more there are."""
+    more = len(texts) - MOST_NAMES
+    return between.join(texts[:MOST_NAMES]) + (f" and {more} more" if more > 0 else "")
 
 
 def report_save(

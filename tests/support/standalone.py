@@ -209,14 +209,14 @@ class Standalone(Run):
         return keeper
 
 
-def torchrun(script: Path, *arguments: str) -> str:
-    """The output of a script that succeeds on two ranks without Seamark."""
+def torchrun(script: Path, *arguments: str, ranks: int = 2, timeout: float = 150.0) -> str:
+    """The output of a script that succeeds without Seamark's daemons."""
     launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]
     with tempfile.TemporaryDirectory() as logs:
-        command = [*launcher, "--log-dir", logs, "--nproc-per-node", "2", str(script), *arguments]
+        command = [*launcher, "--log-dir", logs, "--nproc-per-node", str(ranks), str(script), *arguments]
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
             try:
-                output, _ = process.communicate(timeout=150.0)
+                output, _ = process.communicate(timeout=timeout)
             finally:
                 # After SIGTERM, torchrun ends its workers. After SIGKILL they would stay.
                 process.terminate()

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Literal
+from typing import TYPE_CHECKING, Any, BinaryIO, Literal, Protocol
 
 from seamark.checkpointing.digests import digest_of, identity, remember
 from seamark.checkpointing.files import (
@@ -35,7 +35,7 @@ from seamark.checkpointing.reading import find_marker
 from seamark.checkpointing.tidying import remove_lone_marker
 from seamark.environment import INCARNATION
 from seamark.inprocess import fence
-from seamark.inprocess.fence import Fence, SpoiledError
+from seamark.inprocess.fence import SpoiledError
 from seamark.notices import report_save
 
 if TYPE_CHECKING:
@@ -50,6 +50,13 @@ Occupant = Literal["nothing", "the same content", "this checkpoint"]
 
 _is_saving = ContextVar("_is_saving", default=False)
 _log = logging.getLogger("seamark.checkpoints")
+
+
+class Guard(Protocol):
+    """Knows whether what was written may have wrong values."""
+
+    def check(self, refusal: str) -> None:
+        """Raise a SpoiledError that begins with this text, if it may."""
 
 
 def save(directory: str | os.PathLike[str], step: int, payload: object, *, keep: int = 2) -> Path:
@@ -84,8 +91,8 @@ def save(directory: str | os.PathLike[str], step: int, payload: object, *, keep:
     return path
 
 
-def save_behind(guard: Fence | None, directory: str | os.PathLike[str], step: int, payload: object, keep: int) -> Path:
-    """Do what `save` promises, unless this fence's iteration is spoiled. None is for a state that can't be."""
+def save_behind(guard: Guard | None, directory: str | os.PathLike[str], step: int, payload: object, keep: int) -> Path:
+    """Do what `save` promises, unless the guard refuses. None is for a state that can't be wrong."""
     if step < 0 or keep < 1:
         raise ValueError(f"step must be 0 or more and keep 1 or more, not step={step} and keep={keep}")
     folder = Path(directory)
@@ -126,7 +133,7 @@ def remove(folder: Path, step: int) -> None:
         _remove(folder, [path])
 
 
-def _save(folder: Path, path: Path, payload: object, guard: Fence | None) -> None:
+def _save(folder: Path, path: Path, payload: object, guard: Guard | None) -> None:
     try:
         make_directory(folder)
         unfinished = place_for_saving(folder) / f"{path.name}.tmp"

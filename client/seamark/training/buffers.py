@@ -17,6 +17,7 @@ from torch import nn
 
 from seamark.replicas.state_format import CARRIERS, pack
 from seamark.training.group import gather
+from seamark.training.plain import local
 from seamark.training.transfer import broadcast
 
 Key = tuple[str, str]
@@ -58,6 +59,10 @@ class Buffers:
     def packed(self, model: str) -> dict[str, torch.Tensor]:
         """The committed buffers of a model, by name."""
         return {key: value for (name, key), value in self._committed.items() if name == model}
+
+    def present(self, model: str) -> dict[str, torch.Tensor]:
+        """The buffers of a model as they are now, by name."""
+        return {key: local(buffer) for (name, key), buffer in self._current().items() if name == model}
 
     def named(self) -> dict[str, torch.Tensor]:
         """The buffers as they are now, by their full names."""

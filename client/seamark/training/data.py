@@ -38,6 +38,7 @@ class Position(NamedTuple):
         rank: whose position it is; None if release 0.2.0 has saved it.
         division: the fields of a ``positions.Division``; empty if release 0.2.0 has saved it.
         random_numbers: without a seed, the states of the generators at the begin of the epoch.
+        before_last: their states before the last batch, if that batch has to be given again.
     """
 
     epoch: int = 0
@@ -50,40 +51,55 @@ class Position(NamedTuple):
     rank: int | None = None
     division: tuple[Any, ...] = ()
     random_numbers: dict[str, Any] | None = None
+    before_last: dict[str, Any] | None = None
 
 
 class Batches(Generic[Batch]):
-    """The batches of a loader, epoch after epoch. Made by `Live.data`.
+    """The batches of a loader, epoch after epoch. Made by `Tracked.data` and `Live.data`.
 
     Args:
         loader: a DataLoader, or any other iterable. One with a ``state_dict`` that restores its order continues at
             once; of others, this rank loads the batches of the epoch again and leaves them out.
-        position: where to begin.
+        position: where to begin; None for the first batch.
         seed: with the rank, it decides the random numbers that the loader draws for each batch; None leaves them alone.
         rank: this rank.
-        on_all_ranks: tells whether its argument is true on all ranks. They have to come back to their positions in the
-            same way, because a loader may communicate.
+        on_all_ranks: as in `go_to`.
+        call: the function that the script has called, for messages.
     """
 
     def __init__(
         self,
         loader: Iterable[Batch],
-        position: Position,
+        position: Position | None,
         seed: int | None,
         rank: int,
         on_all_ranks: Callable[[bool], bool] = bool,
+        call: str = "live.data()",
     ) -> None:
+        self._call = call
         self._loader = loader
         self._seed = seed
         self._rank = rank
         self._generator = _generator_of(loader)
+        self._position = Position()
+        self._batches: Iterator[Batch] | None = None
+        if position is not None:
+            self.go_to(position, on_all_ranks)
+
+    def go_to(self, position: Position, on_all_ranks: Callable[[bool], bool]) -> None:
+        """Continues at this position.
+
+        Args:
+            position: as `position` has returned it.
+            on_all_ranks: tells whether its argument is true on all ranks. They have to come back to their positions in
+                the same way, because a loader may communicate.
+        """
         if self._generator is not None and position.generator is None:
             position = position._replace(generator=self._generator.initial_seed() % 2**63)
         if position.loader is not None:
             position = position._replace(loader=None, states={position.taken: position.loader})
-        self._position = position
-        self._batches: Iterator[Batch] | None = None
-        before = get_random_numbers() if seed is None else None
+        self._position, self._batches = position, None
+        before = get_random_numbers() if self._seed is None else None
         self._return_to(position, on_all_ranks)
         if before:
             put_back_random_numbers(before)
@@ -154,22 +170,22 @@ class Batches(Generic[Batch]):
                 if near:
                     tell_user(
                         f"the state of the loader of {name} does not restore its batches, so after each restart "
-                        "live.data() takes the time to load the earlier batches of the epoch again"
+                        f"{self._call} takes the time to load the earlier batches of the epoch again"
                     )
                 return
         if has_choice:
             is_same = reaches(wanted.taken, (near, states.get(near)), is_last=True)
         if not is_same:
             tell_user(
-                f"the loader of {name} in live.data() gives other batches than before the restart: the result differs "
-                "from that of an undisturbed run, and samples of this epoch may be repeated or left out. To avoid "
-                f"that, {self._cure()}"
+                f"the loader of {name} in {self._call} gives other batches than before the restart: the result "
+                "differs from that of an undisturbed run, and samples of this epoch may be repeated or left out. To "
+                f"avoid that, {self._cure()}"
             )
 
     def _cure(self) -> str:
         if getattr(self._loader, "persistent_workers", False):
             return "set persistent_workers=False: such workers keep their random numbers from epoch to epoch"
-        if self._seed is None:
+        if self._seed is None and self._call.startswith("live"):
             return "leave out seed=None in call.live()"
         return "keep the data as it is, and shuffle and augment with the global generators of torch, numpy or random"
 
@@ -186,6 +202,8 @@ class Batches(Generic[Batch]):
         is_same = True
         try:
             while self._position.taken < until:
+                if before.before_last and self._position.taken + 1 == before.taken:
+                    put_back_random_numbers(before.before_last)
                 self._next_in_epoch()
                 digest = self._position.digests[self._position.taken]
                 is_same = is_same and before.digests.get(self._position.taken, digest) == digest
@@ -198,20 +216,27 @@ class Batches(Generic[Batch]):
         batch = self._begin_epoch() if self._batches is None else self._take(self._batches)
         before = self._position
         taken = before.taken + 1
-        digests = {one: digest for one, digest in before.digests.items() if one == 1 or one > taken - 2 * COMPARED}
-        # Without a seed, the steps draw between two batches, so an augmentation can't be repeated. The order can.
-        is_repeatable = self._seed is not None or taken == 1 or self._is_stream
-        digests[taken] = digest_of_batch(batch) if is_repeatable else 0
-        self._position = before._replace(taken=taken, total=before.total + 1, digests=digests)
+        self._position = before._replace(taken=taken, total=before.total + 1, digests=self._digests(taken, batch))
         return batch
 
-    def _begin_epoch(self) -> Batch:
-        epoch = self._position.epoch
+    def _digests(self, taken: int, batch: Batch) -> dict[int, int]:
+        """The digests with that of a new batch."""
+        known = self._position.digests
+        digests = {one: digest for one, digest in known.items() if one == 1 or one > taken - 2 * COMPARED}
+        # Without a seed, the steps draw between two batches, so an augmentation can't be repeated. The order can.
+        is_repeatable = self._seed is not None or taken == 1 or self._is_stream
+        return digests | {taken: digest_of_batch(batch) if is_repeatable else 0}
+
+    def _set_epoch(self, epoch: int) -> None:
         parts = [getattr(self._loader, name, None) for name in ("dataset", "sampler", "batch_sampler")]
         for one in (self._loader, *parts, getattr(parts[-1], "sampler", None)):
             set_epoch = getattr(one, "set_epoch", None)
             if set_epoch is not None:
                 set_epoch(epoch)
+
+    def _begin_epoch(self) -> Batch:
+        epoch = self._position.epoch
+        self._set_epoch(epoch)
         if self._seed is None:
             self._repeat_shuffle()
         with self._random_numbers(0):
@@ -258,9 +283,54 @@ class Batches(Generic[Batch]):
 
     def _start_persistent_workers(self) -> None:
         """Their start draws a random number. In the epoch of a restart, that would change how the sampler shuffles."""
-        if getattr(self._loader, "persistent_workers", False) and not self._is_stream:
+        # Without a seed, the first epoch has drawn that number the first time too.
+        is_needed = self._seed is not None or self._position.epoch > 0
+        if is_needed and getattr(self._loader, "persistent_workers", False) and not self._is_stream:
             with self._random_numbers(-1):
                 iter(self._loader)
+
+
+class Epoch(Batches[Batch]):
+    """The batches of one epoch. It can give the batch before a position once more.
+
+    So a loop can find out that there is another batch before it takes a snapshot, and the step of that batch is never
+    the one that a restart finds finished.
+    """
+
+    def __init__(self, loader: Iterable[Batch], number: int, rank: int) -> None:
+        super().__init__(loader, None, None, rank, call="state.epoch()")
+        self._position = Position(epoch=number)
+        self._last: list[Batch] = []
+
+    @property
+    def loader(self) -> Iterable[Batch]:
+        """As it was given."""
+        return self._loader
+
+    @property
+    def taken(self) -> int:
+        """The number of batches so far."""
+        return self._position.taken
+
+    def go_before_last(self, position: Position, on_all_ranks: Callable[[bool], bool]) -> list[Batch]:
+        """Does what `go_to` does. Returns the batch that was taken last, if the position has it as not used yet."""
+        self.go_to(position, on_all_ranks)
+        return self._last[:] if position.before_last else []
+
+    def __next__(self) -> Batch:
+        self._position = self._position._replace(before_last=get_random_numbers())
+        return self._next_in_epoch()
+
+    def _next_in_epoch(self) -> Batch:
+        self._last = [super()._next_in_epoch()]
+        return self._last[0]
+
+    def _digests(self, taken: int, batch: Batch) -> dict[int, int]:
+        # Only the first and the last batch are loaded with the same random numbers again.
+        return {1: self._position.digests.get(1, 0), taken: digest_of_batch(batch)}
+
+    def _set_epoch(self, epoch: int) -> None:
+        """That is left to the script, as without Seamark."""
 
 
 def _has_state(loader: object) -> bool:

@@ -1,4 +1,4 @@
-"""Reads the script's loop, to name what a fault takes from it although it is in no object of ``build``."""
+"""Reads the script's loop, to name what a fault takes from it although it is in no object of the training."""
 
 from __future__ import annotations
 
@@ -51,6 +51,12 @@ class Loop:
     def has_code_after_commit(self) -> bool:
         """Whether a step may do something after its commit."""
         return self._loop is None or not _ends_with_commit(self._loop.body)
+
+    @property
+    def counts_by_enumerate(self) -> bool:
+        """Whether the loop numbers its items itself."""
+        nodes = ast.walk(self._loop.iter) if self._loop else ()
+        return any(isinstance(node, ast.Name) and node.id == "enumerate" for node in nodes)
 
     @property
     def may_be_left_early(self) -> bool:

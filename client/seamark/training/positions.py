@@ -7,22 +7,27 @@ If the number of ranks has changed, they continue after as many samples as befor
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import pickle
 from collections.abc import Iterable
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
 from torch.utils.data import IterableDataset
 
+from seamark.host_memory import HostMemory
 from seamark.notices import tell_user
 from seamark.training.data import Batch, Batches, Position
 from seamark.training.group import gather, host_group, total
 from seamark.training.random_numbers import mixed_seed
 
 log = logging.getLogger("seamark.live")
+
+POSITIONS = " positions"
+"""In a saved state of ``call.live``: the positions of all ranks in their data."""
+
+OWN_POSITIONS = " own positions"
+"""In a packed state: those of this rank."""
 
 Saved = tuple[int, list[list[tuple[Any, ...]]]]
 """A step, and the positions of each rank at its begin, one for each loader. A checkpoint can hold plain tuples."""
@@ -61,13 +66,13 @@ class Positions:
     """This rank's position in each of its loaders, at the begin of the latest steps.
 
     Args:
-        directory: the job's directory in the host's memory; None if there is none.
+        memory: the training's part of the host's memory; None if there is none.
         before: the positions that this process had before the fault, if it has lived through it.
     """
 
-    def __init__(self, directory: Path | None, before: Positions | None) -> None:
+    def __init__(self, memory: HostMemory | None, before: Positions | None) -> None:
         self._rank = dist.get_rank()
-        self._file = directory / f"data-{self._rank}" if directory else None
+        self._area = memory.area(f"positions {self._rank}") if memory else None
         self._loaders: list[Batches[Any]] = []
         self._known: dict[int, list[Position]] = before._known if before else self._read()
         self.saved: Saved | None = before.saved if before else None
@@ -81,7 +86,7 @@ class Positions:
             seed = mixed_seed(seed, number, -1)
         division = Division.of(loader, dist.get_world_size())
         position, behind = self._find(step, number, division)
-        position = _fitted(position, loader, division)._replace(rank=self._rank)
+        position = fitted(position, loader, division)._replace(rank=self._rank)
         batches = Batches(loader, position, seed, self._rank, lambda holds: not total(int(not holds)))
         batches.skip(behind)
         # The state may be saved before the next commit.
@@ -135,14 +140,12 @@ class Positions:
             return
         self._known = {one: positions for one, positions in self._known.items() if one == step - 1}
         self._known[step] = [one.position() for one in self._loaders]
-        if self._file is not None:
-            new = self._file.with_suffix(".new")
+        if self._area is not None:
             try:
-                new.write_bytes(pickle.dumps(self._known))
-                new.replace(self._file)
+                self._area.write_note(pickle.dumps(self._known))
             except OSError as error:
                 log.error("the position in the data is not kept: %s", error)
-                self._file = None
+                self._area = None
 
     def save(self, step: int) -> Saved | None:
         """The positions of all ranks at this step. All ranks call this together."""
@@ -153,6 +156,10 @@ class Positions:
     def plain(self, step: int) -> list[tuple[Any, ...]]:
         """This rank's positions at the begin of a step."""
         return [tuple(one) for one in self._known.get(step, ())]
+
+    def go_back(self, step: int, plain: list[tuple[Any, ...]]) -> None:
+        """Takes over this rank's positions at the begin of a step, as `plain` has returned them."""
+        self._known = {step: [Position(*position) for position in plain]}
 
     def _share_saved(self, source: int) -> None:
         """Gives all ranks the saved positions that one rank has."""
@@ -165,10 +172,8 @@ class Positions:
         return positions[number] if number < len(positions) else None
 
     def _read(self) -> dict[int, list[Position]]:
-        with contextlib.suppress(OSError, ValueError, EOFError, pickle.UnpicklingError):
-            if self._file is not None:
-                return dict(pickle.loads(self._file.read_bytes()))
-        return {}
+        note = self._area.read_note() if self._area else b""
+        return dict(pickle.loads(note)) if note else {}
 
 
 def _counts(position: Position) -> Position:
@@ -181,7 +186,7 @@ def _batch_size(loader: object) -> int | None:
     return next((size for size in sizes if isinstance(size, int)), None)
 
 
-def _fitted(position: Position, loader: Any, now: Division) -> Position:
+def fitted(position: Position, loader: Any, now: Division, call: str = "live.data()") -> Position:
     """The position after as many samples as before, if the ranks divide them in another way now. Says what differs."""
     before = Division(*position.division or now)
     position = position._replace(division=tuple(now))
@@ -194,18 +199,18 @@ def _fitted(position: Position, loader: Any, now: Division) -> Position:
         if used >= len(loader.dataset):
             taken, repeated = len(loader), 0
         result = f"{repeated or 'no'} samples are repeated, and none is left out"
-        fitted = _counts(position)._replace(taken=taken)
+        found = _counts(position)._replace(taken=taken)
     else:
         has_state = position.loader is not None or position.states
         if has_state and (dataset is None or isinstance(dataset, IterableDataset)):
             # To load a stream again may take days, and some can divide their state among other ranks.
-            fitted = position._replace(digests={})
+            found = position._replace(digests={})
         else:
-            fitted = _counts(position)._replace(taken=taken)
+            found = _counts(position)._replace(taken=taken)
         unit = "samples" if _batch_size(loader) else "batches"
-        result = f"up to {used} {unit} are repeated, and up to {max(used, fitted.taken * now.samples)} are left out"
+        result = f"up to {used} {unit} are repeated, and up to {max(used, found.taken * now.samples)} are left out"
     change = f"the number of ranks has changed from {before.ranks} to {now.ranks}"
     if before.ranks == now.ranks:
         change = "the batch size or the sampler has changed"
-    tell_user(f"{change}: in epoch {position.epoch} of live.data(), {result}")
-    return fitted
+    tell_user(f"{change}: in epoch {position.epoch} of {call}, {result}")
+    return found

@@ -16,6 +16,9 @@ import torch
 BEFORE_STEPS = -(2**62)
 """In place of a step: the random numbers between `CallWrapper.live` and the first step. They are equal on all ranks."""
 
+RANDOM_NUMBERS = "random numbers"
+"""The name of the global generators among the objects of a training, if Seamark does not seed them."""
+
 
 class Seeds(NamedTuple):
     """The seeds of a training.

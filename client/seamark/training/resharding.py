@@ -12,12 +12,23 @@ from typing import Any
 import torch
 
 from seamark.training.plain import has_torch_format
+from seamark.training.transfer import checksum
 
 OFFSETS = " offsets"
 """Behind the name of a model in a packed state: for each parameter, where this part of it begins."""
 
 OPTIMIZED = " parameters"
 """Behind the name of an optimizer: the model and the name of each of its parameters, in order."""
+
+GRADIENTS = " gradients"
+"""In a packed state: by the full names of parameters, the gradients that the next step adds to."""
+
+BY_RANK = " by rank"
+"""In a saved part: for each of its ranks, the small objects that differ between the ranks."""
+
+
+class Indivisible(RuntimeError):
+    """A saved state can't be divided among the present ranks."""
 
 
 class NewPart:
@@ -37,7 +48,7 @@ class NewPart:
         """Takes what this rank needs from a saved part.
 
         Raises:
-            RuntimeError: the part has no offsets, because an older Seamark saved it, or it is of another model.
+            Indivisible: the part has no offsets, because an older Seamark saved it, or it is of another model.
         """
         for name, value in saved.items():
             if name + OFFSETS in self._wanted:
@@ -54,22 +65,24 @@ class NewPart:
                         else:
                             into[field] = one
             elif name + OPTIMIZED in self._wanted:
-                raise RuntimeError(
+                raise Indivisible(
                     f"the saved state can't be divided again, because the state_dict() of {name} has a format of its "
                     "own: continue with as many shards as before"
                 )
-            else:
+            elif name == BY_RANK:
+                self._state.setdefault(name, {}).update(value)
+            elif name != GRADIENTS:
                 self._state.setdefault(name, value)
 
     def state(self) -> dict[str, Any]:
         """The packed state.
 
         Raises:
-            RuntimeError: the parts did not have all of it.
+            Indivisible: the parts did not have all of it.
         """
         for name, missing in self._missing.values():
             if missing > 0:
-                raise RuntimeError(f"{missing} elements of {name} are in no part of the saved state")
+                raise Indivisible(f"{missing} elements of {name} are in no part of the saved state")
         return self._state
 
     def _take(
@@ -84,7 +97,7 @@ class NewPart:
         """Copies what a saved tensor has of the new one, which is as large as a parameter of a model."""
         name = f"{model}.{key}"
         if field not in values or key not in saved.get(model + OFFSETS, {}):
-            raise RuntimeError(
+            raise Indivisible(
                 f"the saved state can't be divided again: it does not tell where its part of {name} begins. Continue "
                 "with as many shards as before, or delete it"
             )
@@ -92,6 +105,13 @@ class NewPart:
         if field not in into:
             into[field] = torch.empty(shape, dtype=source.dtype)
             self._missing[id(into[field])] = name, math.prod(shape)
+        elif self._missing[id(into[field])][1] <= 0 and source.shape == shape and source.numel():
+            is_same_place = self._wanted[model + OFFSETS][key] == saved[model + OFFSETS][key]
+            if is_same_place and checksum(source) != checksum(into[field]):
+                raise Indivisible(
+                    f"the saved state can't be divided again, because each rank had its own {name}: continue with as "
+                    "many ranks as before"
+                )
         copied = copy_overlap(into[field], self._wanted[model + OFFSETS][key], source, saved[model + OFFSETS][key])
         self._missing[id(into[field])] = name, self._missing[id(into[field])][1] - copied
 

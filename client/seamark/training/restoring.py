@@ -8,16 +8,16 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import torch.distributed as dist
-
 from seamark import checkpoints
 from seamark.checkpointing.files import make_directory, names_in, path_of, steps
 from seamark.checkpointing.reading import examine
 from seamark.inprocess.exceptions import RestartAbort
-from seamark.training.group import gather
+from seamark.notices import tell_user
+from seamark.training.group import gather, own_rank
+from seamark.training.layout import check_divisible
 from seamark.training.plain import Shard
 from seamark.training.resharding import NewPart
-from seamark.training.saved import ATTEMPT, KEPT, PARTS, directory_of
+from seamark.training.saved import ATTEMPT, DIFFERING, KEPT, PARTS, directory_of
 from seamark.training.transfer import Arrival, send_state
 
 log = logging.getLogger("seamark.live")
@@ -32,6 +32,7 @@ class Origin(NamedTuple):
 
     attempt: str | None
     parts: list[Shard]
+    differing: list[str]
 
 
 class StateReader:
@@ -39,22 +40,20 @@ class StateReader:
 
     Args:
         directory: the checkpoints on disk; empty if there are none.
-        memory: the job's directory in this host's memory; None if there is none.
-        parts: by rank, the part of the model that it needs.
+        parts: by rank, its place in the device mesh.
     """
 
-    def __init__(self, directory: str, memory: Path | None, parts: list[Shard]) -> None:
-        self._rank = dist.get_rank()
-        self._parts = parts
+    def __init__(self, directory: str, parts: list[Shard]) -> None:
+        self._rank = own_rank()
+        self._shards = self._parts = parts
         self._disk = Path(directory) if directory else None
-        self._memory = memory
         self.left_out: dict[int, list[Shard]] = {}
         """The saved steps that were not complete, newest first, and the parts that the model had then."""
 
     def read_newest(self, wanted: Callable[[], Mapping[str, Any]]) -> tuple[int, Any] | None:
         """The newest step that is complete, and this rank's packed state; None: no step is.
 
-        All ranks call this together. The state is None for a rank that has to get it from another one.
+        All ranks call this together.
 
         Args:
             wanted: returns the packed state of the new objects, for the case that the number of shards has changed.
@@ -62,23 +61,26 @@ class StateReader:
         Raises:
             MissingPart: more is missing than an interrupted save can explain.
         """
-        parts = {*self._parts, *(part for place in (self._memory, self._disk) if place for part in _parts_in(place))}
-        seen: list[dict[Shard, set[int]]] = gather(
-            {part: _steps(self._memory, part) | _steps(self._disk, part) for part in parts}
-        )
+        if self._disk is None:
+            return None
+        parts = {*self._parts, *_parts_in(self._disk)}
+        seen: list[dict[Shard, set[int]]] = gather({part: _steps(self._disk, part) for part in parts})
         newest = None
         for step in sorted(set().union(*(found for rank in seen for found in rank.values())), reverse=True):
             now = [{part for part, found in rank.items() if step in found} for rank in seen]
             first = next(rank for rank, found in enumerate(now) if found)
             states = {part: self._read(part, step) for part in sorted(now[first])[:1] if first == self._rank}
             origin: Origin | None = gather(next(map(_origin, states.values()), None))[first]
-            saved_parts = origin.parts if origin and origin.parts else self._parts
+            saved_parts = origin.parts if origin and origin.parts else self._shards
+            self._parts = self._shards
+            if origin and origin.differing:
+                self._parts = self._same_ranks(origin)
             if set(saved_parts) == set(self._parts):
                 found, state = self._read_own(step, now, states, origin)
             else:
                 found, state = self._read_other_parts(step, now, sorted(set(saved_parts)), wanted(), origin)
             if found:
-                newest = step, state
+                newest = step, self._share(state, step, origin)
                 break
             if any(saved_parts):
                 self.left_out[step] = saved_parts
@@ -86,10 +88,30 @@ class StateReader:
                     log.warning(
                         "the saved step %d is left out: a part is missing, damaged, or of another attempt", step
                     )
-        if self._disk:
-            self._check_losses(self._disk, has_complete_step=newest is not None)
-            self._make_directory(self._disk)
+        self._check_losses(self._disk, has_complete_step=newest is not None)
+        self._make_directory(self._disk)
         return newest
+
+    def _same_ranks(self, origin: Origin) -> list[Shard]:
+        """The saved parts, if each rank has the place in the device mesh that it had then."""
+        pairs = zip(origin.parts, self._shards, strict=False)
+        if len(origin.parts) != len(self._shards) or any(shard not in (part, part[:-1]) for part, shard in pairs):
+            check_divisible(origin.differing, len(origin.parts), len(self._shards))
+        return origin.parts
+
+    def _share(self, state: Any, step: int, origin: Origin | None) -> Any:
+        """The state, also for the ranks that have not read it yet. Those that can't see its file get it sent."""
+        state = state or self._read(self._parts[self._rank], step, origin)
+        has_state = gather(state is not None)
+        for rank in (rank for rank, yes in enumerate(has_state) if not yes):
+            source = next(
+                other for other, yes in enumerate(has_state) if yes and self._parts[other] == self._parts[rank]
+            )
+            if self._rank == source:
+                send_state(state, rank)
+            elif self._rank == rank:
+                state = Arrival(source).state()
+        return state
 
     def _check_losses(self, disk: Path, *, has_complete_step: bool) -> None:
         """Raises MissingPart if saved parts are lost. One that was never saved, because of a fault, is no loss."""
@@ -133,7 +155,7 @@ class StateReader:
             return False, None
         state = states.get(self._parts[self._rank])
         for part, reader in sorted(readers.items()):
-            # After the loss of a host, only a rank with another part may see the copy.
+            # On disks of their own, only a rank with another part may see the file.
             first = self._parts.index(part)
             if reader is not None and self._parts[reader] != part:
                 if self._rank == reader:
@@ -165,28 +187,26 @@ class StateReader:
 
     def _read(self, part: Shard, step: int, origin: Origin | None = None) -> Any:
         """A saved part, of this origin if one is given; None if there is none."""
-        for place in (self._memory, self._disk):
-            path = path_of(directory_of(place, part), step) if place else None
-            if path is not None and path.exists():
-                try:
-                    state = checkpoints.load(examine(path))
-                except checkpoints.CheckpointError as error:
-                    log.warning("%s", error)
-                else:
-                    if origin in (None, _origin(state)):
-                        return state
-        return None
+        assert self._disk is not None
+        path = path_of(directory_of(self._disk, part), step)
+        try:
+            state = checkpoints.load(examine(path)) if path.exists() else None
+        except checkpoints.CheckpointError as error:
+            tell_user(str(error))
+            return None
+        return state if origin in (None, _origin(state)) else None
 
 
-def _steps(place: Path | None, part: Shard) -> set[int]:
-    names = names_in(directory_of(place, part)) if place else []
+def _steps(place: Path, part: Shard) -> set[int]:
+    names = names_in(directory_of(place, part))
     return steps(names, ".pt") & steps(names, ".done")
 
 
 def _origin(state: Any) -> Origin | None:
     if state is None:
         return None
-    return Origin(state.get(ATTEMPT), state.get(PARTS, [])) if isinstance(state, dict) else Origin(None, [])
+    found = state if isinstance(state, dict) else {}
+    return Origin(found.get(ATTEMPT), found.get(PARTS, []), found.get(DIFFERING, []))
 
 
 def _reader(part: Shard, sees: list[bool], parts: Sequence[Shard]) -> int | None:

@@ -15,6 +15,7 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils._pytree import tree_leaves
 
+from seamark.notices import some, tell_user
 from seamark.training.plain import to_plain
 
 UNCHANGING = {bool, float, int, type(None), str}
@@ -67,6 +68,10 @@ class Settings:
             if name in self._flags and getattr(*self._flags[name]) != value:
                 setattr(*self._flags[name], value)
 
+    def reset_flags(self) -> None:
+        """Sets the flags as they were at the beginning."""
+        self.set_flags(self._built)
+
     def unfreeze(self) -> None:
         """Unfreezes the parameters that the script has frozen: a new DDP would never reduce their gradients."""
         changed = self.changed_flags()
@@ -102,6 +107,13 @@ class Settings:
                 if any(group[key] != value for key, value in kept.items() if not isinstance(value, torch.Tensor)):
                     return f"a hyperparameter of {name}"
         return ""
+
+
+def name_continuation(step: int, directory: str, wanted: Mapping[str, str], saved: Mapping[str, str]) -> None:
+    """Tells the user that a run continues a saved state, and which settings of the script have no effect."""
+    replaced = [f"{name} is {saved[name]}, not {one}" for name, one in wanted.items() if saved.get(name, one) != one]
+    settings = f", with its settings: {some(replaced, '; ')}. For a new training, name another directory"
+    tell_user(f"the training continues from step {step}, which is saved in {directory}{settings if replaced else ''}")
 
 
 def _hyperparameters(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:

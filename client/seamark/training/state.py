@@ -45,13 +45,22 @@ ON_GPU = " on a GPU"
 FIRST_SETTINGS = " first settings"
 """In a packed state: the hyperparameters and schedules with which the training began."""
 
+BUILD = "build() returned"
+
 
 class TrainingState:
-    """The objects that ``build`` has returned, by name."""
+    """The objects of a training, by name.
 
-    def __init__(self, objects: Mapping[str, Any]) -> None:
-        _check(objects)
+    Args:
+        objects: as the script has handed them over.
+        given_by: the words before the name of an object in an error.
+    """
+
+    def __init__(self, objects: Mapping[str, Any], given_by: str = BUILD) -> None:
+        _check(objects, given_by)
         self.objects = dict(objects)
+        self.also_restored: list[object] = []
+        """Objects of the script that one of these stands for."""
         self.settings = Settings(self.objects)
         self._stateful = {name: as_value(one) or one for name, one in objects.items() if not isinstance(one, nn.Module)}
         """All objects but the models."""
@@ -81,6 +90,7 @@ class TrainingState:
         """Whether parameters are sharded: then the objects refer to process groups, and don't outlive these."""
         self._watched = {} if self.is_sharded else self.named_parameters()
         self._versions: list[int] = []
+        self._offsets: dict[str, dict[str, list[int]]] = {}
         self._committed_steps: dict[str, int] = {}
         self._backup: list[tuple[nn.Parameter, torch.Tensor]] = []
         self._loaded_into: list[tuple[torch.device, tuple[int, ...]]] | None = None
@@ -203,6 +213,20 @@ class TrainingState:
         """The same by their full names."""
         return {f"{name}.{key}": one for name, key, one in self._all_parameters()}
 
+    def stable_addresses(self) -> set[int]:
+        """Where the tensors on GPUs are that only the step of an optimizer changes, unless the script does."""
+        if not torch.cuda.is_initialized():
+            return set()
+        tensors = [parameter for parameter in self.all_parameters() if not parameter.requires_grad]
+        for _, optimizer in self.optimizers():
+            tensors += parameters_of(optimizer)
+            tensors += [leaf for leaf in tree_leaves(list(optimizer.state.values())) if isinstance(leaf, torch.Tensor)]
+        # An average of the weights is frozen too, but may change at any time.
+        trained = {id(parameter) for _, optimizer in self.optimizers() for parameter in parameters_of(optimizer)}
+        idle = [found.values() for found in self.parameters.values() if trained.isdisjoint(map(id, found.values()))]
+        unknown = {id(parameter) for parameters in idle for parameter in parameters}
+        return {local(tensor).data_ptr() for tensor in tensors if tensor.is_cuda and id(tensor) not in unknown}
+
     def _all_parameters(self) -> Iterator[tuple[str, str, nn.Parameter]]:
         return ((name, key, one) for name, parameters in self.parameters.items() for key, one in parameters.items())
 
@@ -217,15 +241,20 @@ class TrainingState:
 
     # --- packing -------------------------------------------------------------------------------------------
 
-    def packed(self) -> dict[str, Any]:
-        """The state as tensors and plain data. The tensors are not copied."""
+    def packed(self, *, is_committed: bool = True) -> dict[str, Any]:
+        """The state as tensors and plain data. The tensors are not copied.
+
+        Args:
+            is_committed: whether the buffers are those of the last commit, or the present ones.
+        """
         state: dict[str, Any] = {**self.memory(), **self.other_states(), FLAGS: self.settings.changed_flags()}
         state[FIRST_SETTINGS] = self.settings.first
-        for name, parameters in self.parameters.items():
-            state[name + OFFSETS] = offsets(parameters)
+        # For sharded tensors, they take longer than all the rest.
+        self._offsets = self._offsets or {name + OFFSETS: offsets(found) for name, found in self.parameters.items()}
+        state |= self._offsets
         for name, one in self.objects.items():
             if isinstance(one, nn.Module):
-                state[name + BUFFERS] = self.buffers.packed(name)
+                state[name + BUFFERS] = self.buffers.packed(name) if is_committed else self.buffers.present(name)
             elif name not in state:
                 state[name] = to_plain(one.state_dict())
             if isinstance(one, torch.optim.Optimizer):
@@ -252,7 +281,10 @@ class TrainingState:
         }
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Takes over a packed state. Parameters may have arrived in their own `memory`."""
+        """Takes over a packed state. Parameters may have arrived in their own `memory`.
+
+        An error of an object's ``load_state_dict`` has the object's name as its last note.
+        """
         if FLAGS not in state:
             # An earlier Seamark has saved neither flags nor the parameters without a model.
             state = {**{name: one for name, one in self.memory().items() if name.endswith(WITHOUT_MODEL)}, **state}
@@ -286,27 +318,40 @@ class TrainingState:
         # A training may continue in another precision, and then the optimizers follow the parameters.
         saved = (state.get(name, {}).get(key, one) for name, key, one in self._all_parameters())
         same_types = [one.dtype for one in saved] == [one.dtype for one in self.all_parameters()]
-        for name, one in self._stateful.items():
-            if isinstance(one, torch.optim.Optimizer) and has_torch_format(state[name]):
-                # The script may have added groups during the training.
-                for group in state[name]["param_groups"][len(one.param_groups) :]:
-                    names = [state[name + OPTIMIZED][index] for index in group["params"]]
-                    one.add_param_group({"params": [self.parameters[model][key] for model, key in names]})
-                load_exactly(one, state[name], types=same_types, devices=name in moved)
-            else:
-                one.load_state_dict(from_plain(state[name], one.state_dict()))
-                for parameter, entry in one.state.items() if isinstance(one, torch.optim.Optimizer) else ():
-                    entry.update(sharded_as(entry, parameter))
+        for name in self._stateful:
+            try:
+                self._load_object(name, state, types=same_types, devices=name in moved)
+            except Exception as error:
+                error.add_note(name)
+                raise
         # An earlier Seamark has not saved all of them.
         for name in self._in_modules.keys() & state.keys():
             self._in_modules[name].load_state_dict(state[name])
+
+    def on_devices(self, name: str, value: Any, state: Mapping[str, Any]) -> Any:
+        """The value of an object in a packed state, with its tensors on the models' GPU if they were on one."""
+        gpu = next((parameter.device for parameter in self.all_parameters() if parameter.is_cuda), None)
+        return value if gpu is None else to_gpu(value, state.get(ON_GPU, {}).get(name, []), gpu)
+
+    def _load_object(self, name: str, state: Mapping[str, Any], *, types: bool, devices: bool) -> None:
+        thing = self._stateful[name]
+        if isinstance(thing, torch.optim.Optimizer) and has_torch_format(state[name]):
+            # The script may have added groups during the training.
+            for group in state[name]["param_groups"][len(thing.param_groups) :]:
+                names = [state[name + OPTIMIZED][index] for index in group["params"]]
+                thing.add_param_group({"params": [self.parameters[model][key] for model, key in names]})
+            load_exactly(thing, state[name], types=types, devices=devices)
+        else:
+            thing.load_state_dict(from_plain(state[name], thing.state_dict()))
+            for parameter, entry in thing.state.items() if isinstance(thing, torch.optim.Optimizer) else ():
+                entry.update(sharded_as(entry, parameter))
 
     def _layouts(self) -> list[tuple[torch.device, tuple[int, ...]]]:
         return [(one.device, one.stride()) for one in self.all_parameters()]
 
 
-def _check(objects: object) -> None:
-    """Raises a TypeError if ``build`` has returned something that can't be continued after a fault."""
+def _check(objects: object, given_by: str) -> None:
+    """Raises a TypeError if the script has handed over something that can't be continued after a fault."""
     if not isinstance(objects, Mapping):
         kind = type(objects).__name__
         raise TypeError(f'build() returned a {kind}: return a dict, as {{"model": model, "optimizer": optimizer}}')
@@ -321,19 +366,23 @@ def _check(objects: object) -> None:
                 f"build() returned {name!r}, a ZeroRedundancyOptimizer, whose step communicates and so can't be "
                 "committed: use a plain optimizer, and fully_shard() to divide its state among the ranks"
             )
-        if as_value(one) and name in ("state", "step", "steps", "data", "commit", "update", "report"):
+        if (
+            given_by == BUILD
+            and as_value(one)
+            and name in ("state", "step", "steps", "data", "commit", "update", "report")
+        ):
             raise TypeError(f"build() returned {name!r}, but live.{name} is Seamark's own: give it another name")
         leaves = [leaf for leaf in tree_leaves(one) if not isinstance(leaf, dict | list) and leaf is not one]
         if as_value(one) and any(hasattr(leaf, "state_dict") or as_value(leaf) for leaf in leaves):
             raise TypeError(
-                f"build() returned {name!r}, a {type(one).__name__} with a model, optimizer or generator in it: return "
+                f"{given_by} {name!r}, a {type(one).__name__} with a model, optimizer or generator in it: hand over "
                 "each of these under its own name"
             )
         if not hasattr(one, "state_dict") and not as_value(one):
             raise TypeError(
-                f"build() returned {name!r}, a {type(one).__name__} without state_dict(): put numbers and tensors into "
-                f'a dict, as {{"values": {{"{name}": ...}}}}. Use a list in place of a deque or set, and a tensor in '
-                "place of an array"
+                f"{given_by} {name!r}, a {type(one).__name__} without state_dict(): put numbers and tensors into "
+                f'a dict, as {{"{name}": ...}}, and change them there. Use a list in place of a deque or set, and a '
+                "tensor in place of an array"
             )
 
 

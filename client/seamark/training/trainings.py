@@ -1,6 +1,6 @@
-"""Which training a `CallWrapper.live` means. A job may have several: a sweep, folds, or a second stage.
+"""Which training a `seamark.track` or ``call.live`` means. A job may have several: a sweep, folds, or a second stage.
 
-After a fault, the function begins again and comes to each ``call.live`` once more. A training is recognised by its
+After a fault, the script begins again and comes to each of these calls once more. A training is recognised by its
 place in the script and by its directory. Each process and the memory of each host have the list of the job's trainings.
 """
 
@@ -9,25 +9,24 @@ from __future__ import annotations
 import contextlib
 import os
 import pickle
-import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any, NamedTuple
 
-import torch.distributed as dist
-
 from seamark.checkpointing.job_lock import WrongDirectory, lock_directory, new_job_label, unlock_all
+from seamark.host_memory import HostMemory, host_memory
 from seamark.notices import tell_user
-from seamark.training.group import gather
+from seamark.training.group import gather, own_rank
 from seamark.training.random_numbers import get_random_numbers, put_back_random_numbers
-from seamark.training.saved import host_memory
 
-LIST = "trainings"
-"""The file in a host's memory with the `Known` trainings."""
+LIST = "trainings "
+"""With the rank behind it, the note in a host's memory with the `Known` trainings."""
+
+FINISHED = "finished steps"
+"""The note in a training's memory with their number."""
 
 Place = tuple[int, int]
-"""The number of a wrapped call in the script, and the number of a ``call.live`` in it."""
+"""The number of a wrapped call in the script, and the number of a training in it."""
 
 
 class Training(NamedTuple):
@@ -101,16 +100,19 @@ _process = _Process()
 class OpenTraining:
     """The training that the ranks ask for, and where its states are. All ranks make it together.
 
+    Args:
+        call: the name of the function that the script has called.
+
     Attributes:
         number: as in `Training`.
         directory: for its checkpoints; empty if none are written.
-        memory: its directory in this host's memory; None if there is none.
+        memory: its part of this host's memory; None if there is none.
 
     Raises:
         WrongDirectory: the ranks name different directories, or another running job uses this one.
     """
 
-    def __init__(self, place: Place, directory: str, *, after_restart: bool) -> None:
+    def __init__(self, place: Place, directory: str, *, after_restart: bool, call: str) -> None:
         self._host_memory = host_memory()
         own = max(_process.known, self._read(), Known(job=new_job_label()))
         told = gather((own, directory, directory and os.path.abspath(directory)))
@@ -124,7 +126,7 @@ class OpenTraining:
         is_as_named = (len(given) == 1 or len(paths) == 1) and training.directory in paths
         if self._is_new and not is_as_named:
             raise WrongDirectory(
-                f"the ranks give call.live() different directories, {given[0]} and {given[1]}: name the same one on "
+                f"the ranks give {call} different directories, {given[0]} and {given[1]}: name the same one on "
                 "all ranks, without the rank or the time in it"
             )
         self.directory = given[0] if is_as_named else training.directory
@@ -133,26 +135,37 @@ class OpenTraining:
         self.memory = self._memory_of(training)
         if self._is_new:
             unlock_all()
-        if dist.get_rank() == 0:
+        if own_rank() == 0:
             # A job that has lost all its hosts can't tell their locks from those of another job.
             lock_directory(self.directory, known.job, is_checked=bool(known.trainings) or not after_restart)
             if not is_as_named:
                 tell_user(
-                    "after a restart, call.live() got another directory than before. The training goes on in "
+                    f"after a restart, {call} got another directory than before. The training goes on in "
                     f"{self.directory or 'memory only'}: name a directory that stays the same"
                 )
             if self._is_new and training.earlier_uses:
                 tell_user(
-                    f"an earlier call.live() of this job has used {given[0]}, so this one is another training, which "
+                    f"an earlier {call} of this job has used {given[0]}, so this one is another training, which "
                     f"is saved in {self.directory}. To continue a training, use the same object again"
                 )
         self._known, self._training = known, training
+        self._finished = self.memory.area(f"{FINISHED} {own_rank()}") if self.memory else None
+
+    def note_finished(self, steps: int) -> None:
+        """Notes in the host's memory how many steps this rank has finished, so that repeated ones can be counted."""
+        if self._finished:
+            with contextlib.suppress(OSError):
+                self._finished.write_note(b"%d" % steps)
+
+    def noted_steps(self, *, of_host: bool = False) -> int:
+        """What this rank has noted last. Without that, or if asked for, the most that a rank of this host has; or 0."""
+        areas = self.memory.areas(FINISHED).values() if self.memory else ()
+        own = self._finished.read_note() if self._finished and not of_host else b""
+        return int(own) if own else max((int(area.read_note() or 0) for area in areas), default=0)
 
     def begin(self) -> None:
         """Notes the training. Call it after a collective, which shows that rank 0 has not refused the directory."""
         lock_directory(self.directory, self._known.job, is_checked=False)
-        if self.memory:
-            self.memory.mkdir(mode=0o700, exist_ok=True)
         if self._training not in self._known.trainings:
             self._known = self._known.updated(self._training)
         self._write(self._known)
@@ -181,31 +194,24 @@ class OpenTraining:
         """Gives ``build`` the generators that it had at its first call. The script may have seeded them only once."""
         put_back_random_numbers(_process.random_numbers.setdefault(self.number, get_random_numbers()))
 
-    def _memory_of(self, training: Training) -> Path | None:
-        if self._host_memory and training.number:
-            return self._host_memory / f"training-{training.number + 1}"
-        return self._host_memory
+    def _memory_of(self, training: Training) -> HostMemory | None:
+        return self._host_memory and self._host_memory.within(str(training.number))
 
     def _free_memory(self) -> None:
         """Removes the states of earlier trainings that a restart does not need, or finds on the disk."""
         for earlier in self._known.trainings[: self.number]:
             memory = self._memory_of(earlier)
             if memory and (earlier.directory or earlier.place[0] < self._training.place[0]):
-                for path in (one for one in memory.glob("*") if not one.name.startswith("training")):
-                    with contextlib.suppress(OSError):  # another rank of this host was faster
-                        shutil.rmtree(path) if path.is_dir() else path.unlink()
+                for area in memory.areas().values():
+                    area.free()
 
     def _read(self) -> Known:
-        with contextlib.suppress(FileNotFoundError):
-            if self._host_memory:
-                return Known(*pickle.loads((self._host_memory / LIST).read_bytes()))
-        return Known()
+        notes = (area.read_note() for area in self._host_memory.areas(LIST).values()) if self._host_memory else ()
+        return max((pickle.loads(note) for note in notes if note), default=Known())
 
     def _write(self, known: Known) -> None:
         _process.known = known
-        # If the memory is full, no state is saved there either, and that is reported.
+        # If the memory is full, no snapshot is taken either, and that is reported.
         with contextlib.suppress(OSError):
-            if self._host_memory and self._read() != known:
-                new = self._host_memory / f"{LIST}.{dist.get_rank()}"
-                new.write_bytes(pickle.dumps(known))
-                new.replace(self._host_memory / LIST)
+            if self._host_memory:
+                self._host_memory.area(f"{LIST}{own_rank()}").write_note(pickle.dumps(known))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import subprocess
 import sys
 import zipfile
@@ -14,8 +15,8 @@ from support.checkout import ROOT
 PUBLIC = {
     "seamark": (
         "CallWrapper EventsLost FailureListener Manager RestartAbort RestartError ResultBatch Results ResultsError "
-        "RuntimeConfig Shard ShardBatch ShardDataset ShardError State Wrapper batches checkpoints map_failure "
-        "on_preemption preempted report_failure results section shards unwrapped"
+        "RuntimeConfig Shard ShardBatch ShardDataset ShardError State Tracked Wrapper batches checkpoints map_failure "
+        "on_preemption preempted report_failure results section shards track unwrapped"
     ),
     "seamark.autorestart": "Lives fork_and_monitor",
     "seamark.checkpoints": "Checkpoint CheckpointError clean latest list_valid load prepare save verify",
@@ -87,9 +88,22 @@ def test_the_package_says_that_the_module_is_public(module: str) -> None:
     assert name in seamark.__doc__.partition("Public are")[2]
 
 
-def test_each_client_module_of_the_last_release_is_at_its_place() -> None:
-    """After an upgrade, its running ranks import the new files by the old paths."""
+def test_each_client_module_that_the_last_release_imports_late_is_at_its_place() -> None:
+    """After an upgrade, its running ranks import the new files by the old paths.
+
+    What one of its modules imports at the top is loaded with it, and may move.
+    """
     with zipfile.ZipFile(ROOT / "tests/released/0.2.0/seamark-0.2.0-py3-none-any.whl") as wheel:
-        modules = [name for name in wheel.namelist() if name.startswith("seamark/")]
-    assert len(modules) > 100
-    assert [name for name in modules if not (ROOT / "client" / name).exists()] == []
+        sources = {name: ast.parse(wheel.read(name)) for name in wheel.namelist() if name.endswith(".py")}
+    late = set()
+    for tree in sources.values():
+        for node in (node for node in ast.walk(tree) if node not in tree.body):
+            if isinstance(node, ast.ImportFrom):
+                late |= {node.module or "", *(f"{node.module}.{alias.name}" for alias in node.names)}
+            elif isinstance(node, ast.Import):
+                late |= {alias.name for alias in node.names}
+            elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+                late.add(node.value)
+    paths = {f"{module.replace('.', '/')}.py" for module in late if module.startswith("seamark.")} & sources.keys()
+    assert "seamark/live/live.py" in paths
+    assert [path for path in sorted(paths) if not (ROOT / "client" / path).exists()] == []

@@ -1,0 +1,5 @@
+"""``seamark.track``: a loop that stays as it is, and goes on after a fault from a snapshot of each rank's own state.
+
+``tracked`` is what the script calls. ``objects`` describes and loads its state; ``gradients`` and ``ddp_state`` add
+what no ``state_dict`` has. ``saves`` writes it to the disk.
+"""

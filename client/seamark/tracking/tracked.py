@@ -1,0 +1,549 @@
+"""`track`, and the loops of what it returns.
+
+After a fault the script runs again from its beginning, as it did the first time. Only when it comes to the loop that
+was interrupted is the state loaded. So the code before that loop sees what it saw then, and draws the same random
+numbers.
+
+A snapshot is taken before a step, and never after the last one. So the code after a loop always follows a step of the
+same process, and finds that step's variables.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import logging
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sized
+from types import FrameType
+from typing import Any, Generic, NamedTuple, TypeVar, cast
+
+import torch
+import torch.distributed as dist
+
+from seamark import gpu
+from seamark.inprocess.exceptions import RestartAbort
+from seamark.inprocess.tracked_loops import current_call, watched
+from seamark.notices import abort_job, tell_user
+from seamark.preemption import EXIT_CODE, end_at_sigterm, preempted
+from seamark.snapshots.finding import Found
+from seamark.snapshots.packing import Packed
+from seamark.snapshots.retention import Vote
+from seamark.snapshots.snapshots import Snapshots
+from seamark.tracking.objects import TrackedObjects
+from seamark.tracking.saves import Saves
+from seamark.training.data import Batch, Batches, Epoch, Position
+from seamark.training.group import gather, own_rank, total, world_size
+from seamark.training.layout import similar_rank
+from seamark.training.loop_source import Loop
+from seamark.training.outsiders import Outsiders, name_what_begins_anew, with_article
+from seamark.training.positions import OWN_POSITIONS, POSITIONS, Division, fitted
+from seamark.training.random_numbers import get_random_numbers, put_back_random_numbers
+from seamark.training.reach import variables_of
+from seamark.training.resharding import BY_RANK, Indivisible
+from seamark.training.restoring import StateReader
+from seamark.training.saved import PARTS
+from seamark.training.settings import name_continuation
+from seamark.training.state import FIRST_SETTINGS
+from seamark.training.trainings import OpenTraining
+
+log = logging.getLogger("seamark.track")
+
+T = TypeVar("T")
+
+PLACE = " place"
+"""In a packed state: the `Place`."""
+GENERATORS = " generators"
+"""In a packed state: the rank, the number of ranks, and the states of that rank's global generators."""
+IN_EPOCH = " position in the epoch"
+"""In a packed state: that of the loader in `Tracked.epoch`."""
+
+
+def track(
+    directory: str | os.PathLike[str] | None,
+    /,
+    *,
+    save_every: float = 300.0,
+    max_overhead: float | None = 0.02,
+    **objects: Any,
+) -> Tracked:
+    """Keeps the state of a training through faults, so that each costs at most one step::
+
+        state = seamark.track("ckpt", model=model, optimizer=optimizer, schedule=schedule, totals=totals)
+        for step in state.steps(10_000):
+            ...  # the loop as it was
+
+    Between two steps, each rank copies its own state into memory that outlives its process. So it works with any kind
+    of parallelism, and the result has the bits of the script without Seamark. Under torchrun or plain Python, a new run
+    continues from the directory.
+
+    Call it on all ranks, after ``init_process_group`` and ``fully_shard``. The objects get their saved state when the
+    loop begins.
+
+    Args:
+        directory: for checkpoints, which are read if no host has the state in memory. With None, none are written.
+        save_every: seconds between two checkpoints. They are written in the background.
+        max_overhead: the share of the time that snapshots may take. Beyond it, some steps get none. None: no limit.
+        objects: all that changes in training: models, optimizers, anything else with a ``state_dict``, tensors, random
+            number generators, and dicts and lists, such as ``totals={"best": math.inf}``. The global generators of
+            torch, numpy and ``random`` are always kept.
+
+    Raises:
+        TypeError: an object can't be saved.
+        RestartAbort: the saved state is of other objects, or another running job uses the directory.
+    """
+    if not isinstance(directory, str | os.PathLike | None):
+        raise TypeError('track() takes a directory first, and the objects by name: track("ckpt", model=model)')
+    if not save_every >= 0:
+        raise ValueError(f"save_every must be 0 or more seconds, not {save_every!r}")
+    if not dist.is_initialized() and os.environ.get("WORLD_SIZE", "1") != "1":
+        raise RuntimeError("call seamark.track() after init_process_group(): the ranks have to agree on their step")
+    with _explained():
+        return Tracked(os.fspath(directory or ""), objects, save_every, max_overhead)
+
+
+class Place(NamedTuple):
+    """Where a training is in its script.
+
+    Attributes:
+        outer: the number of the loop among those that are in no other one, from 1.
+        epoch: the turn of that loop, if it is one of `Tracked.epochs`.
+        inner: the number of the loop in that turn, from 1; 0 outside of one.
+        has_ended: whether the innermost loop has made its last step.
+    """
+
+    outer: int = 0
+    epoch: int = 0
+    inner: int = 0
+    has_ended: bool = False
+
+
+class _Source(NamedTuple):
+    """The script's ``for`` statement, and the variables that it sees."""
+
+    where: tuple[str, int]
+    variables: dict[str, Any]
+
+    @classmethod
+    def of(cls, frame: FrameType) -> _Source:
+        return cls((frame.f_code.co_filename, frame.f_lineno), variables_of(frame))
+
+
+class Turns(Generic[T]):
+    """What a ``for`` statement goes through.
+
+    It is no iterator itself, so that a ``break`` ends the loop at once, also if a progress bar still refers to this.
+    """
+
+    def __init__(self, begin: Callable[[], Iterator[T]], length: Callable[[], int]) -> None:
+        self._begin = begin
+        self._length = length
+
+    def __iter__(self) -> Iterator[T]:
+        return self._begin()
+
+    def __len__(self) -> int:
+        return self._length()
+
+
+class Tracked:
+    """A training whose state survives faults. Made by `seamark.track`.
+
+    Attributes:
+        step: the number of steps that are done, in all loops together. Inside of a step it is that step's number.
+        batch_index: inside of `epoch`, the number of the batch in the epoch, from 0.
+    """
+
+    def __init__(self, directory: str, objects: dict[str, Any], save_every: float, max_overhead: float | None) -> None:
+        self._call = call = current_call()
+        self._objects = TrackedObjects(objects)
+        self._check_plain()
+        training = OpenTraining(call.next_place(), directory, after_restart=call.state.restarts > 0, call="track()")
+        self._training = training
+        self._shards, finished = zip(*gather((self._objects.state.shard, training.noted_steps())), strict=True)
+        training.begin()
+        call.stamp("state_agreed")
+        with call.atomic():
+            self._saves = Saves(training.directory, save_every, self._shards, training.memory) if directory else None
+        self._snapshots = Snapshots(training.memory, call, self._shards, max_overhead, self._saves)
+        self._pending = self._snapshots.restore(self._objects.packed) or self._read_disk()
+        """The state that the script has not come to yet."""
+        self.step = self._first_step = self._pending.step if self._pending else 0
+        self.batch_index = 0
+        self._secured = self.step
+        """The last step that needs no further snapshot."""
+        self._place = Place()
+        self._in_epochs = self._is_in_step = self._exits = False
+        self._loaders: list[tuple[Batches[Any], Iterable[Any]]] = []
+        self._epoch: Epoch[Any] | None = None
+        self._announce(min(finished))
+        if gpu.is_used():
+            # torch.compile must not look into a hook that waits for a thread.
+            wait = torch._disable_dynamo(lambda *_, snapshots=self._snapshots: snapshots.before_update())
+            for _, optimizer in self._objects.state.optimizers():
+                optimizer.register_step_pre_hook(wait)
+
+    # --- the loops -----------------------------------------------------------------------------------------
+
+    def steps(self, until: int) -> Turns[int]:
+        """Like ``range(until)``, but it begins at `step`. When the loop ends, its state is on the disk."""
+        source = _Source.of(sys._getframe(1))
+
+        def left(_: object = None) -> range:
+            return range(self.step, until)
+
+        return Turns(lambda: self._loop(left, source, saves=True), lambda: len(left()))
+
+    def epochs(self, count: int) -> Turns[int]:
+        """Like ``range(count)``, but it begins with the epoch that was interrupted::
+
+            for epoch in state.epochs(10):
+                sampler.set_epoch(epoch)
+                for inputs, targets in state.epoch(loader):
+                    ...
+                evaluate()
+
+        When the loop ends, its state is on the disk.
+        """
+        source = _Source.of(sys._getframe(1))
+        return Turns(lambda: self._epochs(count, source), lambda: count)
+
+    def epoch(self, loader: Iterable[Batch]) -> Turns[Batch]:
+        """The batches of one pass over a loader, each as a step. It begins with the batch that was interrupted.
+
+        To get there, a loader without a ``state_dict`` loads the earlier batches of the epoch again.
+        """
+        source, batches = _Source.of(sys._getframe(1)), functools.partial(self._batches, loader)
+        return Turns(lambda: self._loop(batches, source, saves=False), lambda: len(cast(Sized, loader)))
+
+    def data(self, loader: Iterable[Batch]) -> Batches[Batch]:
+        """The batches of a loader without end, for `steps`. Each epoch begins with the sampler's ``set_epoch``::
+
+            batches = state.data(loader)
+            for step in state.steps(1000):
+                inputs, targets = next(batches)
+
+        Call it before the loop, on all ranks, with the same loaders in the same order.
+        """
+        if self._is_in_step:
+            raise RuntimeError("call state.data() before the loop, not in a step")
+        self._loaders.append((Batches(loader, None, None, own_rank(), call="state.data()"), loader))
+        return self._loaders[-1][0]
+
+    def _loop(self, items_from: Callable[[Found | None], Iterable[T]], source: _Source, *, saves: bool) -> Iterator[T]:
+        """A loop whose items are steps. ``items_from`` gets the saved state, if this loop is the interrupted one."""
+        is_outer = not self._in_epochs
+        with self._running(is_outer=is_outer):
+            if self._pending and self._is_before_saved_place():
+                return
+            items = items_from(self._pending)
+            self._load(source)
+            outsiders, first = Outsiders(self._objects.state, source.variables.values()), self.step
+            names = {id(thing): name for name, thing in source.variables.items()}
+            # The script may want to free what its variables have now.
+            source.variables.clear()
+            for item in items:
+                self._before_step()
+                self._is_in_step = True
+                yield item
+                self._after_step()
+                done = self.step - self._first_step
+                if done & (done - 1) == 0 or self.step == first + 1:
+                    _name_untracked(outsiders, names)
+            if self.step > first:
+                _name_untracked(outsiders, names)
+                self._end_loop(saves=saves and is_outer, may_stop=is_outer)
+
+    def _epochs(self, count: int, source: _Source) -> Iterator[int]:
+        if self._in_epochs:
+            raise RuntimeError("state.epochs() can't be inside of another state.epochs()")
+        with self._running(is_outer=True):
+            first = 0
+            if self._pending:
+                saved = _place_of(self._pending)
+                if saved.outer > self._place.outer:
+                    self._is_before_saved_place()
+                    return
+                first = saved.epoch
+                if saved.inner and first < count:
+                    self._name_losses(source)
+                    self._objects.preview(self._pending.state)
+                else:
+                    self._load(source)
+            source.variables.clear()
+            self._in_epochs = True
+            for epoch in range(first, count):
+                self._place = Place(self._place.outer, epoch)
+                yield epoch
+                self._close_step()
+                self._load(source)
+            if first < count:
+                self._place = Place(self._place.outer, count)
+                self._end_loop(saves=True, may_stop=True)
+
+    def _batches(self, loader: Iterable[Batch], saved: Found | None) -> Iterator[Batch]:
+        """Those of `epoch`. A loader comes back to its position at once, before the generators get their states."""
+        number = self._place.epoch if self._in_epochs else self._place.outer - 1
+        self._epoch = batches = Epoch(loader, number, own_rank())
+        again: list[Batch] = []
+        if saved and _place_of(saved).has_ended:
+            return iter(())
+        if saved and saved.state.get(IN_EPOCH):
+            again = batches.go_before_last(self._position(saved.state[IN_EPOCH], loader, repeats=1), _on_all_ranks)
+
+        def numbered() -> Iterator[Batch]:
+            for batch in itertools.chain((again.pop() for _ in again[:]), batches):
+                self.batch_index = batches.taken - 1
+                yield batch
+
+        return numbered()
+
+    @contextlib.contextmanager
+    def _running(self, *, is_outer: bool) -> Iterator[None]:
+        """Around a loop. Its end may be a ``break`` or an exception, so nothing there may wait for other ranks."""
+        self._close_step()
+        place = self._place
+        self._place = Place(place.outer + 1) if is_outer else place._replace(inner=place.inner + 1)
+        own = self._place
+        try:
+            with _explained(), watched(self._call):
+                self._objects.begin_loop()
+                self._training.mark(self.step, has_ended=False)
+                _has_got_sigterm()
+                yield
+        finally:
+            # If a variable holds the loop, it is closed late, perhaps while the next one runs.
+            if (self._place.outer, 0 if is_outer else self._place.inner) == (own.outer, own.inner):
+                self._close_step()
+                # So the workers of its loader end, as they would without Seamark.
+                self._epoch = None
+                if is_outer:
+                    self._in_epochs = False
+                    if not self._exits:
+                        end_at_sigterm()
+
+    # --- between two steps ---------------------------------------------------------------------------------
+
+    def _before_step(self) -> None:
+        if self.step == self._secured:
+            return
+        self._objects.before_snapshot()
+        vote, accumulates = self._last_vote(), not self._objects.gradients.has_updated
+        if self.step == self._first_step + 1:
+            self._check_plain()
+        if vote.leaves and _on_all_ranks(not self._objects.gradients.are_hidden):
+            self._stop()
+            return
+        if vote.disk_is_due and not self._snapshots.has_room and _on_all_ranks(not accumulates):
+            self._save_now()
+        own = Vote(accumulates=accumulates, leaves=_has_got_sigterm())
+        self._snapshots.take(self.step, self._capture, own, self._objects.state.stable_addresses)
+
+    def _after_step(self) -> None:
+        self._close_step()
+        self._training.note_finished(self.step)
+        self._call.finished(self.step)
+
+    def _close_step(self) -> None:
+        """Counts the step that has begun, also one that a ``break`` has left."""
+        if self._is_in_step:
+            self._is_in_step = False
+            self.step += 1
+            self._objects.gradients.after_step()
+
+    def _end_loop(self, *, saves: bool, may_stop: bool) -> None:
+        self._last_vote()
+        self._snapshots.take(self.step, lambda: None, Vote(loop_ends=True, leaves=_has_got_sigterm()))
+        vote, self._epoch = self._last_vote(), None
+        self._place = self._place._replace(has_ended=True)
+        self._objects.before_snapshot()
+        if vote.leaves and may_stop:
+            self._stop()
+        elif saves:
+            self._save_now()
+            self._training.mark(self.step, has_ended=True)
+        self._place = self._place._replace(has_ended=False)
+
+    def _last_vote(self) -> Vote:
+        vote = self._snapshots.last_vote()
+        if 0 < vote.loop_ends < world_size():
+            raise RestartAbort(
+                f"the loop has ended on {vote.loop_ends} of {world_size()} ranks, and the others make a further step: "
+                "give all ranks the same number of batches, as a DistributedSampler does"
+            )
+        return vote
+
+    def _capture(self) -> dict[str, Any] | None:
+        return None if self._objects.gradients.are_hidden else self._packed()
+
+    def _packed(self) -> dict[str, Any]:
+        def plain(batches: Batches[Any], loader: object) -> tuple[Any, ...]:
+            division = tuple(Division.of(loader, world_size()))
+            return tuple(batches.position()._replace(rank=own_rank(), division=division))
+
+        return {
+            **self._objects.packed(),
+            PLACE: tuple(self._place),
+            GENERATORS: (own_rank(), world_size(), get_random_numbers()),
+            OWN_POSITIONS: [plain(*pair) for pair in self._loaders],
+            IN_EPOCH: self._epoch and plain(self._epoch, self._epoch.loader),
+        }
+
+    def _check_plain(self) -> None:
+        try:
+            Packed(self._objects.packed())
+        except TypeError as error:
+            raise TypeError(f"seamark.track() can't save {error}".replace("send ", "keep ")) from None
+
+    def _save_now(self) -> str:
+        """Says what has become of the state."""
+        if self._saves is None:
+            return "the state is on no disk, because track() has no directory"
+        with self._call.saving():
+            error = self._saves.save_now(self.step, self._packed())
+        if error and own_rank() == 0:
+            tell_user(f"step {self.step} is not saved, so a later run would go on from an earlier one: {error}")
+        return "the state is not saved" if error else "the state is saved"
+
+    def _stop(self) -> None:
+        """A rank has got SIGTERM. The others go on until the job restarts them."""
+        self._snapshots.secure(self.step, self._packed)
+        self._secured = self.step
+        outcome = self._save_now()
+        if _has_got_sigterm():
+            log.warning("step %d: %s, and this process ends, because it got SIGTERM", self.step, outcome)
+            self._exits = True
+            sys.exit(EXIT_CODE)
+
+    # --- after a fault -------------------------------------------------------------------------------------
+
+    def _read_disk(self) -> Found | None:
+        if self._saves is None:
+            return None
+        if own_rank() == 0:
+            self._saves.saved.report_newest()
+        found = StateReader(self._training.directory, list(self._shards)).read_newest(self._objects.packed)
+        if found is None:
+            return None
+        step, state = found
+        if not isinstance(state, dict) or PARTS not in state:
+            raise RestartAbort(
+                f"{self._training.directory} has a checkpoint of step {step} that track() has not written: give "
+                "track() a directory of its own"
+            )
+        by_rank = state.pop(BY_RANK, {})
+        return Found(step, state | (by_rank and by_rank[similar_rank(own_rank(), sorted(by_rank))]), "disk")
+
+    def _announce(self, finished: int) -> None:
+        """Checks the state that was found, and says where it is from."""
+        found, call = self._pending, self._call
+        if found:
+            self._objects.check_fit(found.state, self._where(found))
+        call.state_source = found.source if found else "new"
+        call.repeated_steps = max(0, finished - self.step) if finished else -1
+        if found and own_rank() == 0:
+            log.warning("step %d: continued from %s", self.step, self._where(found))
+            if found.source == "disk" and self._training.first_step is None:
+                wanted = self._objects.state.settings.first
+                name_continuation(self.step, self._where(found), wanted, found.state.get(FIRST_SETTINGS, {}))
+
+    def _where(self, found: Found) -> str:
+        return self._training.directory if found.source == "disk" else "the memory of the hosts"
+
+    def _is_before_saved_place(self) -> bool:
+        """Whether this loop was over when the state was saved. Then the code after it gets the saved weights."""
+        assert self._pending is not None
+        saved = _place_of(self._pending)
+        if (self._place.outer, self._place.inner) >= (saved.outer, saved.inner):
+            return False
+        self._objects.preview(self._pending.state)
+        if own_rank() == 0:
+            tell_user(
+                "the training goes on in a later loop. The earlier ones make no step, and the code after them runs "
+                "again with the later weights. For epochs, write: for epoch in state.epochs(N)"
+            )
+        return True
+
+    def _load(self, source: _Source) -> None:
+        """Gives the objects the state that was found, if they don't have it yet."""
+        found, self._pending = self._pending, None
+        if found is None:
+            return
+        saved = found.state.get(OWN_POSITIONS) or _positions_of_live_state(found.state)
+        if len(saved) < len(self._loaders):
+            tell_user(f"the state of step {found.step} has no position in a loader of state.data(): it begins anew")
+        for (batches, loader), position in zip(self._loaders, saved, strict=False):
+            batches.go_to(self._position(position, loader, repeats=0), _on_all_ranks)
+        self._objects.load(found.state, self._where(found))
+        rank, ranks, generators = found.state.get(GENERATORS, (-1, world_size(), None))
+        # A further rank keeps those that the script has seeded, or it would draw the same numbers as another.
+        if rank == own_rank() or (generators and own_rank() < ranks):
+            put_back_random_numbers(generators)
+        if ranks != world_size() and own_rank() == 0:
+            tell_user(
+                f"the state of {ranks} ranks is divided among {world_size()} now, so from step {found.step} on the "
+                "result differs from that of an undisturbed run"
+            )
+        self._name_losses(source, is_in_epoch=bool(found.state.get(IN_EPOCH)))
+        self._call.stamp("state_ready")
+
+    def _name_losses(self, source: _Source, *, is_in_epoch: bool = False) -> None:
+        if own_rank() != 0:
+            return
+        loop = Loop(*source.where)
+        name_what_begins_anew(loop, source.variables, self._objects.state, "keep them in a dict that track() gets")
+        if loop.counts_by_enumerate and not (is_in_epoch and self._epoch and self._epoch.taken <= 1):
+            tell_user(
+                "the training goes on, but enumerate() counts from 0 again. If the result depends on that number, use "
+                "state.batch_index or state.step"
+            )
+
+    def _position(self, plain: tuple[Any, ...], loader: object, *, repeats: int) -> Position:
+        """A saved position for the present ranks. So many of its last batches are not used yet."""
+        position, now = Position(*plain), Division.of(loader, world_size())
+        if Division(*position.division or now) == now:
+            return position
+        used = position._replace(taken=position.taken - repeats, before_last=None, digests={})
+        return fitted(used, loader, now, "state.epoch()" if repeats else "state.data()")
+
+
+def _place_of(found: Found) -> Place:
+    """A state of ``call.live`` has none, and is taken for one of the first loop."""
+    return Place(*found.state.get(PLACE, (1,)))
+
+
+def _positions_of_live_state(state: dict[str, Any]) -> list[tuple[Any, ...]]:
+    _, by_rank = state.get(POSITIONS) or (0, [[]])
+    return list(by_rank[own_rank() % len(by_rank)])
+
+
+def _name_untracked(outsiders: Outsiders, names: dict[int, str]) -> None:
+    for thing in outsiders.changed():
+        kind = with_article(type(thing).__name__)
+        what = f"{names[id(thing)]}, {kind}," if id(thing) in names else kind
+        tell_user(f"the loop changes {what} that is not tracked, so a fault resets it: give it to seamark.track()")
+
+
+def _on_all_ranks(holds: bool) -> bool:
+    return not total(int(not holds))
+
+
+def _has_got_sigterm() -> bool:
+    """From the first call on, SIGTERM does not end the process. Only the main thread can handle signals."""
+    return threading.current_thread() is threading.main_thread() and preempted()
+
+
+@contextlib.contextmanager
+def _explained() -> Iterator[None]:
+    """Without a wrapper, Python would end silently at a RestartAbort, and the job would be restarted."""
+    try:
+        yield
+    except Indivisible as error:
+        abort_job(str(error))
+        raise RestartAbort(str(error)) from None
+    except RestartAbort as abort:
+        abort_job(abort.reason)
+        raise

@@ -1,0 +1,63 @@
+"""Runs ``programs/train_tracked.py`` with and without Seamark, and reads what its ranks report."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from pathlib import Path
+
+from support.checkout import PROGRAMS
+from support.standalone import standalone, torchrun
+
+SCRIPT = PROGRAMS / "train_tracked.py"
+RANKS = 4
+MODULES = (
+    "numpy,torch,torch._dynamo,torch.distributed.fsdp,torch.distributed.optim,torch.distributed.pipelining,"
+    "torch.distributed.tensor.parallel,seamark.inprocess.wrapper,seamark.tracking.tracked"
+)
+
+
+def steps_for(faults: int) -> str:
+    return str(4 * faults + 8)
+
+
+def reports(out: Path, rank: int, event: str, kind: str) -> list[dict]:
+    lines = map(json.loads, (out / f"rank_{rank}.jsonl").read_text().splitlines())
+    return [line for line in lines if (line["event"], line["kind"]) == (event, kind)]
+
+
+def digests(out: Path, kind: str) -> list[str]:
+    return [reports(out, rank, "done", kind)[-1]["sha256"] for rank in range(RANKS)]
+
+
+def train_plainly(out: Path, *arguments: str, timeout: float = 300.0) -> Path:
+    torchrun(SCRIPT, str(out), "--plain", *arguments, ranks=RANKS, timeout=timeout)
+    return out
+
+
+def train_tracked(home: Path, *arguments: str, timeout: float) -> tuple[Path, str]:
+    """The directory of the reports, and the terminal's text."""
+    options = ("--nproc-per-node", str(RANKS), "--preload", MODULES)
+    with standalone(home, *options, script=SCRIPT, arguments=(str(home / "out"), *arguments)) as run:
+        assert run.finish(timeout) == 0, run.text() + run.logs()
+        return run.out, run.text()
+
+
+def repeated_steps(out: Path, kind: str) -> list[int]:
+    """For each restart, how many of the steps that all ranks had finished were made again."""
+    finished: dict[int, dict[int, int]] = defaultdict(dict)
+    first: dict[int, int] = {}
+    for rank in range(RANKS):
+        for report in reports(out, rank, "step", kind):
+            finished[_attempt(report)][rank] = report["step"] + 1
+        for report in reports(out, rank, "begins", kind):
+            first.setdefault(_attempt(report), report["step"])
+    by_all = {attempt: min(steps.values()) for attempt, steps in finished.items() if len(steps) == RANKS}
+    return [
+        max(0, max((steps for earlier, steps in by_all.items() if earlier < attempt), default=0) - step)
+        for attempt, step in sorted(first.items())[1:]
+    ]
+
+
+def _attempt(report: dict) -> int:
+    return int(report["attempt"].rpartition("_")[2])
