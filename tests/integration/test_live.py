@@ -11,8 +11,8 @@ import pytest
 
 from seamark.checkpointing.files import names_in, steps
 from support.checkout import PROGRAMS
+from support.host_memories import destroy_memory, whole_steps
 from support.proofs import size
-from support.removal import remove_in_use
 from support.standalone import Run, standalone, wait_for
 from support.suite import Suite, suite
 
@@ -21,7 +21,6 @@ pytestmark = pytest.mark.inprocess
 FAULTS = size(18, 320)
 """In each of two trainings. 18 kill more than 30 processes in both."""
 STEPS = max(60, 3 * FAULTS)
-EVERY = 10
 
 
 def trained(home: Path, *arguments: str) -> tuple[set[str], list[int]]:
@@ -55,8 +54,7 @@ def test_a_sharded_model_outlives_even_the_loss_of_all_ranks(tmp_path: Path) -> 
     assert disturbed == undisturbed
     assert len(disturbed) == 2
     repeated = {step for step in done if done.count(step) > 1}
-    # The last save may have been under way.
-    assert repeated <= set(range(loss - 2 * EVERY, loss + 1)), "a step was repeated that had been saved"
+    assert repeated <= {loss - 1, loss}, "a step was repeated that had a snapshot"
 
 
 def test_a_job_that_is_told_to_end_saves_its_last_step(tmp_path: Path) -> None:
@@ -109,9 +107,9 @@ def test_lost_hosts_take_their_memory_with_them(tmp_path: Path) -> None:
             digests.append([run.reports(rank)[-1]["sha256"] for rank in range(4)])
     assert digests[0] == digests[1]
     assert len(set(digests[0])) == 4
-    # Rank 0 lived through the first loss only.
-    assert [one["step"] for one in run.reports(0) if one["event"] == "entered"] == [0, 20, 40]
-    assert repeated == [5, -1], "the second time, no rank and no host could know it"
+    entered = [(report["step"], report["source"]) for report in run.reports(3) if report["event"] == "entered"]
+    assert entered == [(0, "new"), (entered[1][0], "other host"), (40, "disk")]
+    assert repeated == [25 - entered[1][0], -1], "the second time, no rank and no host could know it"
 
 
 def lose(made: Suite, run: Run, step: int, ranks: list[int]) -> None:
@@ -124,13 +122,13 @@ def lose(made: Suite, run: Run, step: int, ranks: list[int]) -> None:
     wait_for(f"all ranks in step {step}", held)
     wait_for("this step in the status", lambda: step in [job["step"] for job in made.status()["coordinator"]["jobs"]])
     victims = [psutil.Process(run.pid(rank)) for rank in ranks]
-    memory = {(run.latest(rank, "entered") or {})["memory"] for rank in ranks}
-    every_part = [Path(place, f"shard-{part}") for place in (*memory, run.out / "ckpt") for part in range(4)]
+    every_part = [run.out / f"ckpt/shard-{part}" for part in range(4)]
     wait_for("the last save", lambda: all(step - 5 in steps(names_in(place), ".done") for place in every_part))
+    wait_for("a copy on the other host", lambda: whole_steps(run.pid(0)))
     for one in victims:
         one.suspend()
-    for directory in memory:
-        remove_in_use(directory)
+    for one in victims:
+        destroy_memory(one.pid)
     for one in victims:
         one.kill()
     (run.out / f"go_{step}").touch()

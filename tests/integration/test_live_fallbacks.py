@@ -16,7 +16,7 @@ import dataclasses, json, os, pathlib, shutil
 import seamark, torch, torch.distributed as dist
 
 HOME = pathlib.Path(__file__).parent
-os.environ["SEAMARK_SNAPSHOT_DIR"] = ""  # as if each host had lost its memory
+os.environ["SEAMARK_MEMORY_FD"] = ""  # as if each host had lost its memory
 
 def say(*what):
     if dist.get_rank() == 0:

@@ -32,9 +32,9 @@ def objects(model, **more):
 """
 
 REFUSALS = """
-def seeded(seed=0, width=2):
+def seeded(seed=0):
     torch.manual_seed(seed)
-    return nn.Linear(2, width)
+    return nn.Linear(2, 2)
 
 def attempt(call, name, build, directory="", skips=-1, wrap=lambda model: model):
     try:
@@ -62,14 +62,44 @@ def with_counter():
 def train(call: seamark.CallWrapper):
     dist.init_process_group("gloo")
     ddp = DistributedDataParallel
-    attempt(call, "shapes", lambda: objects(seeded(width=2 + RANK)))
-    attempt(call, "values", lambda: objects(seeded(RANK)))
-    attempt(call, "frozen expert", lambda: objects(seeded(), expert=seeded(RANK).requires_grad_(False)), wrap=ddp)
-    attempt(call, "local optimizer", lambda: objects(seeded()))
     attempt(call, "directories", lambda: objects(seeded()), str(HOME / f"rank{RANK}"))
     attempt(call, "one skips", lambda: objects(seeded()), skips=1, wrap=ddp)
     attempt(call, "seeded by rank", with_average, wrap=ddp)
     attempt(call, "buffer", with_counter, wrap=lambda model: ddp(model, broadcast_buffers=False))
+
+train()
+"""
+
+DIFFERING = """
+def seeded(seed=0, width=2, *more):
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.Linear(2, width), *more)
+
+BUILDS = {
+    "shapes": lambda: objects(seeded(0, 2 + RANK, nn.BatchNorm1d(2 + RANK))),
+    "values": lambda: objects(seeded(RANK, 2, nn.BatchNorm1d(2))),
+    "frozen expert": lambda: objects(seeded(), expert=seeded(RANK)[0].requires_grad_(False)),
+    "local optimizer": lambda: objects(seeded()),
+}
+
+def loop(state, steps, commit, name=""):
+    for step in steps:
+        state["model"](torch.arange(6.0).view(3, 2).cos() * (RANK + 1)).sin().sum().backward()
+        if name and (step, RANK) == (3, 1):
+            kill_once(name)
+        commit(state["optimizer"].step, state["optimizer"].zero_grad)
+    modules = [module for module in state.values() if isinstance(module, nn.Module)]
+    return [tensor.tolist() for module in modules for tensor in module.state_dict().values()]
+
+@seamark.Wrapper()
+def train(call: seamark.CallWrapper):
+    dist.init_process_group("gloo")
+    for name, build in BUILDS.items():
+        say(f"{name}, plain", loop(build(), range(5), lambda *updates: [update() for update in updates]))
+        live = call.live(build, str(HOME / name))
+        if live.step < 5:
+            say(f"{name}, first step", live.step)
+        say(name, loop(live.state.objects, live.steps(5), live.commit, name))
 
 train()
 """
@@ -160,13 +190,23 @@ def run_script(home: Path, text: str) -> tuple[dict[str, list[object]], str]:
     return {name: [json.loads((home / f"{name}-{r}.json").read_text()) for r in (0, 1)] for name in names}, terminal
 
 
-def test_ranks_that_differ_are_refused_with_the_cause(tmp_path: Path) -> None:
+def test_stages_and_experts_of_each_rank_come_back_after_a_kill(tmp_path: Path) -> None:
+    said, terminal = run_script(tmp_path, DIFFERING)
+    for name, difference in {
+        "shapes": "build() returns model.0.bias [2] on only one of the ranks 0 and 1",
+        "values": "model.0.weight differs between the ranks before the first step",
+        "frozen expert": "expert.weight differs between the ranks before the first step",
+        "local optimizer": "model.0.weight differs between the ranks 0 and 1 after step 0",
+    }.items():
+        assert said[name] == said[f"{name}, plain"], name
+        assert said[name][0] != said[name][1]
+        assert said[f"{name}, first step"] in ([2, 2], [3, 3])
+        assert f"{difference}, so each rank keeps a state of its own" in terminal
+
+
+def test_ranks_that_disagree_are_refused_with_the_cause(tmp_path: Path) -> None:
     said, terminal = run_script(tmp_path, REFUSALS)
     for name, cause in {
-        "shapes": "build() returns model.bias [2] on only one of the ranks 0 and 1",
-        "values": "model.weight differs between the ranks before the first step",
-        "frozen expert": "expert.weight differs between the ranks before the first step",
-        "local optimizer": "model.weight differs between the ranks 0 and 1 after step 0",
         "directories": "the ranks give call.live() different directories",
         "one skips": "1 of 2 ranks have ended step 1 without live.commit()",
     }.items():

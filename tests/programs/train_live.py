@@ -27,6 +27,7 @@ from torch.utils.data import DataLoader
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import seamark
+from seamark.host_memory import host_memory
 from seamark.training import transfer
 
 parser = argparse.ArgumentParser()
@@ -122,7 +123,7 @@ class Faults:
             raise ValueError(f"fault in step {step}")
         if step % 2:
             # As if its host were lost, with what it remembers of this rank's data.
-            Path(os.environ["SEAMARK_SNAPSHOT_DIR"], f"data-{rank}").unlink(missing_ok=True)
+            host_memory().within("0").area(f"positions {rank}").free()
         if moment == "any":
             kill_soon(0.02)
         else:
@@ -177,8 +178,8 @@ def train(call: seamark.CallWrapper) -> str:
     dist.init_process_group(options.backend, device_id=device)
     faults = Faults()
     faults.during_restart(call)
-    live = call.live(build, str(options.out / "ckpt"), every=EVERY)
-    report("entered", step=live.step, memory=os.environ.get("SEAMARK_SNAPSHOT_DIR"))
+    live = call.live(build, str(options.out / "ckpt"), every=EVERY, max_overhead=None)
+    report("entered", step=live.step, source=call.state_source)
     model = (
         live.model
         if options.shards

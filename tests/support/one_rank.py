@@ -11,7 +11,10 @@ from typing import Any
 
 import pytest
 
+from seamark.environment import MEMORY_FD
+from seamark.host_memory import MEMFD_NAME, HostMemory
 from seamark.inprocess.call_wrapper import CallWrapper
+from seamark.system_calls import memfd_create
 
 
 @pytest.fixture
@@ -43,7 +46,7 @@ class Call:
     def __init__(self) -> None:
         self.iteration = 0
         self.kept_live = None
-        self.stamp = self.committed = lambda _: None
+        self.stamp = self.committed = self.saved = lambda _: None
 
     def restarted(self) -> Call:
         """The same call, as the function gets it after a fault."""
@@ -60,6 +63,15 @@ class Call:
         job_lock.unlock_all()
         trainings._process = trainings._Process()
         notices.tell_user.cache_clear()
+
+
+@pytest.fixture
+def memory(monkeypatch: pytest.MonkeyPatch) -> Iterator[HostMemory]:
+    """The job's memory on this host, as a keeper gives it to a worker."""
+    fd = memfd_create(MEMFD_NAME)
+    monkeypatch.setenv(MEMORY_FD, str(fd))
+    yield HostMemory(fd)
+    os.close(fd)
 
 
 @pytest.fixture

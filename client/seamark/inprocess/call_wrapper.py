@@ -69,6 +69,7 @@ class CallWrapper:
         *,
         every: int = 100,
         seed: int | EllipsisType | None = ...,
+        max_overhead: float | None = 0.02,
     ) -> Live:
         """The training state, which survives faults in the memory of the other ranks::
 
@@ -84,14 +85,15 @@ class CallWrapper:
             build: returns the objects with a state, by name: ``{"model": model, "optimizer": optimizer}``. Dicts, lists
                 and generators may be among them. It must not communicate, except to shard a model.
             directory: for checkpoints, which are read when no host has the state in memory. Empty: none are written.
-            every: the steps between two saves, to the memory of the hosts and to the disk.
+            every: the steps between two saves to the disk.
             seed: each step sets the random numbers from this seed, its number and the rank, so that a repeated step
                 gives the same result. By default it is the script's own, ``torch.initial_seed()`` of rank 0. With
                 None the generators run on as the script has seeded them, and each rank keeps their states.
+            max_overhead: the share of the time that snapshots may take, as in `seamark.track`.
         """
         from seamark.live.live import Live
 
-        return Live(self, build, directory, every=every, seed=seed)
+        return Live(self, build, directory, every=every, seed=seed, max_overhead=max_overhead)
 
     def stamp(self, phase: str) -> None:
         """Notes that a phase of the restart has ended now."""

@@ -20,6 +20,8 @@ class InMemory(NamedTuple):
     was_rank_0: bool = False
     has_own_objects: bool = False
     """Whether each rank has objects of its own, which a lost one may not have copied in this step."""
+    differing: Sequence[str] = ()
+    """The objects that each rank has of its own, as a pipeline's stages. Then each rank has a part of its own."""
 
 
 class Introduction(NamedTuple):
@@ -45,13 +47,16 @@ class Agreement(NamedTuple):
     """The most steps that were committed before the fault."""
     attempt: str
     """The id of this iteration. No other iteration has it, also not in another job."""
+    differing: Sequence[str] = ()
 
 
 def agree(ranks: Sequence[Introduction]) -> Agreement:
     """The agreement, which each rank computes from the same messages."""
     memories = [rank.memory for rank in ranks]
-    before = next((one.parts for one in memories if one.parts), ())
-    wanted = parts_of(before, len(ranks))
+    # A fault may have come while the ranks found out that they differ.
+    before = max((one.parts for one in memories), key=lambda parts: len(set(parts)))
+    differing = next((one.differing for one in memories if one.differing), ())
+    wanted = None if differing and len(before) != len(ranks) else parts_of(before, len(ranks))
     if wanted is None:
         plan = Plan(None, why="the number of ranks has changed" if before else "no rank has a state in memory")
     else:
@@ -76,4 +81,5 @@ def agree(ranks: Sequence[Introduction]) -> Agreement:
         pids=[rank.pid for rank in ranks],
         committed=max(max(rank.memory.step, rank.committed) for rank in ranks),
         attempt=ranks[0].random_id,
+        differing=differing,
     )

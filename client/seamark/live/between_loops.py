@@ -5,17 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from torch import nn
-
 from seamark.live.misuse import ChangeOutsideCommit
 from seamark.live.own_state import OwnState
 from seamark.notices import tell_user
-from seamark.training.data import Batches
 from seamark.training.group import gather
 from seamark.training.loop_source import Loop
+from seamark.training.outsiders import name_what_begins_anew
 from seamark.training.state import TrainingState
-
-MOST_NAMES = 8
 
 
 class IdleParameters:
@@ -93,36 +89,6 @@ class Resumption:
                 "after an interruption, the code behind live.commit() is not repeated, and may not have run in one "
                 "step. If it evaluates, saves or stops the training, move it to the begin of the step"
             )
-        # Of a model, only parameters and buffers are restored, and the loop assigns neither.
-        objects = [one for one in self._state.objects.values() if not isinstance(one, nn.Module)]
-        inner = (value for one in objects if isinstance(one, dict) for value in one.values())
-        restored = set(map(id, (*objects, *inner)))
-        effects = loop.effects(variables, lambda one: isinstance(one, Batches) or bool(restored & _ids_of(one)))
-        if effects.carried:
-            tell_user(
-                "the training goes on, but these variables of its loop have their first values again: "
-                f"{_some(effects.carried, ', ')}. If the result depends on them, compute them from the step, or return "
-                "them from build() in a dict; take batches from live.data()"
-            )
-        if effects.writes_files:
-            tell_user(
-                "the function has begun again, so a file that its loop writes may have some lines twice, or have lost "
-                "the earlier ones if the function opens it with 'w'"
-            )
-
-
-def name_continuation(step: int, directory: str, wanted: Mapping[str, str], saved: Mapping[str, str]) -> None:
-    """Tells the user that a run continues a saved state, and which settings of the script have no effect."""
-    replaced = [f"{name} is {saved[name]}, not {one}" for name, one in wanted.items() if saved.get(name, one) != one]
-    settings = f", with its settings: {_some(replaced, '; ')}. For a new training, name another directory"
-    tell_user(f"the training continues from step {step}, which is saved in {directory}{settings if replaced else ''}")
-
-
-def _ids_of(thing: object) -> set[int]:
-    """A script may have returned the attributes of a helper, as ``vars(helper)``."""
-    return {id(thing), id(getattr(thing, "__dict__", thing))}
-
-
-def _some(texts: list[str], between: str) -> str:
-    more = len(texts) - MOST_NAMES
-    return between.join(texts[:MOST_NAMES]) + (f" and {more} more" if more > 0 else "")
+        name_what_begins_anew(
+            loop, variables, self._state, "return them from build() in a dict; take batches from live.data()"
+        )

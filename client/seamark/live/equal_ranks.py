@@ -1,19 +1,20 @@
-"""A new process gets the parameters of another rank with the same part. This module checks that they are equal."""
+"""A new process gets the parameters of another rank with the same part. This module finds out whether they are equal.
+
+If they are not, as in a pipeline, its functions return a `Difference`, and each rank gets a part of its own.
+"""
 
 from __future__ import annotations
 
-import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_leaves
 
-from seamark.inprocess.exceptions import RestartAbort
 from seamark.notices import tell_user
+from seamark.training.ddp import wrappers_of
 from seamark.training.group import gather
 from seamark.training.plain import Shard, is_sharded, local
 from seamark.training.state import TrainingState
@@ -22,41 +23,12 @@ from seamark.training.transfer import Arrival, checksum, fingerprint, send_state
 TOLERANCE = 1e-4
 """Different processors may round an update differently. Relative to the norm of a parameter, that is far less."""
 
-CURE = (
-    "Live state gives a new process the parameters of another rank, so it can't keep pipeline stages, experts or "
-    "optimizers that differ by rank: save those with seamark.checkpoints. If the ranks should be equal, "
-)
 
-_wrappers: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
-_watchers: list[weakref.WeakMethod[Callable[[], None]]] = []
+class Difference(NamedTuple):
+    """The name of an object or parameter that ranks with the same part don't have in common, and how they differ."""
 
-
-class RanksDiffer(RestartAbort):
-    """Ends the job. A fault would replace the parameters of one rank with other ones."""
-
-
-def _on_new_submodule(parent: nn.Module, name: str, module: nn.Module | None) -> None:
-    if isinstance(parent, DistributedDataParallel) and name == "module":
-        _wrappers.add(parent)
-        for watcher in _watchers:
-            if method := watcher():
-                method()
-
-
-# DDP's constructor sets its module before it sends the parameters of rank 0 to all ranks.
-nn.modules.module.register_module_module_registration_hook(_on_new_submodule)
-
-
-def before_each_new_ddp(method: Callable[[], None]) -> None:
-    """Calls a method, in place of the one that was given before, as long as its object lives."""
-    _watchers[:] = [weakref.WeakMethod(method)]
-
-
-def wrappers_of(state: TrainingState) -> list[Any]:
-    """The living objects of DistributedDataParallel that have a model of this state."""
-    known = set(map(id, state.all_parameters()))
-    made = (ddp for ddp in _wrappers if hasattr(ddp, "reducer"))
-    return [ddp for ddp in made if not known.isdisjoint(map(id, ddp.module.parameters()))]
+    name: str
+    how: str
 
 
 def first_of(parts: Sequence[Shard], rank: int) -> int:
@@ -64,20 +36,23 @@ def first_of(parts: Sequence[Shard], rank: int) -> int:
     return parts.index(parts[rank])
 
 
-def check_names(state: TrainingState, parts: Sequence[Shard]) -> None:
-    """Refuses ranks whose objects are not built alike. All ranks call this together."""
+def compare_names(state: TrainingState, parts: Sequence[Shard]) -> Difference | None:
+    """Finds ranks whose objects are not built alike. All ranks call this together."""
     own = {*state.objects, *(f"{name} {list(local(one).shape)}" for name, one in state.named_parameters().items())}
     told = gather(own)
     for rank, names in enumerate(told):
         if odd := names ^ told[first_of(parts, rank)]:
-            raise RanksDiffer(
-                f"build() returns {min(odd)} on only one of the ranks {first_of(parts, rank)} and {rank}. {CURE}"
-                "return the same objects on all ranks"
-            )
+            how = f"build() returns {min(odd)} on only one of the ranks {first_of(parts, rank)} and {rank}"
+            return Difference(min(odd).partition(" ")[0], how)
+    return None
 
 
-def make_equal(state: TrainingState, parts: Sequence[Shard], built: Mapping[str, int], *, is_seeded: bool) -> None:
+def make_equal(
+    state: TrainingState, parts: Sequence[Shard], built: Mapping[str, int], *, is_seeded: bool
+) -> Difference | None:
     """Gives all ranks the first weights of the first rank with their part. All ranks call this together.
+
+    It changes nothing if neither DDP nor a device mesh says that a differing parameter is the same on all ranks.
 
     Args:
         state: a new state, just before its first step.
@@ -85,15 +60,12 @@ def make_equal(state: TrainingState, parts: Sequence[Shard], built: Mapping[str,
         built: the checksums of the parameters as ``build`` has returned them.
         is_seeded: whether the script has set a seed. If not, first weights differ by chance, and only the first step
             shows whether the ranks train them alike.
-
-    Raises:
-        RanksDiffer: neither DDP nor a device mesh says that a differing parameter is the same on all ranks.
     """
     parameters = state.named_parameters()
     told = gather(state.checksums())
     differing = [_differences(told, parts, other) for other in range(len(parts))]
-    if any(differing):
-        _take_from_first(state, parts, built, differing, is_seeded=is_seeded)
+    if any(differing) and (found := _take_from_first(state, parts, built, differing, is_seeded=is_seeded)):
+        return found
     # A helper that has copied this rank's first weights, as an average does, follows them too.
     changed = [name for name, now in state.checksums().items() if now != built[name] != 0]
     replaced = {built[name]: local(parameters[name]) for name in changed}
@@ -101,6 +73,7 @@ def make_equal(state: TrainingState, parts: Sequence[Shard], built: Mapping[str,
         weights = replaced.get(checksum(leaf)) if isinstance(leaf, torch.Tensor) else None
         if weights is not None and (weights.shape, weights.dtype) == (leaf.shape, leaf.dtype):
             leaf.detach().copy_(weights)
+    return None
 
 
 def _take_from_first(
@@ -110,28 +83,28 @@ def _take_from_first(
     differing: list[list[str]],
     *,
     is_seeded: bool,
-) -> None:
+) -> Difference | None:
     rank, parameters = dist.get_rank(), state.named_parameters()
     replicated = {id(one) for ddp in wrappers_of(state) for one in _reduced_by(ddp)}
     replicated |= {id(one) for one in parameters.values() if is_sharded(one) and one.device_mesh.size() == len(parts)}
     replicated |= {id(one) for one in parameters.values() if one.requires_grad and not is_seeded}
     # A copy of such a parameter, as in an average of the weights, is the same on all ranks too.
     allowed = {built[name] for name, one in parameters.items() if id(one) in replicated}
-    if refused := next(filter(None, gather([name for name in differing[rank] if built[name] not in allowed])), None):
-        raise RanksDiffer(
-            f"{refused[0]} differs between the ranks before the first step. {CURE}give torch.manual_seed() the same "
-            "number on all ranks in build()"
-        )
+    if own := next(filter(None, gather([name for name in differing[rank] if built[name] not in allowed])), None):
+        return Difference(own[0], f"{own[0]} differs between the ranks before the first step")
     memory = state.memory(), {name: state.buffers.packed(name) for name, _ in state.models()}
     for other in (other for other, names in enumerate(differing) if names):
         if rank == first_of(parts, other):
             send_state(memory, other)
         elif rank == other:
             state.load_models(*Arrival(first_of(parts, other)).state())
+    return None
 
 
-def check_still_equal(state: TrainingState, parts: Sequence[Shard], step: int, others: Mapping[str, Any]) -> None:
-    """Refuses parameters that have drifted apart, and names the rest that differs. All ranks call this together.
+def compare_values(
+    state: TrainingState, parts: Sequence[Shard], step: int, others: Mapping[str, Any]
+) -> Difference | None:
+    """Finds parameters that have drifted apart, and names the rest that differs. All ranks call this together.
 
     Args:
         state: with the buffers as the forward pass has left them.
@@ -148,14 +121,11 @@ def check_still_equal(state: TrainingState, parts: Sequence[Shard], step: int, o
         first, own = sums[first_of(parts, other)], sums[other]
         if first.shape == own.shape == (len(limits), 2):
             for index in ((own - first).abs().amax(1) > limits * first[:, 1]).nonzero()[:1]:
-                raise RanksDiffer(
-                    f"{list(parameters)[index]} differs between the ranks {first_of(parts, other)} and {other} after "
-                    f"step {step - 1}. {CURE}compute the loss with the model in DistributedDataParallel, and give all "
-                    "ranks the same learning rate"
-                )
+                name, ranks = list(parameters)[index], f"{first_of(parts, other)} and {other}"
+                return Difference(name, f"{name} differs between the ranks {ranks} after step {step - 1}")
     odd = sorted({name for other in range(len(parts)) for name in _differences(rest, parts, other)})
     if rank != 0:
-        return
+        return None
     if odd_buffers := [name for name in odd if name in buffers]:
         tell_user(
             f"buffers such as {odd_buffers[0]} differ by rank, and all ranks get those of rank 0 at each commit. So "
@@ -164,6 +134,7 @@ def check_still_equal(state: TrainingState, parts: Sequence[Shard], step: int, o
         )
     for name in (name for name in odd if name in others):
         tell_user(f"{name} differs by rank and is too large to be kept for each: a new process gets another rank's")
+    return None
 
 
 def hash_of(state: object) -> str:

@@ -15,19 +15,22 @@ import torch.distributed as dist
 from seamark import gpu
 from seamark.checkpoints import CheckpointError
 from seamark.inprocess import nccl
-from seamark.inprocess.exceptions import RestartInterrupt
+from seamark.inprocess.exceptions import RestartAbort, RestartInterrupt
 from seamark.live import equal_ranks
 from seamark.live.between_loops import IdleParameters, Resumption
 from seamark.live.misuse import StepChecks, Updates
 from seamark.live.own_state import Moment
 from seamark.live.plan import Phase
-from seamark.live.recovery import POSITIONS, Build, KeptTraining
+from seamark.live.recovery import Build, KeptTraining
 from seamark.notices import tell_user
 from seamark.preemption import EXIT_CODE, end_at_sigterm, preempted
 from seamark.replicas.state_format import pack
+from seamark.snapshots.retention import Vote
 from seamark.training.data import Batch, Batches
+from seamark.training.ddp import before_each_new_ddp
 from seamark.training.group import connect_ahead, total
 from seamark.training.loop_source import Loop
+from seamark.training.positions import POSITIONS
 from seamark.training.reach import variables_of
 
 if TYPE_CHECKING:
@@ -47,11 +50,18 @@ class Live(KeptTraining):
     """
 
     def __init__(
-        self, call: CallWrapper, build: Build, directory: str, *, every: int, seed: int | EllipsisType | None
+        self,
+        call: CallWrapper,
+        build: Build,
+        directory: str,
+        *,
+        every: int,
+        seed: int | EllipsisType | None,
+        max_overhead: float | None = 0.02,
     ) -> None:
         if every < 1:
             raise ValueError(f"every must be 1 or more, not {every}")
-        super().__init__(call, build, os.fspath(directory or ""), seed)
+        super().__init__(call, build, os.fspath(directory or ""), seed, max_overhead)
         self._every = every
         self._ends = False
         """This process ends, because it got SIGTERM and its state is saved."""
@@ -68,7 +78,7 @@ class Live(KeptTraining):
         self.state.settings.unfreeze()
         self._before_loop: IdleParameters | None = IdleParameters(self.state)
         self._checks = StepChecks(self.state, self._own)
-        equal_ranks.before_each_new_ddp(self._before_new_ddp)
+        before_each_new_ddp(self._before_new_ddp)
         if nccl.groups():
             self.state.back_up_parameters()
             connect_ahead(self.state.all_parameters(), lambda: call.is_given_up)
@@ -122,6 +132,8 @@ class Live(KeptTraining):
                 if self._own.values and self.step % self._every == 0 and self.step != self._stopped_at:
                     # Only now, because an evaluation after the commit may have changed a value.
                     self._save()
+                if self.step != self._stopped_at:
+                    self._take_snapshot(is_last=self.step == until)
             if first == 0 and skipped == until > 0:
                 raise RuntimeError(
                     "each step ended without live.commit(): end a step with the functions that change the state, as "
@@ -159,7 +171,10 @@ class Live(KeptTraining):
             if idle and (self.step or not Loop(*where).setup_asks_for_step):
                 idle.check(self.step, self._raise_if_interrupted)
             if idle and self.step == 0:
-                equal_ranks.make_equal(self.state, self._parts, idle.checksums, is_seeded=self._seeding.script_has_seed)
+                is_seeded = self._seeding.script_has_seed
+                self._give_own_parts(
+                    equal_ranks.make_equal(self.state, self._parts, idle.checksums, is_seeded=is_seeded)
+                )
                 self._seeding.before_first_step()
             self._training.mark(self.step, has_ended=False)
         self._checks.begin_loop(variables.values() if self.step < until else ())
@@ -181,7 +196,19 @@ class Live(KeptTraining):
 
     def _compare_ranks(self) -> None:
         self._own.compare()
-        equal_ranks.check_still_equal(self.state, self._parts, self.step, self._checks.large_objects())
+        self._give_own_parts(
+            equal_ranks.compare_values(self.state, self._parts, self.step, self._checks.large_objects())
+        )
+
+    def _take_snapshot(self, *, is_last: bool) -> None:
+        if self._training.memory is None:
+            return
+        # With replicas, a snapshot is only needed when all of them are lost.
+        self._snapshots.names_its_cost &= len(set(self._parts)) == len(self._parts)
+        if is_last and not self._training.directory:
+            self._snapshots.secure(self.step, self._snapshot)
+        else:
+            self._snapshots.take(self.step, self._snapshot, Vote(), self.state.stable_addresses)
 
     def _before_new_ddp(self) -> None:
         if self._open_step >= 0 and self._after_loop is None and self._phase is Phase.WHOLE:
@@ -244,12 +271,13 @@ class Live(KeptTraining):
         if self._is_thorough():
             self._compare_ranks()
         self._updates = updates
-        all_ready, host_goes_away = self._vote(ready=self.state.buffers.share(), skips=skips)
+        all_ready, host_goes_away = self._vote(ready=bool(self._differing) or self.state.buffers.share(), skips=skips)
         if not all_ready:
             self._phase = Phase.WHOLE
             self.state.buffers.share_new_changes()
             _, host_goes_away = self._vote(ready=True, skips=skips)
         self.state.drop_backup()
+        self._snapshots.before_update()
         with self._call.atomic():
             self.update()
         self._checks.after_commit()
@@ -259,9 +287,11 @@ class Live(KeptTraining):
             # Raises a TypeError that names the value. Without this check, the first fault or restart would show it.
             pack({**self.state.packed(), POSITIONS: self._positions.plain(self.step)})
             self._is_plain = True
-        self._saved.note(self.step)
+        self._training.note_finished(self.step)
         if host_goes_away or (self.step % self._every == 0 and not self._own.values):
             self._save(stops=host_goes_away)
+        if host_goes_away:
+            self._snapshots.secure(self.step, lambda: self._snapshot(stops=True))
         outcome = self._saved.outcome(self.step, self._computed_in) if host_goes_away else ""
         self._call.committed(self.step)
         if host_goes_away and preempted():
@@ -291,7 +321,7 @@ class Live(KeptTraining):
         counts = total(sum(int(yes) << VOTE_BITS * place for place, yes in enumerate((not ready, ends, skips))))
         not_ready, ending, skipping = ((counts >> VOTE_BITS * place) % 2**VOTE_BITS for place in range(3))
         if 0 < skipping < dist.get_world_size():
-            raise equal_ranks.RanksDiffer(
+            raise RestartAbort(
                 f"{skipping} of {dist.get_world_size()} ranks have ended step {self.step} without live.commit(): to "
                 "skip a step, let the ranks agree on it, for example by an all_reduce of the loss"
             )
@@ -306,8 +336,7 @@ class Live(KeptTraining):
 
     def _save_last_step(self) -> None:
         """Saves the result of the training, also if a fault has interrupted the save of its commit."""
-        if not self._training.directory and self.step % self._every:
-            self._save()
+        self._snapshots.last_vote()
         if self.step and self._saved.why_missing(self.step, self._computed_in):
             self._save()
             if why := self._saved.why_missing(self.step, self._computed_in):

@@ -14,11 +14,13 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.live.building import tensors_in
-from seamark.live.equal_ranks import hash_of, wrappers_of
+from seamark.live.equal_ranks import hash_of
 from seamark.live.own_state import OwnState
 from seamark.notices import tell_user
+from seamark.training.ddp import wrappers_of
+from seamark.training.outsiders import Outsiders, unprepared, with_article
 from seamark.training.plain import is_sharded, local, parameters_of, to_plain
-from seamark.training.reach import reachable, used_by
+from seamark.training.reach import used_by
 from seamark.training.state import TrainingState
 from seamark.training.transfer import checksum
 
@@ -87,7 +89,7 @@ class StepChecks:
         """Ends the job if the commit has changed an object whose state would be lost."""
         watched, self._in_commit = self._in_commit, None
         if watched and (changed := watched.changed()):
-            raise ChangeOutsideCommit(_not_returned(changed[0]))
+            raise ChangeOutsideCommit(_not_returned(type(changed[0]).__name__))
         self._gradients.after_commit()
         self._values = self._present_values()
 
@@ -105,9 +107,9 @@ class StepChecks:
 
     def name_what_is_not_restored(self) -> None:
         """Names the objects with a state that the training has used so far, but ``build`` does not return."""
-        for kind in self._in_function.changed():
+        for kind in (type(found).__name__ for found in self._in_function.changed()):
             tell_user(
-                f"the loop changes {_with_article(kind)} that build() does not return, so a fault resets it: make it "
+                f"the loop changes {with_article(kind)} that build() does not return, so a fault resets it: make it "
                 "in build(), return it with the others, and change it in live.commit()"
             )
         for name, inner in _unsaved_inner_optimizers(self._state):
@@ -154,44 +156,6 @@ class StepChecks:
                 f"{name} was changed outside of live.commit(), which a fault may repeat or leave out: pass the "
                 "function that changes it to commit"
             )
-
-
-class Outsiders:
-    """The objects with a state that are within reach of some functions or variables, but not in the training state."""
-
-    def __init__(self, state: TrainingState, roots: Iterable[object]) -> None:
-        self._state = state
-        kinds = (torch.nn.Module, torch.optim.Optimizer, LRScheduler, torch.amp.GradScaler)
-        found = (_unprepared(one) for one in reachable(roots) if issubclass(type(one), kinds))
-        # A layer of a sharded model may have other parameters for the moment, so it is known by itself.
-        layers = {id(layer) for _, model in state.models() for layer in model.modules()}
-        outside = [one for one in found if id(one) not in layers and not state.has(one)]
-        # An object of the state answers for those inside it, as a SequentialLR does.
-        holders = (one for one in state.objects.values() if outside and not isinstance(one, torch.nn.Module))
-        inside = set(map(id, reachable(getattr(one, "__dict__", None) for one in holders)))
-        self._before = [(weakref.ref(one), self._values(one)) for one in outside if id(one) not in inside]
-
-    def changed(self) -> list[str]:
-        """The classes of those that have changed since."""
-        found = ((reference(), before) for reference, before in self._before)
-        return [type(one).__name__ for one, before in found if one is not None and self._values(one) != before]
-
-    def _values(self, one: Any) -> object:
-        if isinstance(one, torch.optim.Optimizer):
-            return len(one.state), [checksum(local(parameter)) for parameter in self._outside(parameters_of(one))]
-        if isinstance(one, torch.nn.Module):
-            kept = (
-                buffer
-                for layer in one.modules()
-                for name, buffer in layer.named_buffers(recurse=False)
-                if name not in layer._non_persistent_buffers_set
-            )
-            return [checksum(local(tensor)) for tensor in self._outside([*one.parameters(), *kept])]
-        return one.last_epoch if isinstance(one, LRScheduler) else one.state_dict()
-
-    def _outside(self, tensors: Iterable[Any]) -> list[Any]:
-        known = set(map(id, (*self._state.all_parameters(), *self._state.buffers.named().values())))
-        return [one for one in tensors if id(one) not in known and not one.is_meta and not _is_lazy(one)]
 
 
 class LeftGradients:
@@ -264,28 +228,20 @@ def _before_backward(watcher: weakref.ref[LeftGradients], name: str, _: torch.Te
 def check_owners(state: TrainingState, updates: Updates) -> None:
     """Raises a RuntimeError if a function changes an object whose state would be lost after a fault."""
     for owner in (owner for update in updates for owner in _owners(update)):
-        if not state.has(owner) and not state.has(_unprepared(owner)):
+        if not state.has(owner) and not state.has(unprepared(owner)):
             raise RuntimeError(_not_returned(type(owner).__name__))
 
 
 def _not_returned(kind: str) -> str:
     return (
-        f"live.commit() changes {_with_article(kind)} that build() does not return: after a fault its state would be "
+        f"live.commit() changes {with_article(kind)} that build() does not return: after a fault its state would be "
         f"lost. Make the {kind} in build(), and return it with the others"
     )
-
-
-def _with_article(kind: str) -> str:
-    return f"an {kind}" if kind[0] in "AEIOU" else f"a {kind}"
 
 
 def _has_gradient(parameter: torch.Tensor) -> bool:
     gradient = parameter.grad
     return gradient is not None and (gradient.is_sparse or bool(local(gradient).any()))
-
-
-def _is_lazy(parameter: torch.Tensor) -> bool:
-    return isinstance(parameter, torch.nn.parameter.UninitializedTensorMixin)
 
 
 def _code_of(update: Any) -> object:
@@ -301,10 +257,4 @@ def _owners(update: Callable[[], object]) -> Iterator[object]:
         yield owner
     if owner is None and isinstance(update, FunctionType):
         with_state = torch.optim.Optimizer | LRScheduler | torch.nn.Module
-        yield from (one for one in used_by(update) if isinstance(_unprepared(one), with_state))
-
-
-def _unprepared(owner: object) -> object:
-    """The optimizer or schedule inside an object from Accelerate's ``prepare``, which has no state of its own."""
-    inside = {"AcceleratedOptimizer": "optimizer", "AcceleratedScheduler": "scheduler"}.get(type(owner).__name__)
-    return getattr(owner, inside) if inside else owner
+        yield from (one for one in used_by(update) if isinstance(unprepared(one), with_state))

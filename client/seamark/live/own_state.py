@@ -13,26 +13,24 @@ import zlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 import torch.distributed as dist
 
+from seamark.host_memory import HostMemory
 from seamark.notices import tell_user
 from seamark.replicas.state_format import DTYPES, memory_of, on_cpu
 from seamark.training.group import gather
 from seamark.training.plain import is_sharded
+from seamark.training.random_numbers import RANDOM_NUMBERS
 from seamark.training.stateful import Value
 
 log = logging.getLogger("seamark.live")
 
 OF_EACH_RANK = " of each rank"
 """In a saved state: by name, the copies of all ranks, if these differ."""
-
-RANDOM_NUMBERS = "random numbers"
-"""The name of the global generators among the objects, if Seamark does not seed them."""
 
 LIMIT = 1 << 20
 """Bytes. A larger object is not copied, because that would slow down each step."""
@@ -123,14 +121,14 @@ class OwnState:
 
     Args:
         objects: by name, what has a ``state_dict``.
-        memory: the training's directory in the host's memory; None if there is none.
+        memory: the training's part of the host's memory; None if there is none.
         before: the copies that this process had before the fault, if it has lived through it.
     """
 
-    def __init__(self, objects: Mapping[str, Any], memory: Path | None, before: OwnState | None) -> None:
+    def __init__(self, objects: Mapping[str, Any], memory: HostMemory | None, before: OwnState | None) -> None:
         self._rank = dist.get_rank()
         self._objects = objects
-        self._file = memory / f"own-{self._rank}" if memory else None
+        self._area = memory.area(f"own objects {self._rank}") if memory else None
         self._history: History = before._history if before else self._read()
         self.not_copied: set[str] = set()
         """The objects that are too large, sharded, or not plain data."""
@@ -143,21 +141,19 @@ class OwnState:
             return
         history = self._history
         before = history.copies.get(history.latest, {})
-        # Equal bytes become the same object, which the file then has only once.
+        # Equal bytes become the same object, which the note then has only once.
         now = {name: before[name] if before.get(name) == data else data for name, data in self._copies().items()}
         if moment is Moment.COMMITTED:
             history.changed_by_commit |= {name for name in now if now[name] != before.get(name)}
         earlier = [one for one in history.copies.items() if one[0] < moment.at(step)]
         history.copies = dict([*earlier[1 - KEPT_MOMENTS :], (moment.at(step), now)])
-        if self._file is not None:
-            new = self._file.with_suffix(".new")
+        if self._area is not None:
             try:
-                new.write_bytes(pickle.dumps(history))
-                new.replace(self._file)
+                self._area.write_note(pickle.dumps(history))
             except OSError as error:
                 # A new process finds that the copy is too old, and says what it has lost.
                 log.error("this rank's own objects are not kept in the host's memory: %s", error)
-                self._file = None
+                self._area = None
 
     @property
     def copied(self) -> set[str]:
@@ -253,9 +249,8 @@ class OwnState:
                 self.not_copied.discard(name)
 
     def _read(self) -> History:
-        if self._file is None or not self._file.exists():
-            return History()
-        history: History = pickle.loads(self._file.read_bytes())
+        note = self._area.read_note() if self._area else b""
+        history: History = pickle.loads(note) if note else History()
         return history
 
 

@@ -7,7 +7,7 @@ import logging
 import os
 import secrets
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any
 
@@ -18,19 +18,24 @@ from seamark.environment import NODE
 from seamark.inprocess import nccl
 from seamark.live.accelerate_rules import AccelerateRules
 from seamark.live.agreement import Agreement, InMemory, Introduction, agree
-from seamark.live.between_loops import IdleParameters, name_continuation
+from seamark.live.between_loops import IdleParameters
 from seamark.live.building import build_to_load
-from seamark.live.equal_ranks import check_names
+from seamark.live.equal_ranks import Difference, compare_names
 from seamark.live.misuse import Updates
 from seamark.live.own_state import OF_EACH_RANK, Moment, OwnState
 from seamark.live.plan import Phase, Plan
 from seamark.live.seeding import SEEDS, Seeding
-from seamark.training.group import gather
+from seamark.notices import tell_user
+from seamark.snapshots.finding import Found
+from seamark.snapshots.snapshots import Snapshots
+from seamark.training.group import foreground_groups, gather
 from seamark.training.plain import Shard, local
-from seamark.training.positions import Positions
+from seamark.training.positions import OWN_POSITIONS, POSITIONS, Positions
+from seamark.training.random_numbers import get_random_numbers, put_back_random_numbers
 from seamark.training.reach import shared_with
 from seamark.training.restoring import StateReader
-from seamark.training.saved import ATTEMPT, SavedStates, committed_steps
+from seamark.training.saved import ATTEMPT, DIFFERING, SavedStates
+from seamark.training.settings import name_continuation
 from seamark.training.state import TrainingState
 from seamark.training.trainings import OpenTraining
 from seamark.training.transfer import Arrival, send_state
@@ -40,8 +45,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("seamark.live")
 
-POSITIONS = " positions"
-"""The positions of all ranks in their data, in a saved state."""
+GENERATORS = " generators"
+"""In a snapshot: the states of this rank's global generators, if Seamark does not seed them."""
 
 STOPPED = " stopped in the commit"
 """In a saved state: True if ranks have ended before the code after the commit."""
@@ -52,12 +57,19 @@ Build = Callable[[], Mapping[str, Any]]
 class KeptTraining:
     """A training in this process. All ranks make it together.
 
-    Its state comes from the iteration before, from another rank, from a saved step, or is new.
+    Its state comes from the iteration before, from another rank, from a snapshot, from the disk, or is new.
     """
 
     state: TrainingState
 
-    def __init__(self, call: CallWrapper, build: Build, directory: str, seed: int | EllipsisType | None) -> None:
+    def __init__(
+        self,
+        call: CallWrapper,
+        build: Build,
+        directory: str,
+        seed: int | EllipsisType | None,
+        max_overhead: float | None,
+    ) -> None:
         began = time.monotonic()
         self._call = call
         self._rank: int = dist.get_rank()
@@ -67,7 +79,9 @@ class KeptTraining:
         """The next step to compute."""
         self._open_step = -1
         self._after_loop: IdleParameters | None = None
-        self._training: OpenTraining = OpenTraining(call.next_place(), directory, after_restart=call.state.restarts > 0)
+        self._training: OpenTraining = OpenTraining(
+            call.next_place(), directory, after_restart=call.state.restarts > 0, call="call.live()"
+        )
         if call.kept_live and call.kept_live._training.number < self._training.number:
             call.kept_live = None
         if self._training.first_step is None:
@@ -84,13 +98,18 @@ class KeptTraining:
         if restarted and self.state.is_sharded and gpu.is_used():
             # The old objects refer to each other, and the GPU may have no room for them in a step.
             gc.collect()
-        reader = StateReader(self._training.directory, self._training.memory, self._parts)
+        self._snapshots = Snapshots(self._training.memory, call, self._shards, max_overhead)
+        reader = StateReader(self._training.directory, self._shards)
+        call.state_source = "ranks"
         if plan.step is None:
             plan, of_each_rank, was_stopped = self._restore(plan, reader)
-            self._exchange(plan, agreed, arrival)
+            self.state.undo_forward()
             self._own.start_from(plan.step or 0, of_each_rank)
             self._begin(plan)
-            was_interrupted = agreed.committed == self.step and not self._training.has_ended
+            # The disk gets a step at its commit, and a snapshot is taken after the code behind that.
+            was_interrupted = (
+                call.state_source == "disk" and agreed.committed == self.step and not self._training.has_ended
+            )
             self._step_has_ended = not was_stopped and not was_interrupted
             """Whether the code after the last commit has run on all ranks."""
         else:
@@ -115,7 +134,7 @@ class KeptTraining:
         self._positions: Positions = Positions(memory, kept._positions if kept else None)
         own = Introduction(
             memory=kept.report() if kept else InMemory(),
-            committed=committed_steps(memory),
+            committed=self._training.noted_steps(of_host=True),
             host=os.environ.get(NODE, ""),
             pid=os.getpid(),
             random_id=secrets.token_hex(8),
@@ -156,9 +175,12 @@ class KeptTraining:
         self._computed_in: str | None = kept._computed_in if kept else None
         """The attempt that has computed the last step of the state."""
         part = agreed.parts[self._rank] if plan.step is not None else ()
-        if part and not all(gather(self._has_part(part))):
+        self._differing: Sequence[str] = agreed.differing if plan.step is not None else ()
+        """As in `InMemory`."""
+        if part and not all(gather(self._has_part(part[:-1] if self._differing else part))):
             # All ranks continue from the saved state, which can be divided in any way.
             plan = Plan(None, why="the model is divided in another way than before")
+            self._differing = ()
             if kept:
                 kept = self._call.kept_live = None
         elif kept and kept.state is not self.state:
@@ -166,7 +188,12 @@ class KeptTraining:
         self.accelerate_rules: AccelerateRules = AccelerateRules(self.state)
         self._parts: list[Shard] = agreed.parts if plan.step is not None else gather(self.state.shard)
         """By rank: the part of the model that it has."""
-        self._saved = SavedStates(self._training.directory, memory, self._parts, agreed.hosts)
+        self._shards = [part[:-1] for part in self._parts] if self._differing else self._parts
+        """By rank: its place in the device mesh."""
+        self._saved = SavedStates(self._training.directory)
+        self._saved.divide(self._parts)
+        if self._rank == 0 and not agreed.committed:
+            self._saved.report_newest()
         own_objects = self.state.of_this_rank() | self._seeding.to_keep()
         self._own: OwnState = OwnState(own_objects, memory, kept._own if kept else None)
         if kept:
@@ -181,39 +208,45 @@ class KeptTraining:
         return self.state.shard == part and shapes[0] == shapes[1]
 
     def _restore(self, lost: Plan, reader: StateReader) -> tuple[Plan, Any, bool]:
-        """Reads the newest saved state. Without one, each rank begins with the objects that it has built.
+        """Takes the newest snapshot, or else the newest saved state. Without one, the objects stay as they were built.
 
         Returns:
             The plan, and the values of `OF_EACH_RANK` and `STOPPED`.
         """
-        check_names(self.state, self._parts)
         self._seeding.take_from_script()
         self._computed_in = None
-        found = reader.read_newest(self.state.packed)
+        found = self._snapshots.restore(self.state.packed)
+        if found is None and (saved := reader.read_newest(self.state.packed)):
+            found = Found(*saved, "disk")
+        self._call.state_source = found.source if found else "new"
         if found is None:
+            self._give_own_parts(compare_names(self.state, self._parts))
             return Plan(0, why=f"{lost.why}: started with a new state"), None, False
-        step, state = found
+        step, state, source = found
         wanted = self.state.settings.first | self._seeding.described()
-        if state is not None:
-            try:
-                self._load(state)
-            except (KeyError, RuntimeError, ValueError) as error:
-                raise RuntimeError(
-                    f"the saved state of step {step} does not fit what build() returns ({type(error).__name__}: "
-                    f"{error}): continue with the program that has saved it, or name another directory in call.live()"
-                ) from error
+        try:
+            self._load(state)
+        except (KeyError, RuntimeError, ValueError) as error:
+            raise RuntimeError(
+                f"the saved state of step {step} does not fit what build() returns ({type(error).__name__}: "
+                f"{error}): continue with the program that has saved it, or name another directory in call.live()"
+            ) from error
+        if source == "disk":
             self._positions.saved = state.get(POSITIONS)
-        has_state, stopped = zip(*gather((state is not None, state and state.get(STOPPED))), strict=True)
-        if self._training.first_step is None and self._rank == has_state.index(True):
-            saved = self.state.settings.first | self._seeding.described()
-            name_continuation(step, self._training.directory or "memory", wanted, saved)
-        first: dict[Shard, int] = {}
-        for rank, shard in enumerate(self._parts):
-            if has_state[rank]:
-                first.setdefault(shard, rank)
-        sources = {rank: first[shard] for rank, shard in enumerate(self._parts) if first[shard] != rank}
-        plan = Plan(step, sources=sources, why=f"{lost.why}: continued from the saved state of step {step}")
-        return plan, state and state.get(OF_EACH_RANK), any(stopped)
+        else:
+            self._positions.go_back(step, state[OWN_POSITIONS])
+            if GENERATORS in state:
+                put_back_random_numbers(state[GENERATORS])
+        # The ranks were told about it when they began to differ.
+        self._give_own_parts(next((Difference(name, "") for name in state.get(DIFFERING, ())), None))
+        if source == "disk" and self._training.first_step is None and self._rank == 0:
+            saved_settings = self.state.settings.first | self._seeding.described()
+            name_continuation(step, self._training.directory, wanted, saved_settings)
+        plan = Plan(
+            step,
+            why=f"{lost.why}: continued from the {'saved state' if source == 'disk' else 'snapshot'} of step {step}",
+        )
+        return plan, state.get(OF_EACH_RANK), bool(state.get(STOPPED))
 
     def _exchange(self, plan: Plan, agreed: Agreement, arrival: Arrival | None) -> None:
         """Sends and receives the states, as the plan says."""
@@ -227,7 +260,12 @@ class KeptTraining:
         self.state.undo_forward()
 
     def _packed(self) -> dict[str, Any]:
-        return {**self.state.packed(), ATTEMPT: self._computed_in, SEEDS: self._seeding.packed()}
+        return {
+            **self.state.packed(),
+            ATTEMPT: self._computed_in,
+            DIFFERING: list(self._differing),
+            SEEDS: self._seeding.packed(),
+        }
 
     def _load(self, state: Mapping[str, Any]) -> None:
         self.state.load(state)
@@ -267,10 +305,34 @@ class KeptTraining:
         self._phase = Phase.WHOLE
 
     def _save(self, *, stops: bool = False) -> None:
+        """Begins to write this step to the disk."""
         more = {POSITIONS: self._positions.save(self.step), OF_EACH_RANK: self._own.to_save(), STOPPED: stops}
         # Not interrupted: starting a thread takes locks of Python's own, which an interrupt would leave locked.
         with self._call.atomic(), self._call.saving():
-            self._saved.save(self.step, {**self._packed(), **more})
+            if self._saved.divide(self._parts):
+                state = {**self._packed(), **more}
+                if not self._parts[self._rank]:
+                    # So two runs with the same result write the same file.
+                    del state[ATTEMPT]
+                self._saved.write_copy(self.step, state)
+
+    def _snapshot(self, *, stops: bool = False) -> dict[str, Any]:
+        """All that a new process of this rank needs."""
+        own = {OWN_POSITIONS: self._positions.plain(self.step), STOPPED: stops}
+        return self._packed() | own | ({GENERATORS: get_random_numbers()} if self._seeding.seed is None else {})
+
+    def _give_own_parts(self, difference: Difference | None) -> None:
+        """From now on no rank gets the state of another one, if they differ."""
+        if difference is None or self._differing:
+            return
+        self._differing = [difference.name]
+        self._parts = [(*shard, rank) for rank, shard in enumerate(self._shards)]
+        if self._rank == 0 and difference.how:
+            tell_user(
+                f"{difference.how}, so each rank keeps a state of its own, and the loss of one may repeat a step. If "
+                "the ranks should be equal: seed them alike in build(), compute the loss with the model in "
+                "DistributedDataParallel, and give them the same learning rate"
+            )
 
     # --- after a fault -------------------------------------------------------------------------------------
 
@@ -282,7 +344,8 @@ class KeptTraining:
         """What this rank has in memory."""
         # The code after the loop may have loaded the best weights, or merged adapters, and it runs again.
         phase = Phase.TORN if self._after_loop and self._after_loop.changed() else self._phase
-        return InMemory(phase, self.step, self.state.shard, self._parts, self._rank == 0, bool(self._own.copied))
+        part, has_own_objects = self._parts[self._rank], bool(self._own.copied)
+        return InMemory(phase, self.step, part, self._parts, self._rank == 0, has_own_objects, self._differing)
 
     def _go_back(self, *, updates: bool) -> None:
         """Completes or undoes the interrupted step."""
@@ -305,4 +368,4 @@ class KeptTraining:
 
 def _collectives_begun() -> int:
     """How many collectives this process has begun in its process groups."""
-    return nccl.collectives_begun(dist.distributed_c10d._world.pg_map)
+    return nccl.collectives_begun(foreground_groups())

@@ -8,11 +8,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from seamark.live.own_state import RANDOM_NUMBERS, to_bytes
+from seamark.live.own_state import to_bytes
 from seamark.notices import tell_user
 from seamark.training.group import gather
 from seamark.training.random_numbers import (
     BEFORE_STEPS,
+    RANDOM_NUMBERS,
     Seeds,
     get_random_numbers,
     mixed_seed,

@@ -16,7 +16,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 from seamark.notices import tell_user
 from seamark.training.batch_digest import digest_of_batch
 from seamark.training.data import Batches, Position
-from seamark.training.positions import Division, Positions, _fitted
+from seamark.training.positions import Division, Positions, fitted
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
@@ -301,7 +301,7 @@ def test_a_new_world_size_skips_no_sample_and_reports_the_repeated_ones(
         begin = position
         for rank in range(ranks):
             loader = kind(MANY, batch_size=2, sampler=DistributedSampler(MANY, ranks, rank))
-            stream = Batches(loader, _fitted(begin, loader, Division.of(loader, ranks)), 0, rank)
+            stream = Batches(loader, fitted(begin, loader, Division.of(loader, ranks)), 0, rank)
             for batch in itertools.takewhile(
                 lambda _, stream=stream: stream.epoch == 0, itertools.islice(stream, count)
             ):

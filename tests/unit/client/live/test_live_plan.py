@@ -7,7 +7,6 @@ import random
 import pytest
 
 from seamark.live.plan import Phase, Report, decide, parts_of
-from seamark.training.saved import copies
 from support.proofs import size
 
 EMPTY, TORN, READY, WHOLE = Phase
@@ -59,13 +58,6 @@ def test_a_part_of_the_model_comes_from_a_rank_with_the_same_part() -> None:
 )
 def test_whole_replicas_can_leave_and_come(before: list[tuple[int, ...]], ranks: int, after: object) -> None:
     assert parts_of(before, ranks) == after
-
-
-def test_another_host_keeps_a_copy_of_what_only_one_host_has() -> None:
-    assert copies([(), (), (), ()], ["a", "a", "b", "b"]) == {}
-    assert copies([(0,), (1,), (0,), (1,)], ["a", "a", "b", "b"]) == {}
-    assert copies([(0,), (1,), (2,), (3,)], ["a", "a", "b", "b"]) == {0: 2, 1: 3, 2: 0, 3: 1}
-    assert copies([(0,), (1,)], ["a", "a"]) == {}
 
 
 class World:

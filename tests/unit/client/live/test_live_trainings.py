@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 from seamark.checkpointing import job_lock
-from seamark.environment import SNAPSHOT_DIR
 from seamark.live.live import Live
+from seamark.snapshots.slots import slots_in
 from seamark.training.trainings import Training, WrongDirectory, identify
 
 FOLD_0 = Training(0, (0, 0), "/fold0", has_ended=True)
@@ -33,12 +33,6 @@ FOLD_1 = Training(1, (0, 1), "/fold1")
 def test_a_training_is_recognised_by_its_place_and_directory(place, named, number, earlier_uses) -> None:
     found = identify([FOLD_0, FOLD_1], place, named)
     assert (found.number, found.earlier_uses, found.place) == (number, earlier_uses, place)
-
-
-@pytest.fixture
-def memory(tmp_path: Path, monkeypatch) -> Path:
-    monkeypatch.setenv(SNAPSHOT_DIR, str(tmp_path / "shm/suite/job"))
-    return tmp_path / "shm/suite/job"
 
 
 class Fault(Exception):
@@ -92,9 +86,10 @@ def test_a_sweep_trains_each_setting_through_a_fault(call, memory, tmp_path: Pat
         call.replace_process()
     first_steps, weights = zip(*sweep(-1), strict=True)
     assert list(weights) == [plain(rate).weight.tolist() for rate in rates]
-    assert first_steps == (5, 3 if process == "same" else 2, 0)
+    assert first_steps == (5, 3, 0)
     assert (tmp_path / "ckpt/training-3/step_00000005.pt").exists() == (directory == "ckpt")
-    assert len(list(memory.rglob("step_00000005.pt"))) == (1 if directory else 3), "the disk has the earlier ones"
+    in_memory = [any(slot.version for slot in slots_in(memory.within(number))[0]) for number in "012"]
+    assert in_memory == [not directory, not directory, True], "the disk has the earlier ones"
 
 
 def test_a_second_stage_goes_on_with_the_model_of_the_first(call, memory) -> None:

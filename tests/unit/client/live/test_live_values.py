@@ -14,7 +14,6 @@ import pytest
 import torch
 from torch import nn
 
-from seamark.environment import SNAPSHOT_DIR
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.live.live import Live
 from seamark.live.own_state import History, Moment, catch_up, from_bytes
@@ -58,10 +57,10 @@ def train(state, steps, commit, faults=()):
 
 @pytest.mark.parametrize("source", ["the same process", "the host's memory", "the disk"])
 @pytest.mark.parametrize("fault_at", [0, 4, 5])
-def test_values_and_random_numbers_are_those_of_the_plain_script(call, tmp_path, monkeypatch, source, fault_at) -> None:
+def test_values_and_random_numbers_are_those_of_the_plain_script(call, tmp_path, request, source, fault_at) -> None:
     expected = train(with_values(), range(7), lambda *updates: [update() for update in updates])
     if source == "the host's memory":
-        monkeypatch.setenv(SNAPSHOT_DIR, str(tmp_path / "shm/suite/job"))
+        request.getfixturevalue("memory")
     directory = str(tmp_path / "ckpt") if source == "the disk" else ""
     live = Live(call, with_values, directory, every=2, seed=None)
     with pytest.raises(Fault):
@@ -70,7 +69,7 @@ def test_values_and_random_numbers_are_those_of_the_plain_script(call, tmp_path,
     if source != "the same process":
         call.replace_process()
     live = Live(call.restarted(), with_values, directory, every=2, seed=None)
-    assert live.step == (fault_at if source == "the same process" else fault_at // 2 * 2)
+    assert live.step == (fault_at // 2 * 2 if source == "the disk" else fault_at)
     assert train(live.state.objects, live.steps(7), live.commit) == expected
 
 
