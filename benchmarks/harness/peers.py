@@ -14,7 +14,11 @@ from importlib.util import find_spec
 from pathlib import Path
 
 # torchft 0.2.0 imports what opentelemetry 1.46 no longer has, and asks for no older one.
-OLDER = {"torchft": ("opentelemetry-sdk<1.46", "opentelemetry-exporter-otlp-proto-http<1.46")}
+# lm-resiliency 0.2.0 asks for a torch below 2.14, and needs nothing else that torch does not.
+PIP_ARGUMENTS = {
+    "torchft": ("opentelemetry-sdk<1.46", "opentelemetry-exporter-otlp-proto-http<1.46"),
+    "lm-resiliency": ("--no-deps",),
+}
 
 
 class PeerUnavailable(Exception):
@@ -69,5 +73,5 @@ def ensure(directory: Path, package: str, module: str) -> Peer:
         raise PeerUnavailable("torch is not installed in the environment that runs the benchmark")
     purelib = _run(str(python), "-c", "import sysconfig; print(sysconfig.get_path('purelib'))")
     Path(purelib, "borrowed_torch.pth").write_text(f"{Path(torch.origin).parents[1]}\n")
-    _run(str(python), "-m", "pip", "install", "--quiet", package, *OLDER.get(package, ()))
+    _run(str(python), "-m", "pip", "install", "--quiet", package, *PIP_ARGUMENTS.get(package, ()))
     return Peer(python, _version(python, package, module))
