@@ -63,15 +63,13 @@ class Area(NamedTuple):
 
     def allocated(self) -> int:
         """The size of the data."""
-        try:
-            return os.lseek(self.fd, self.start + _DATA, os.SEEK_HOLE) - self.start - _DATA
-        except OSError:  # the file ends before
-            return 0
+        return int.from_bytes(os.pread(self.fd, 8, self.start + _DATA - 8), "little")
 
     def allocate(self, size: int) -> None:
         """Gives the data this size. Without that, a lack of memory would end the process when it writes (SIGBUS)."""
         os.posix_fallocate(self.fd, self.start + _DATA, size)
         _fallocate(self.fd, _FREE_PAGES, self.start + _DATA + size, _DATA - size)
+        os.pwrite(self.fd, size.to_bytes(8, "little"), self.start + _DATA - 8)
 
     def map(self, size: int) -> mmap.mmap:
         """The first bytes of the data."""
@@ -127,8 +125,8 @@ class HostMemory:
         }
 
     def used_bytes(self) -> int:
-        """The memory that the whole file takes."""
-        return os.fstat(self._fd).st_blocks * 512
+        """The data of all these areas."""
+        return sum(area.allocated() for area in self.areas().values())
 
     def _names(self) -> list[str]:
         names: list[str] = []

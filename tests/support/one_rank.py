@@ -42,6 +42,7 @@ class Call:
     next_place = CallWrapper.next_place
     state = SimpleNamespace(restarts=0)
     atomic = saving = nullcontext
+    fence = SimpleNamespace(atomic=nullcontext)
 
     def __init__(self) -> None:
         self.iteration = 0

@@ -15,13 +15,15 @@ import torch
 import xxhash
 
 ROW_WORDS = 1024
+CACHED_BYTES = 64 << 10
+"""The processor hashes so much after copying it, while it is still in the cache."""
 PIECE_BYTES = 32 << 20
 """A GPU works on so much at a time, and needs twice that for the products."""
 
 _as_memoryview = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)(
     ("PyMemoryView_FromMemory", ctypes.pythonapi)
 )
-_READ_ONLY = 0x100
+_WRITABLE = 0x200
 
 
 class Content(NamedTuple):
@@ -52,6 +54,16 @@ def content_of(tensor: torch.Tensor) -> Content:
     return Content(tensor.nbytes, _hash(tensor.cpu()))
 
 
+def copy_and_hash(tensor: torch.Tensor, address: int) -> Content:
+    """Copies a `dense` tensor of the host to this address, and returns its content."""
+    source, target = _memory_at(tensor.data_ptr(), tensor.nbytes), _memory_at(address, tensor.nbytes)
+    checksum = xxhash.xxh3_64()
+    for start in range(0, len(source), CACHED_BYTES):
+        target[start : start + CACHED_BYTES] = piece = source[start : start + CACHED_BYTES]
+        checksum.update(piece)
+    return Content(len(source), checksum.intdigest())
+
+
 def matches(data: torch.Tensor, content: Content) -> bool:
     """Whether these bytes in the host's memory have this content."""
     if not content.from_gpu:
@@ -80,9 +92,13 @@ def content_of_sums(size: int, sums: torch.Tensor) -> Content:
 
 
 def _hash(tensor: torch.Tensor) -> int:
+    return xxhash.xxh3_64_intdigest(_memory_at(tensor.data_ptr(), tensor.nbytes))
+
+
+def _memory_at(address: int, size: int) -> memoryview:
     # Tensor.numpy() would forbid the script to resize the tensor later.
-    memory = _as_memoryview(tensor.data_ptr(), tensor.nbytes, _READ_ONLY) if tensor.nbytes else b""
-    return xxhash.xxh3_64_intdigest(memory)
+    memory: memoryview = _as_memoryview(address, size, _WRITABLE) if size else memoryview(b"")
+    return memory
 
 
 @functools.cache

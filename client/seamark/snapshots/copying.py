@@ -6,14 +6,13 @@ during the next forward and backward pass. What these passes may change is copie
 
 from __future__ import annotations
 
-import ctypes
 import functools
 from collections.abc import Sequence
 from typing import NamedTuple
 
 import torch
 
-from seamark.snapshots.checksums import Content, bytes_of, content_of, content_of_sums, dense, row_sums
+from seamark.snapshots.checksums import Content, bytes_of, content_of, content_of_sums, copy_and_hash, dense, row_sums
 from seamark.snapshots.slots import ELSEWHERE, Slot
 
 
@@ -47,10 +46,8 @@ class Copy:
                 on_gpus.setdefault(item.tensor.device, {})[number] = item
                 continue
             tensor = dense(item.tensor.cpu())
-            # First the checksum, which brings the tensor into the processor's cache.
-            self._contents[number] = content_of(tensor)
-            if item.offset != ELSEWHERE:
-                ctypes.memmove(address + item.offset, tensor.data_ptr(), tensor.nbytes)
+            is_stored = item.offset != ELSEWHERE
+            self._contents[number] = copy_and_hash(tensor, address + item.offset) if is_stored else content_of(tensor)
         if on_gpus:
             slot.pin()
         self._from_gpus = [_FromGpu(device, found, slot, is_checked) for device, found in on_gpus.items()]

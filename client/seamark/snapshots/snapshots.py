@@ -121,7 +121,7 @@ class Snapshots:
         self._slots = Slots(self._memory, self._rank)
         self._senders: dict[int, Slots] = {}
         self._of_others: list[Slots] = []
-        with self._call.atomic():
+        with self._call.fence.atomic():
             self._voting = Background[Vote]("seamark-snapshots")
             self._mirroring = Background[bool]("seamark-mirror")
         self._attempt = attempt

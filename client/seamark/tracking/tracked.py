@@ -166,7 +166,8 @@ class Tracked:
         self._shards, finished = zip(*gather((self._objects.state.shard, training.noted_steps())), strict=True)
         training.begin()
         call.stamp("state_agreed")
-        with call.atomic():
+        # Starting a thread takes locks of Python's own, which the interrupt of a restart would leave locked.
+        with call.fence.atomic():
             self._saves = Saves(training.directory, save_every, self._shards, training.memory) if directory else None
         self._snapshots = Snapshots(training.memory, call, self._shards, max_overhead, self._saves)
         self._pending = self._snapshots.restore(self._objects.packed) or self._read_disk()

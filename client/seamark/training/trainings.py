@@ -198,10 +198,13 @@ class OpenTraining:
         return self._host_memory and self._host_memory.within(str(training.number))
 
     def _free_memory(self) -> None:
-        """Removes the states of earlier trainings that a restart does not need, or finds on the disk."""
+        """Removes the states of earlier trainings that a restart does not need, or finds on the disk.
+
+        A loop that was left early has not saved its last step, so a restart would repeat many without its snapshots.
+        """
         for earlier in self._known.trainings[: self.number]:
             memory = self._memory_of(earlier)
-            if memory and (earlier.directory or earlier.place[0] < self._training.place[0]):
+            if memory and ((earlier.directory and earlier.has_ended) or earlier.place[0] < self._training.place[0]):
                 for area in memory.areas().values():
                     area.free()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import subprocess
 import sys
@@ -75,13 +76,18 @@ def test_only_allocated_data_takes_memory_until_it_shrinks_or_is_freed(fd: int) 
     memory = HostMemory(fd)
     area, other = memory.area("area"), memory.area("other")
     other.write_note(b"stays")
-    before = memory.used_bytes()
+
+    def used() -> int:
+        return os.fstat(area.fd).st_blocks * 512
+
+    before = used()
     for size in (8 * MEGABYTE, 4 * MEGABYTE):
         area.allocate(size)
-        assert memory.used_bytes() == before + size
+        # One page more has the size.
+        assert (used(), memory.used_bytes()) == (before + size + mmap.PAGESIZE, size)
     area.write_note(b"goes")
     area.free()
-    assert memory.used_bytes() == before
+    assert (used(), memory.used_bytes()) == (before, 0)
     assert (area.read_note(), other.read_note()) == (b"", b"stays")
 
 
