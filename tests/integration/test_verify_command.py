@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from seamark.verifying.guard import has_landlock
+from support.proofs import size
 from support.standalone import wait_for
 from support.verifying import TRAININGS, verify, verifying
 
@@ -74,8 +75,11 @@ def test_data_is_read_and_checkpoints_are_neither_continued_nor_overwritten(tmp_
 
 
 @pytest.mark.timeout(400)
-def test_the_saved_live_state_of_an_earlier_run_is_not_continued(tmp_path: Path) -> None:
-    words = ("--nproc-per-node", "2", TRAININGS / "with_live.py", "own_seed")
+@pytest.mark.proof
+@pytest.mark.parametrize("training", size(["with_live.py own_seed"], ["with_live.py own_seed", "with_track.py plain"]))
+def test_the_saved_state_of_an_earlier_run_is_not_continued(tmp_path: Path, training: str) -> None:
+    name, function = training.split()
+    words = ("--nproc-per-node", "2", TRAININGS / name, function)
     (tmp_path / "ckpt").mkdir()
     assert verify(tmp_path, "--writable", "ckpt", *words)[0] == 1, "the run with kills finds a finished training"
     before = contents(tmp_path)

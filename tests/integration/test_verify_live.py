@@ -13,15 +13,16 @@ pytestmark = pytest.mark.inprocess
 
 FROM_MEMORY = "0 steps repeated\nrank 1 killed"
 EQUAL = {
-    "for_days": (FROM_MEMORY, "in the first 24 steps", "saves every 6 steps, not every 1000"),
+    "for_days": (FROM_MEMORY, "in the first 24 steps", "all ranks killed in step 19: went on with step 19"),
     "mixed_precision": (FROM_MEMORY, "in all 20 steps", "tracked values"),
     "gan": (FROM_MEMORY,),
     "two_optimizers": (FROM_MEMORY, "in all 20 steps"),
     "averaged": (FROM_MEMORY, "8 parameters"),
     "loader_with_workers": (FROM_MEMORY,),
-    "fsdp": (),
+    "fsdp": (FROM_MEMORY,),
     "own_seed": (FROM_MEMORY,),
-    "tensor_parallel": (),
+    "tensor_parallel": (FROM_MEMORY,),
+    "pipeline": (FROM_MEMORY, "so each rank keeps a state of its own"),
     "sweep 0.1 0.03 0.01 0.003 0.001": (FROM_MEMORY, "in the first 24 steps", "Compared: 4 parameters"),
     "two_stages": (FROM_MEMORY, "in all 24 steps"),
     "best_in_a_dict": (FROM_MEMORY, "21 tracked values", "4 saved values"),
@@ -35,7 +36,6 @@ EQUAL = {
 }
 REFUSED = {
     "step_outside_commit": (3, "model.0.weight was changed outside of live.commit()"),
-    "pipeline": (3, "model.weight differs between the ranks"),
     "zero": (1, "a ZeroRedundancyOptimizer, whose step communicates"),
     "load_after_live": (3, "model.0.weight was changed between call.live() and step 0"),
     "ema_not_in_build": (3, "changes a Sequential that build() does not return"),

@@ -25,13 +25,15 @@ WITH_CHECKPOINTS = {
     "no_seed": "NOT SHOWN: two runs without kills differ so much",
     "cannot_load": "FAILED after the kill:\njob killed failed: rank",
 }
-WITH_LIVE = {
-    "best_in_a_variable": "DIFFERENT: file best.pt (step) is ",
-    "batch_fetched_ahead": "DIFFERENT: parameter model.0.weight differs",
-    "no_zero_grad": "DIFFERENT: parameter model.0.weight differs",
-    "ema_after_commit": "DIFFERENT: parameter ema.0.weight differs",
-    "hook_not_in_build": "DIFFERENT: parameter model.0.weight differs",
-    "state_not_loaded": "DIFFERENT: tracked object tokens.seen is 0 with kills, and 44 without",
+FROM_MEMORY = {
+    "with_live.py best_in_a_variable": "DIFFERENT: file best.pt (step) is ",
+    "with_live.py batch_fetched_ahead": "DIFFERENT: parameter model.0.weight differs",
+    "with_live.py no_zero_grad": "DIFFERENT: parameter model.0.weight differs",
+    "with_live.py ema_after_commit": "DIFFERENT: parameter ema.0.weight differs",
+    "with_track.py untracked_schedule wrapped": "DIFFERENT: learning rate of optimizer is 0.00066",
+    "with_track.py sum_in_a_variable": "DIFFERENT: tracked object totals.samples is 4 with kills, and 48 without",
+    "with_live.py hook_not_in_build": "DIFFERENT: parameter model.0.weight differs",
+    "with_live.py state_not_loaded": "DIFFERENT: tracked object tokens.seen is 0 with kills, and 44 without",
 }
 
 
@@ -42,6 +44,7 @@ def test_with_checkpoints(tmp_path: Path, name: str) -> None:
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("name", cases(WITH_LIVE))
-def test_with_live(tmp_path: Path, name: str) -> None:
-    check(tmp_path, "with_live.py", name, 1, WITH_LIVE[name])
+@pytest.mark.parametrize("name", cases(FROM_MEMORY))
+def test_with_a_state_in_memory(tmp_path: Path, name: str) -> None:
+    script, _, arguments = name.partition(" ")
+    check(tmp_path, script, arguments, 1, FROM_MEMORY[name])

@@ -24,15 +24,23 @@ if TYPE_CHECKING:
     from seamark.verifying.probe import Probe
 
 
-class AfterTorch(importlib.abc.MetaPathFinder):
-    """Calls a function when the script has imported torch. A script may look for torch without importing it."""
+class AfterImport(importlib.abc.MetaPathFinder):
+    """Calls a function when the script has imported a module. A script may look for it without importing it."""
 
-    def __init__(self, then: Callable[[], None]) -> None:
+    def __init__(self, module: str, then: Callable[[], None]) -> None:
+        self._module = module
         self._then = then
         self._is_searching = False
 
+    def install(self) -> None:
+        """Calls the function at once if the module is preloaded."""
+        if self._module in sys.modules:
+            self._then()
+        else:
+            sys.meta_path.insert(0, self)
+
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name != "torch" or self._is_searching:
+        if name != self._module or self._is_searching:
             return None
         self._is_searching = True
         try:
@@ -65,10 +73,9 @@ def main(directory: str, script: str, *arguments: str) -> None:
 
         probes.append(Probe(plan, files, guard))
 
-    if "torch" in sys.modules:
-        begin()
-    else:
-        sys.meta_path.insert(0, AfterTorch(begin))
+    AfterImport("torch", begin).install()
+    # Either may come first: this module may be the one that imports torch, or be preloaded while torch is still hidden.
+    AfterImport("seamark.tracking.tracked", AfterImport("torch", lambda: probes[0].watch_tracked()).install).install()
     sys.argv = [script, *arguments]
     # The script stays ``__main__`` after its end, as under Python: its files may refer to its classes.
     module = sys.modules["__main__"] = ModuleType("__main__")

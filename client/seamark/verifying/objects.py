@@ -46,13 +46,13 @@ def after_call(owner: Any, name: str, then: Callable[[Any], object]) -> None:
     setattr(owner, name, followed)
 
 
-def tracked_objects(live: Any) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
-    """The objects that the script has given to Seamark, and the states of those that are no model or optimizer."""
-    if live is None:
+def tracked_objects(tracked: Any) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
+    """The objects of a ``TrainingState`` or of None, and the states of those that are no model or optimizer."""
+    if tracked is None:
         return {}, {}
-    objects = live.state.objects
+    objects = tracked.objects
     schedules = {name: one.state_dict() for name, one in objects.items() if isinstance(one, lr_scheduler.LRScheduler)}
-    return objects, {**schedules, **live.state.other_states()}
+    return objects, {**schedules, **tracked.other_states()}
 
 
 class Objects:
@@ -76,9 +76,9 @@ class Objects:
             frame = frame.f_back
         self._made[next(self._serial), f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"] = made
 
-    def before_step(self, optimizer: Optimizer, live: Any) -> Values:
+    def before_step(self, optimizer: Optimizer, tracked: Any) -> Values:
         """All that a restart has to bring back, causes before their effects."""
-        objects, states = tracked_objects(live)
+        objects, states = tracked_objects(tracked)
         names, parameters = _parameters(self._models(optimizer, objects)[0], optimizer)
         own = next((name for name, one in objects.items() if one is optimizer), type(optimizer).__name__)
         values = _values("parameter", "parameter ", parameters)
@@ -95,12 +95,12 @@ class Objects:
                 values |= _values("setting", f"{type(one).__name__}.", counts)
         return values | _values("tracked object", "tracked object ", states)
 
-    def after_step(self, optimizer: Optimizer, live: Any) -> Values:
+    def after_step(self, optimizer: Optimizer, tracked: Any) -> Values:
         """The updated parameters, and what the forward pass has changed.
 
         Buffers are taken here because the step may include the forward pass, before which DDP's ranks differ.
         """
-        trained, others = self._models(optimizer, tracked_objects(live)[0])
+        trained, others = self._models(optimizer, tracked_objects(tracked)[0])
         updated = {id(one) for group in optimizer.param_groups for one in group["params"]}
         parameters = {name: one for name, one in _parameters(trained, optimizer)[1].items() if id(one) in updated}
         values = _values("parameter", "parameter ", parameters)

@@ -41,7 +41,8 @@ class Probe:
         files.put("world-size", self._ranks)
         self._objects = Objects()
         self._call: CallWrapper | None = None
-        self._live: Callable[[], Any] = lambda: None
+        self._tracked: Callable[[], Any] = lambda: None
+        """Returns the ``TrainingState`` of the present training, if the script has given its objects to Seamark."""
         self._attempt: object = ()
         """Changes with each call of a wrapped function."""
         self._step = 0
@@ -60,30 +61,40 @@ class Probe:
         _before_call(torch.autograd, "backward", uncompiled(lambda *_, **__: self._reach("backward")))
         _before_call(torch, "save", self._before_save)
         after_call(Optimizer, "load_state_dict", lambda optimizer: guard.before_resume() if optimizer.state else None)
-        self._watch_live()
+        self._adjust_arguments(CallWrapper, "live", then=self._follow)
 
     def _before_save(self, obj: object, f: object, *_: object, **__: object) -> None:
         if isinstance(f, str | os.PathLike):
             self._guard.before_write(f)
 
-    def _watch_live(self) -> None:
-        original = CallWrapper.live
+    def watch_tracked(self) -> None:
+        """Follows the trainings of ``seamark.track`` too. Call it when the script has imported that."""
+        from seamark.tracking.objects import TrackedObjects
+        from seamark.tracking.tracked import Tracked
+
+        self._adjust_arguments(Tracked, "__init__")
+        after_call(TrackedObjects, "begin_loop", self._follow)
+
+    def _adjust_arguments(self, owner: Any, name: str, then: Callable[[Any], None] = lambda _: None) -> None:
+        """Prepares each training that this method begins. ``then`` gets the method's result."""
+        original = getattr(owner, name)
 
         @functools.wraps(original)
-        def live(*args: Any, **kwargs: Any) -> Any:
+        def adjusted(*args: Any, **kwargs: Any) -> Any:
             given = inspect.signature(original).bind(*args, **kwargs)
-            given.apply_defaults()
-            if given.arguments["directory"]:
-                self._guard.before_write(given.arguments["directory"])
-            # A save is complete when the next one begins. So each kill finds one, whatever the script has chosen.
-            if self._plan.kills and (every := self._plan.kills[0].step // 2) < given.arguments["every"]:
-                self._files.put("every", (every, given.arguments["every"]))
-                given.arguments["every"] = every
-            made = original(*given.args, **given.kwargs)
-            self._live = weakref.ref(made)
+            if directory := given.arguments.get("directory"):
+                self._guard.before_write(directory)
+            if self._plan.kills:
+                # Otherwise the step that a kill returns to would depend on the speed of this host. The run without
+                # kills keeps the script's limit, so it tells the user if snapshots are left out.
+                given.arguments["max_overhead"] = None
+            then(made := original(*given.args, **given.kwargs))
             return made
 
-        CallWrapper.live = live  # type: ignore[method-assign]
+        setattr(owner, name, adjusted)
+
+    def _follow(self, training: Any) -> None:
+        self._tracked = weakref.ref(training.state)
 
     def _is_rank(self) -> bool:
         """Whether this is the rank's own process, and no child. Also notices that the script was restarted."""
@@ -109,7 +120,7 @@ class Probe:
                 self._finish("limit")
                 threading.Event().wait()
             self._reach("update")
-        self._open.append(self._objects.before_step(optimizer, self._live()))
+        self._open.append(self._objects.before_step(optimizer, self._tracked()))
 
     def _after_step(self, optimizer: Optimizer) -> None:
         if not self._is_rank() or not self._open:
@@ -118,7 +129,7 @@ class Probe:
         if self._open:
             self._open[-1] |= before
             return
-        after = self._objects.after_step(optimizer, self._live())
+        after = self._objects.after_step(optimizer, self._tracked())
         if all(before.get(name) == value for name, value in after.items() if value.kind == "parameter"):
             # This is no step of the training. torch.distributed.checkpoint makes one to get an optimizer's state.
             return
@@ -142,8 +153,13 @@ class Probe:
         _wait_until(lambda: self._call is not None and self._call.is_given_up, MEETING)
 
     def _die(self, kill: Kill) -> None:
-        if self._rank in kill.ranks:
+        if self._rank not in kill.ranks:
+            return
+        try:
             self._files.put(f"killed-{kill.step}-{self._rank}", True)
+            # Without a wrapper, the first death ends the other ranks, perhaps before they have noted their own.
+            _wait_until(lambda: kill in self._files.kills(), MEETING)
+        finally:
             os.kill(self._pid, signal.SIGKILL)
 
     def _meet(self, place: str, seconds: float, then: Callable[[], None] = lambda: None) -> bool:

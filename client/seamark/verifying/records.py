@@ -95,17 +95,12 @@ class Stop(Struct):
 
 
 class Trace(Struct):
-    """A whole run: the steps of each rank in the order of time, the kills that have happened, and its end.
-
-    Attributes:
-        every: of ``call.live`` in this run and in the script, if they differ.
-    """
+    """A whole run: the steps of each rank in the order of time, the kills that have happened, and its end."""
 
     ranks: dict[int, list[Step]]
     kills: list[Kill] = []
     stop: Stop | None = None
     world_size: int = 1
-    every: tuple[int, int] | None = None
 
 
 class RunFiles:
@@ -153,5 +148,4 @@ class RunFiles:
     def trace(self) -> Trace:
         ranks = sorted(int(path.name.removeprefix("steps-")) for path in self.directory.glob("steps-*"))
         steps = {rank: self.steps(rank) for rank in ranks}
-        world_size, every = self.get("world-size", int) or 1, self.get("every", tuple[int, int])
-        return Trace(steps, self.kills(), self.get("stop", Stop), world_size, every)
+        return Trace(steps, self.kills(), self.get("stop", Stop), self.get("world-size", int) or 1)

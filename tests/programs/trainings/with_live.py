@@ -237,9 +237,6 @@ def shuffled_stream(call):
     train(live, data=lambda step: next(batches))
 
 
-# --- refused ---------------------------------------------------------------------------------------------------------
-
-
 def pipeline(call):
     from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
 
@@ -249,6 +246,9 @@ def pipeline(call):
     for step in live.steps(STEPS):
         schedule.step(target=batch(step)) if rank else schedule.step(batch(step))
         live.commit(live.optimizer.step, live.optimizer.zero_grad)
+
+
+# --- refused ---------------------------------------------------------------------------------------------------------
 
 
 def zero(call):

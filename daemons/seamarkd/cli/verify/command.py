@@ -61,7 +61,7 @@ class WithOptionsOfRun(click.Command):
     default=40,
     show_default=True,
     help="Stop each run after so many optimizer steps. The script has to save in the first half, unless it uses "
-    "call.live.",
+    "seamark.track or call.live.",
 )
 @click.option(
     "--step-timeout",

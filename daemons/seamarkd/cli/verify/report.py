@@ -68,8 +68,6 @@ def judge(reference: Trace, run: Trace, planned: Sequence[Kill], failure: list[s
 def kill_lines(run: Trace, verdict: Verdict) -> list[str]:
     """A line for each kill, up to the one after which it went wrong."""
     lines = []
-    if run.every and run.kills[: verdict.kills]:
-        lines.append("for this test, call.live saves every {} steps, not every {}".format(*run.every))
     for number, kill in enumerate(run.kills[: verdict.kills], 1):
         who = "all ranks" if len(kill.ranks) == run.world_size > 1 else f"rank {kill.ranks[0]}"
         step = resumed_at(run, number)

@@ -20,7 +20,6 @@ import click
 from msgspec.structs import replace
 
 from seamark.verifying.records import Kill, Plan, RunFiles, Stop, Trace
-from seamarkd.agent.host.state_directory import SNAPSHOTS
 from seamarkd.cli.run.follower import LOG_TAIL
 from seamarkd.cli.verify.scratch import Scratch
 from seamarkd.config.directories import run_directory
@@ -82,7 +81,7 @@ class Runs:
         self._env = {"WANDB_MODE": "disabled", **os.environ, "PWD": str(scratch.inside(scratch.cwd))}
         self._env |= {"TMPDIR": str(home / "tmp"), "XDG_STATE_HOME": str(home / "state")}
         inductor = f"{tempfile.gettempdir()}/torchinductor_{_user()}"
-        writable: list[str | Path] = [*plan.writable, home, run_directory(), SNAPSHOTS]
+        writable: list[str | Path] = [*plan.writable, home, run_directory()]
         for name, usual in {**CACHES, "TORCHINDUCTOR_CACHE_DIR": inductor}.items():
             usual = usual.replace("~/.cache", os.environ.get("XDG_CACHE_HOME") or "~/.cache")
             if place := os.path.expanduser(os.environ.get(name) or usual):

@@ -1,0 +1,26 @@
+"""Loops of ``seamark.track`` are equal after kills, with and without the wrapper, and repeat no finished step."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from support.proofs import cases
+from support.verifying import check
+
+pytestmark = pytest.mark.inprocess
+
+PRELOADED, NOT_PRELOADED = (), ("--preload", "none")
+EQUAL = {
+    "fsdp": (PRELOADED, "all ranks killed in step 16: went on with step 16", "7 tracked values"),
+    "by_epochs wrapped": (PRELOADED, "all ranks killed in step 19: went on with step 19", "in the first 24 steps"),
+    "plain": (NOT_PRELOADED, "all ranks killed in step 16: went on with step 16", "1 tracked value"),
+}
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("name", cases(EQUAL))
+def test_equal(tmp_path: Path, name: str) -> None:
+    options, *sentences = EQUAL[name]
+    check(tmp_path, "with_track.py", name, 0, "EQUAL bit by bit", *sentences, options=options)
