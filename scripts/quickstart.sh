@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Shows in a minute what Seamark does. It starts the daemons with two agents and trains a small GPT on four ranks, twice.
-# During the second run it kills a rank and the coordinator with kill -9. Both runs end with exactly the same parameters.
+# Shows in a minute what Seamark does. It starts the daemons with two agents and trains a small GPT twice, sharded
+# among four ranks by FSDP2. During the second run it kills a rank and the coordinator with kill -9. Both runs end with
+# exactly the same parameters.
 #
 # Afterwards only the virtual environment .venv is left, even if the script is interrupted.
 set -euo pipefail
@@ -9,8 +10,8 @@ cd "$(dirname "$0")/.."
 scripts/install.sh
 began=$SECONDS
 PATH=$PWD/.venv/bin:$PATH
-steps=50
-kill_at=25
+steps=40
+kill_at=20
 place=$(mktemp -d "${TMPDIR:-/tmp}/seamark-quickstart.XXXXXX")
 mkdir -m 0700 "$place/run"
 export XDG_RUNTIME_DIR=$place/run XDG_STATE_HOME=$place/state
@@ -36,7 +37,7 @@ say() { printf '\n== %s\n' "$*"; }
 # start NAME: starts the example as job NAME in the background.
 start() {
     seamark run --name "$1" --nnodes 2 --nproc-per-node 2 --checkpoint-dir "$place/$1" --log-dir "$place/logs-$1" \
-        --quiet examples/train_bytes.py --cpu --steps "$steps" >"$place/$1.out" 2>&1 &
+        --quiet examples/train_fsdp.py --cpu --steps "$steps" >"$place/$1.out" 2>&1 &
     run_pid=$!
 }
 
@@ -52,12 +53,13 @@ finish() {
     fi
 }
 
-digest() { sed -n 's/^final parameters sha256 //p' "$place/logs-$1/rank_0.log" | tail -n 1; }
+# Rank 0 has a new log after a restart.
+digest() { sed -n 's/^final parameters sha256 //p' "$place/logs-$1"/rank_0*.log | tail -n 1; }
 
 say "0. start the daemons: seamark up --agents 2"
 seamark up --agents 2
 
-say "1. train without failures: four ranks on the CPU, DDP over Gloo, $steps steps"
+say "1. train without failures: four ranks on the CPU, FSDP2 over Gloo, $steps steps"
 start undisturbed
 finish undisturbed
 
@@ -78,7 +80,7 @@ kill -9 "$coordinator"
 echo "kill -9 $victim   (rank 2)"
 kill -9 "$victim"
 finish killed
-grep -hE "^step [0-9]+: .* memory" "$place"/logs-killed/rank_0.log   # no step is repeated
+grep -h "continued from the memory" "$place"/logs-killed/rank_0*.log
 
 say "3. what failed, and how long the restart took: seamark why killed"
 seamark why killed
@@ -90,4 +92,4 @@ if [[ -z $(digest killed) || $(digest undisturbed) != "$(digest killed)" ]]; the
     echo "quickstart: the parameters differ" >&2
     exit 1
 fi
-echo "equal: the killed run lost no work (all of this took $((SECONDS - began)) s)"
+echo "equal: the kills have not changed the result (all of this took $((SECONDS - began)) s)"
