@@ -37,6 +37,16 @@ def devices() -> list[int]:
     return [device for device in range(torch.cuda.device_count()) if torch._C._cuda_hasPrimaryContext(device)]
 
 
+def own() -> int | None:
+    """The GPU that has this process's tensors, if it works on any. Of several it is the current one, or the first."""
+    found = devices()
+    if len(found) > 1:
+        # A script that never calls set_device easily gets an empty context on GPU 0.
+        cuda = sys.modules["torch"].cuda
+        return min(found, key=lambda device: (not cuda.memory_reserved(device), device != cuda.current_device()))
+    return found[0] if found else None
+
+
 def synchronize() -> None:
     """Wait until the GPUs have done all their work, collectives included."""
     for device in devices():

@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from seamark import gpu
+
 BEFORE_STEPS = -(2**62)
 """In place of a step: the random numbers between `CallWrapper.live` and the first step. They are equal on all ranks."""
 
@@ -46,12 +48,17 @@ class Seeds(NamedTuple):
 def get_random_numbers() -> dict[str, Any]:
     """The states of the generators of torch, numpy and ``random``, as tensors and plain data."""
     kind, keys, *rest = np.random.get_state()
-    states = {
+    states: dict[str, Any] = {
         "torch": torch.get_rng_state(),
         "random": random.getstate(),
         "numpy": (kind, np.array(keys).tolist(), *rest),
     }
-    return states | ({"cuda": torch.cuda.get_rng_state()} if torch.cuda.is_initialized() else {})
+    if torch.cuda.is_initialized():
+        own = gpu.own()
+        states["cuda"] = torch.cuda.get_rng_state("cuda" if own is None else own)
+        if others := {device: torch.cuda.get_rng_state(device) for device in gpu.devices() if device != own}:
+            states["other GPUs"] = others
+    return states
 
 
 def put_back_random_numbers(states: dict[str, Any]) -> None:
@@ -60,7 +67,12 @@ def put_back_random_numbers(states: dict[str, Any]) -> None:
     random.setstate(states["random"])
     np.random.set_state(states["numpy"])
     if "cuda" in states and torch.cuda.is_available():
-        torch.cuda.set_rng_state(states["cuda"])
+        for device, state in states.get("other GPUs", {}).items():
+            if device < torch.cuda.device_count():
+                torch.cuda.set_rng_state(state, device)
+        # After a fault, a rank may have a GPU with another number.
+        own = gpu.own()
+        torch.cuda.set_rng_state(states["cuda"], "cuda" if own is None else own)
 
 
 def set_random_numbers(seed: int, step: int, rank: int) -> None:

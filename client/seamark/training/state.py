@@ -11,6 +11,7 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils._pytree import tree_leaves
 
+from seamark import gpu
 from seamark.training.buffers import Buffers
 from seamark.training.plain import (
     from_plain,
@@ -310,11 +311,9 @@ class TrainingState:
 
     def _load_others(self, state: Mapping[str, Any]) -> None:
         """Loads all but parameters and buffers. What was on a GPU goes to that of the models."""
-        self._loaded_into, self._not_on_gpu_yet = self._layouts(), state.get(ON_GPU, {})
-        moved = {}
-        if gpus := [one.device for one in self.all_parameters() if one.is_cuda]:
-            moved = {name: to_gpu(state[name], paths, gpus[0]) for name, paths in self._not_on_gpu_yet.items()}
-            state, self._not_on_gpu_yet = {**state, **moved}, {}
+        self._loaded_into, paths = self._layouts(), state.get(ON_GPU, {})
+        moved = {name: to_gpu(state[name], paths[name], device) for name in paths if (device := self._gpu_for(name))}
+        state, self._not_on_gpu_yet = {**state, **moved}, {name: paths[name] for name in paths if name not in moved}
         # A training may continue in another precision, and then the optimizers follow the parameters.
         saved = (state.get(name, {}).get(key, one) for name, key, one in self._all_parameters())
         same_types = [one.dtype for one in saved] == [one.dtype for one in self.all_parameters()]
@@ -330,8 +329,15 @@ class TrainingState:
 
     def on_devices(self, name: str, value: Any, state: Mapping[str, Any]) -> Any:
         """The value of an object in a packed state, with its tensors on the models' GPU if they were on one."""
-        gpu = next((parameter.device for parameter in self.all_parameters() if parameter.is_cuda), None)
-        return value if gpu is None else to_gpu(value, state.get(ON_GPU, {}).get(name, []), gpu)
+        device = self._gpu_for(name)
+        return value if device is None else to_gpu(value, state.get(ON_GPU, {}).get(name, []), device)
+
+    def _gpu_for(self, name: str) -> torch.device | None:
+        """That of the models. If they are on none, as with offloading, only optimizers stay with them."""
+        device = next((parameter.device for parameter in self.all_parameters() if parameter.is_cuda), None)
+        if device or isinstance(self.objects.get(name), torch.optim.Optimizer) or (own := gpu.own()) is None:
+            return device
+        return torch.device("cuda", own)
 
     def _load_object(self, name: str, state: Mapping[str, Any], *, types: bool, devices: bool) -> None:
         thing = self._stateful[name]
