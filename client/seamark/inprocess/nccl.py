@@ -84,6 +84,15 @@ def backend_of(group: Any) -> Any:
     return getattr(backend, "wrapped_pg", backend)  # TORCH_DISTRIBUTED_DEBUG=DETAIL wraps it
 
 
+def has_failed() -> bool:
+    """Whether torch's watchdog has found an error or a timeout. It notes that before it aborts the collectives."""
+    for group in groups():
+        with contextlib.suppress(AttributeError, RuntimeError):  # not each version and backend of torch can tell
+            if backend_of(group).get_error().name != "SUCCESS":
+                return True
+    return False
+
+
 def collectives_begun(groups_or_backends: Iterable[Any]) -> int:
     """How many collectives this process has begun in them."""
     count = 0

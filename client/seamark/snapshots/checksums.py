@@ -9,16 +9,22 @@ from __future__ import annotations
 import ctypes
 import functools
 import threading
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 import torch
 import xxhash
 
+from seamark import gpu
+
 ROW_WORDS = 1024
+ROW_BYTES = 4 * ROW_WORDS
 CACHED_BYTES = 64 << 10
 """The processor hashes so much after copying it, while it is still in the cache."""
 PIECE_BYTES = 32 << 20
 """A GPU works on so much at a time, and needs twice that for the products."""
+SMALL_BYTES = 2 << 20
+"""The processor works on so much at a time. Smaller pieces are joined, which takes less time than their own kernels."""
 
 _as_memoryview = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)(
     ("PyMemoryView_FromMemory", ctypes.pythonapi)
@@ -50,7 +56,7 @@ def content_of(tensor: torch.Tensor) -> Content:
     """That of a tensor on any device. It waits for a GPU."""
     tensor = dense(tensor)
     if tensor.is_cuda and tensor.numel():
-        return content_of_sums(tensor.nbytes, row_sums(bytes_of(tensor)).cpu())
+        return content_of_sums(tensor.nbytes, row_sums([tensor]).cpu())
     return Content(tensor.nbytes, _hash(tensor.cpu()))
 
 
@@ -68,22 +74,47 @@ def matches(data: torch.Tensor, content: Content) -> bool:
     """Whether these bytes in the host's memory have this content."""
     if not content.from_gpu:
         return content_of(data) == content
-    # Another thread would not know this rank's GPU, and would delay its training.
-    uses_gpu = torch.cuda.is_initialized() and threading.current_thread() is threading.main_thread()
-    sums = [row_sums(piece.cuda() if uses_gpu else piece) for piece in data.split(PIECE_BYTES)]
-    return content_of_sums(len(data), torch.cat(sums).cpu()) == content
+    # Another thread would delay the training. And the current device may be one on which this rank does not work.
+    if threading.current_thread() is threading.main_thread() and (device := gpu.own()) is not None:
+        sums = row_sums(piece.cuda(device) for piece in data.split(PIECE_BYTES))
+    else:
+        sums = row_sums([data])
+    return content_of_sums(len(data), sums.cpu()) == content
 
 
-def row_sums(data: torch.Tensor) -> torch.Tensor:
-    """The first half of a GPU's checksum, on the device of these bytes."""
-    sums = []
-    for piece in data.split(PIECE_BYTES):
-        missing = -len(piece) % (4 * ROW_WORDS)
-        if missing or piece.storage_offset() % 4:
-            piece = torch.cat([piece, piece.new_zeros(missing)])
-        # With words of 64 bits, two changes of the highest bit would cancel, as in the negative of a tensor.
-        sums.append((piece.view(torch.int32).view(-1, ROW_WORDS) * _weights(data.device)).sum(1))
+def row_sums(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
+    """The first half of a GPU's checksums, on the device of these tensors. Each one begins a new row."""
+    # With words of 64 bits, two changes of the highest bit would cancel, as in the negative of a tensor.
+    sums = [(rows.view(torch.int32).view(-1, ROW_WORDS) * _weights(rows.device)).sum(1) for rows in _pieces(tensors)]
     return sums[0] if len(sums) == 1 else torch.cat(sums)
+
+
+def rows_in(size: int) -> int:
+    """How many sums a tensor of so many bytes has."""
+    return -(-size // ROW_BYTES)
+
+
+def _pieces(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
+    """The bytes of the tensors in whole rows, filled up with zeros."""
+    parts: list[torch.Tensor] = []
+    size = 0
+    for tensor in tensors:
+        data, most = bytes_of(dense(tensor)), PIECE_BYTES if tensor.is_cuda else SMALL_BYTES
+        for part in data.split(most) if tensor.nbytes > most else [data]:
+            parts.append(part)
+            if missing := -part.nbytes % ROW_BYTES:
+                parts.append(_zeros(part.device)[:missing])
+            size += part.nbytes + missing
+            if size >= SMALL_BYTES:
+                yield _joined(parts)
+                parts, size = [], 0
+    if parts:
+        yield _joined(parts)
+
+
+def _joined(parts: list[torch.Tensor]) -> torch.Tensor:
+    """Only bytes that begin at a multiple of 4 can be viewed as words."""
+    return parts[0] if len(parts) == 1 and not parts[0].storage_offset() % 4 else torch.cat(parts)
 
 
 def content_of_sums(size: int, sums: torch.Tensor) -> Content:
@@ -99,6 +130,12 @@ def _memory_at(address: int, size: int) -> memoryview:
     # Tensor.numpy() would forbid the script to resize the tensor later.
     memory: memoryview = _as_memoryview(address, size, _WRITABLE) if size else memoryview(b"")
     return memory
+
+
+@functools.cache
+def _zeros(device: torch.device) -> torch.Tensor:
+    # A copy from the host is complete when it returns, so any stream may use it.
+    return torch.zeros(ROW_BYTES, dtype=torch.uint8, device="cpu").to(device)
 
 
 @functools.cache

@@ -12,7 +12,16 @@ from typing import NamedTuple
 
 import torch
 
-from seamark.snapshots.checksums import Content, bytes_of, content_of, content_of_sums, copy_and_hash, dense, row_sums
+from seamark.snapshots.checksums import (
+    Content,
+    bytes_of,
+    content_of,
+    content_of_sums,
+    copy_and_hash,
+    dense,
+    row_sums,
+    rows_in,
+)
 from seamark.snapshots.slots import ELSEWHERE, Slot
 
 
@@ -49,7 +58,7 @@ class Copy:
             is_stored = item.offset != ELSEWHERE
             self._contents[number] = copy_and_hash(tensor, address + item.offset) if is_stored else content_of(tensor)
         if on_gpus:
-            slot.pin()
+            slot.pin(next(iter(on_gpus)))
         self._from_gpus = [_FromGpu(device, found, slot, is_checked) for device, found in on_gpus.items()]
 
     @property
@@ -68,7 +77,7 @@ class Copy:
         return [self._contents[number] for number in range(len(self._contents))]
 
     def before_update(self) -> None:
-        """Notes that the GPUs' present streams need the stable tensors from now on."""
+        """Waits until the stable tensors may change. The GPUs go on with the work that they have."""
         for copy in self._from_gpus:
             copy.before_update()
 
@@ -78,57 +87,66 @@ class Copy:
 
 
 class _FromGpu:
-    """The part of a copy that one GPU makes."""
+    """The part of a copy that one GPU makes.
+
+    Each method makes this GPU the current one. In a new thread, and in a script that never calls ``set_device``, that
+    is GPU 0, where CUDA would make a context of several hundred MB for each rank.
+    """
 
     def __init__(self, device: torch.device, items: dict[int, Item], slot: Slot, is_checked: bool) -> None:
         self._device = device
         self._needed: torch.cuda.Event | None = None
-        training, side = torch.cuda.current_stream(device), _side_stream(device)
-        self._began = _event(training)
-        # These references keep the allocator from giving the memory to other tensors while the side stream reads it.
-        self._data = {number: bytes_of(dense(item.tensor)) for number, item in items.items()}
-        sums = {number: row_sums(data) for number, data in self._data.items()}
-        self._rows = [len(rows) for rows in sums.values()]
-        self._on_gpu = torch.cat(list(sums.values()))
         stored = {number: item for number, item in items.items() if item.offset != ELSEWHERE}
+        later = {number: item for number, item in stored.items() if item.is_stable}
+        # The check needs the sums of the stable tensors in one piece, and small neighbours share their kernels.
+        order = sorted(items, key=lambda number: (number not in later, items[number].tensor.nbytes))
+        self._sizes = {number: items[number].tensor.nbytes for number in order}
 
-        def copy(*, stable: bool) -> None:
-            for number, item in stored.items():
-                if item.is_stable == stable:
-                    slot.data(item.offset, item.tensor.nbytes).copy_(self._data[number], non_blocking=True)
+        def sums(numbers: list[int]) -> torch.Tensor:
+            return row_sums(items[number].tensor for number in numbers).to("cpu", non_blocking=True)
 
-        copy(stable=False)
-        self._released = _event(training)
-        side.wait_event(self._released)
-        with torch.cuda.stream(side):
-            copy(stable=True)
-            self._sums = self._on_gpu.to("cpu", non_blocking=True)
-            checked = [number for number, item in stored.items() if is_checked and item.is_stable]
-            self._before = [sums[number] for number in checked]
-            self._is_same = None
-            if checked:
-                after = torch.cat([row_sums(self._data[number]) for number in checked])
-                self._is_same = (after == torch.cat(self._before)).all().to("cpu", non_blocking=True)
-        self._ended = _event(side)
+        def copy(item: Item) -> None:
+            slot.data(item.offset, item.tensor.nbytes).copy_(bytes_of(dense(item.tensor)), non_blocking=True)
+
+        with torch.cuda.device(device):
+            training, side = torch.cuda.current_stream(), _side_stream(device)
+            self._began = _event(training)
+            self._sums = sums(order)
+            for item in stored.values():
+                if not item.is_stable:
+                    copy(item)
+            self._released = _event(training)
+            side.wait_event(self._released)
+            with torch.cuda.stream(side):
+                for item in later.values():
+                    # If the script frees this memory, no other tensor gets it before the copy has ended.
+                    item.tensor.record_stream(side)
+                    copy(item)
+                self._sums_after = sums(order[: len(later)]) if is_checked and later else self._sums[:0]
+            self._ended = _event(side)
 
     def contents(self) -> dict[int, Content]:
-        self._ended.synchronize()
-        sizes = {number: len(data) for number, data in self._data.items()}
-        self._data, self._before = {}, []
-        if self._is_same is not None and not self._is_same:
+        with torch.cuda.device(self._device):
+            self._ended.synchronize()
+        if not torch.equal(self._sums_after, self._sums[: len(self._sums_after)]):
             raise ChangedDuringCopy
-        by_item = zip(sizes.items(), self._sums.split(self._rows), strict=True)
+        by_item = zip(self._sizes.items(), self._sums.split(list(map(rows_in, self._sizes.values()))), strict=True)
         return {number: content_of_sums(size, sums) for (number, size), sums in by_item}
 
     def before_update(self) -> None:
-        if self._needed is None:
-            self._needed = _event(torch.cuda.current_stream(self._device))
+        with torch.cuda.device(self._device):
+            # A wait would spoil the capture of a CUDA graph, which changes no tensor.
+            if not torch.cuda.is_current_stream_capturing():
+                self._needed = self._needed or _event(torch.cuda.current_stream())
+                # The host waits rather than the stream, because an optimizer may have streams of its own.
+                self._ended.synchronize()
 
     def seconds(self) -> float:
-        if not self._ended.query():
-            return 0.0
-        waited = self._needed.elapsed_time(self._ended) if self._needed is not None and self._needed.query() else 0.0
-        return float(self._began.elapsed_time(self._released) + max(0.0, waited)) / 1_000
+        with torch.cuda.device(self._device):
+            if not self._ended.query():
+                return 0.0
+            waited = self._needed.elapsed_time(self._ended) if self._needed and self._needed.query() else 0.0
+            return float(self._began.elapsed_time(self._released) + max(0.0, waited)) / 1_000
 
 
 def _event(stream: torch.cuda.Stream) -> torch.cuda.Event:

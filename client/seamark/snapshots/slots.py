@@ -5,8 +5,10 @@ The note is emptied before the data is written, and is written last. So a slot h
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import mmap
+import os
 import weakref
 from collections.abc import Collection
 
@@ -15,6 +17,7 @@ import torch
 import xxhash
 
 from seamark.host_memory import Area, HostMemory
+from seamark.notices import tell_user
 from seamark.snapshots.checksums import Content
 from seamark.snapshots.limits import free_bytes
 from seamark.snapshots.retention import Version
@@ -24,6 +27,7 @@ from seamark.training.plain import Shard
 PREFIX = "snapshot "
 ELSEWHERE = -1
 """The offset of a tensor that another rank has stored."""
+_FOR_ALL_GPUS = 1  # cudaHostRegisterPortable
 
 
 class Entry(msgspec.Struct, array_like=True):
@@ -79,7 +83,7 @@ class Slot:
     def __init__(self, area: Area) -> None:
         self._area = area
         self._mapping: mmap.mmap | None = None
-        self._unpin: weakref.finalize[[int, mmap.mmap], Slot] | None = None
+        self._unpin: weakref.finalize[..., Slot] | None = None
         self.description = decode(area.read_note())
 
     @property
@@ -134,12 +138,13 @@ class Slot:
             self._mapping = self._area.map(self.description.size)
         return torch.frombuffer(self._mapping, dtype=torch.uint8, count=size, offset=offset)
 
-    def pin(self) -> None:
-        """Lets a GPU copy into the slot while the processor goes on. If CUDA refuses, the processor waits instead."""
+    def pin(self, gpu: torch.device) -> None:
+        """Lets GPUs copy into the slot while the processor goes on. If CUDA refuses, the processor waits instead."""
         if self._unpin is None and self._mapping is not None:
             address = self.data(0, 1).data_ptr()
-            is_pinned = not int(torch.cuda.cudart().cudaHostRegister(address, len(self._mapping), 1))  # for all GPUs
-            self._unpin = weakref.finalize(self, _unpin, address if is_pinned else 0, self._mapping)
+            if refusal := _call_cuda(gpu, "cudaHostRegister", address, len(self._mapping), _FOR_ALL_GPUS):
+                tell_user(f"CUDA can't pin the memory of the snapshots ({refusal}), so the training waits for each one")
+            self._unpin = weakref.finalize(self, _unpin, gpu, 0 if refusal else address, os.getpid(), self._mapping)
             self._unpin.atexit = False
 
     def _unmap(self) -> None:
@@ -148,10 +153,23 @@ class Slot:
         self._mapping = self._unpin = None
 
 
-def _unpin(address: int, _: mmap.mmap) -> None:
+def _unpin(gpu: torch.device, address: int, pid: int, _: mmap.mmap) -> None:
     """The mapping is an argument so that it lives until CUDA has let go of it."""
-    if address:
-        torch.cuda.cudart().cudaHostUnregister(address)
+    # A forked process, such as a DataLoader's worker, may collect the slot as garbage, and can't use CUDA.
+    if address and pid == os.getpid():
+        _call_cuda(gpu, "cudaHostUnregister", address)
+
+
+def _call_cuda(gpu: torch.device, function: str, *arguments: int) -> str:
+    """Returns the error of this function of CUDA's runtime; empty if there is none."""
+    runtime = torch.cuda.cudart()
+    with torch.cuda.device(gpu):
+        if not int(error := getattr(runtime, function)(*arguments)):
+            return ""
+        # CUDA keeps the error, and torch raises it after the next kernel. That must not be one of the script.
+        with contextlib.suppress(RuntimeError):
+            torch.ones(1, device=gpu)
+    return str(runtime.cudaGetErrorString(error))
 
 
 class Slots:

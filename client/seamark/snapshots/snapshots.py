@@ -9,12 +9,12 @@ from __future__ import annotations
 import logging
 import math
 import secrets
-import threading
 import time
 from collections.abc import Callable, Container, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from seamark.host_memory import HostMemory
+from seamark.inprocess import nccl
 from seamark.notices import tell_user
 from seamark.snapshots import mirror
 from seamark.snapshots.background import Background
@@ -90,7 +90,6 @@ class Snapshots:
         self._allowance = Allowance(max_overhead)
         self._taken = 0
         self._copy: Copy | None = None
-        self._copied = threading.Event()
         self._overlaps = True
         self._last = (0.0, 0.0)
         """When the last step began, and the processor time of the snapshot before it."""
@@ -169,9 +168,8 @@ class Snapshots:
 
     def before_update(self) -> None:
         """Waits until the GPU has copied the stable tensors. Call it before each step of an optimizer."""
-        if self._copy is not None and self._copy.is_overlapped:
+        if self._copy is not None:
             self._copy.before_update()
-            self._copied.wait()
 
     def _version(self, step: int) -> Version:
         return Version(step, self._attempt, world_size())
@@ -270,16 +268,19 @@ class Snapshots:
         if slot is None:
             return None
         self._taken += 1
-        self._copied = copied = threading.Event()
         # The snapshots 1, 2, 4, 8 and so on are checked.
         copy = Copy(packed.items(offsets, stable), slot, is_checked=self._taken & (self._taken - 1) == 0)
         packed.release()
         self._copy = copy
+        groups = len(nccl.groups())
 
         def publish() -> int | None:
             try:
                 contents = copy.contents()
-                if copy.is_overlapped and self._is_over():
+                # Only now have the collectives before the snapshot ended. A group that is gone may have been aborted.
+                if (copy.is_overlapped or groups) and (
+                    self._is_over() or nccl.has_failed() or len(nccl.groups()) < groups
+                ):
                     return None
                 entries = packed.entries(contents, offsets)
                 slot.publish(
@@ -295,8 +296,6 @@ class Snapshots:
             except OSError:
                 self._most_slots, self._is_short_of_memory = 0, True
                 return None
-            finally:
-                copied.set()
             return balance(self._rank, self._roles, packed.checksums(contents))
 
         if copy.is_overlapped:

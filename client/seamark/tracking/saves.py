@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from seamark.host_memory import HostMemory
-from seamark.inprocess import fence
+from seamark.inprocess import fence, nccl
 from seamark.inprocess.fence import SpoiledError
 from seamark.notices import report_save
 from seamark.snapshots.background import Background
@@ -90,9 +90,19 @@ class Saves:
             self._writer.start(lambda: self._write(step, part, _Unchanged(description, on_host)))
 
     def save_now(self, step: int, state: Mapping[str, Any]) -> str:
-        """Writes a packed state. Returns why that has failed on a rank, if it has. All ranks call this together."""
+        """Writes a packed state. Returns why that has failed on a rank, if it has. All ranks call this together.
+
+        Raises:
+            SpoiledError: NCCL has failed on a rank, which may have passed wrong values on to the others.
+        """
         self._writer.result()
+        # This waits for the GPU, so an abort that has changed these tensors is known afterwards.
         fingerprints = Packed(state).fingerprints()
+        if any(gather(nccl.has_failed())):
+            raise SpoiledError(
+                f"step {step} is not saved: an NCCL collective has failed or timed out, which leaves wrong values in "
+                "tensors. A restart continues from an earlier state"
+            )
         if part := self._own_part(fingerprints, lambda names: {name: state[name] for name in names}, None):
             self._write(step, part, fence.current)
         return next(filter(None, gather(self.saved.error)), "")

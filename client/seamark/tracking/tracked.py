@@ -181,11 +181,7 @@ class Tracked:
         self._loaders: list[tuple[Batches[Any], Iterable[Any]]] = []
         self._epoch: Epoch[Any] | None = None
         self._announce(min(finished))
-        if gpu.is_used():
-            # torch.compile must not look into a hook that waits for a thread.
-            wait = torch._disable_dynamo(lambda *_, snapshots=self._snapshots: snapshots.before_update())
-            for _, optimizer in self._objects.state.optimizers():
-                optimizer.register_step_pre_hook(wait)
+        self._has_hooks = False
 
     # --- the loops -----------------------------------------------------------------------------------------
 
@@ -341,7 +337,17 @@ class Tracked:
         if vote.disk_is_due and not self._snapshots.has_room and _on_all_ranks(not accumulates):
             self._save_now()
         own = Vote(accumulates=accumulates, leaves=_has_got_sigterm())
-        self._snapshots.take(self.step, self._capture, own, self._objects.state.stable_addresses)
+        self._snapshots.take(self.step, self._capture, own, self._stable_addresses)
+
+    def _stable_addresses(self) -> set[int]:
+        """Lets the optimizers wait for the copy of these tensors. The script may start CUDA only after ``track``."""
+        if gpu.is_used() and not self._has_hooks:
+            self._has_hooks = True
+            # torch.compile must not look into a hook that waits for the GPU.
+            wait = torch._disable_dynamo(lambda *_, snapshots=self._snapshots: snapshots.before_update())
+            for _, optimizer in self._objects.state.optimizers():
+                optimizer.register_step_pre_hook(wait)
+        return self._objects.state.stable_addresses()
 
     def _after_step(self) -> None:
         self._close_step()

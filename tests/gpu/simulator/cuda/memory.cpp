@@ -70,8 +70,8 @@ cudaError_t cudaFree(void* address) {
 cudaError_t cudaHostRegister(void* address, size_t size, unsigned) {
     RETURN_IF_FAILED(need_context());
     Lock lock(process.mutex);
-    process.pinned[(char*)address] = size;
-    return cudaSuccess;
+    bool is_new = process.pinned.emplace((char*)address, size).second;
+    return is_new ? cudaSuccess : fail(cudaErrorHostMemoryAlreadyRegistered);
 }
 
 cudaError_t cudaHostUnregister(void* address) {

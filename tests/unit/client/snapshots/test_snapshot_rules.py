@@ -90,7 +90,7 @@ def test_a_wrong_setting_is_named(monkeypatch) -> None:
 
 
 def as_a_gpu_does(tensor):
-    return content_of_sums(tensor.nbytes, row_sums(bytes_of(tensor.contiguous())))
+    return content_of_sums(tensor.nbytes, row_sums([bytes_of(tensor.contiguous())]))
 
 
 @pytest.mark.parametrize("checksum", [content_of, as_a_gpu_does])
