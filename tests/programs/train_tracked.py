@@ -142,6 +142,20 @@ def kill_within(owner, method, moment):
     setattr(owner, method, killing)
 
 
+overlapped = []
+"""The sizes of the copies into pinned memory that a GPU has made beside the training."""
+
+
+def note_overlap(slot_class):
+    def noting(slot, offset, size, original=slot_class.data):
+        data = original(slot, offset, size)
+        if torch.cuda.current_stream() != torch.cuda.default_stream() and data.is_pinned():
+            overlapped.append(size)
+        return data
+
+    slot_class.data = noting
+
+
 def train(kind):
     fault = Fault(kind)
     model, optimizer, backward = build(kind)
@@ -156,7 +170,9 @@ def train(kind):
     for step in steps:
         began = time.monotonic()
         fault.happen("any", within=1.5 * seconds)
-        report("begins", kind=kind, step=step, attempt=attempt)
+        weights = sum(getattr(tensor, "_local_tensor", tensor).nbytes for tensor in model.parameters())
+        report("begins", kind=kind, step=step, attempt=attempt, overlapped=sum(overlapped) / weights)
+        overlapped.clear()
         optimizer.zero_grad()
         totals["loss"] += backward(torch.randn(16, WIDTH).to(options.device))
         optimizer.step()
@@ -196,4 +212,6 @@ if __name__ == "__main__":
 
         kill_within(Slot, "publish", "snapshot")
         kill_within(Survey, "go_on_from", "restore")
+        if options.device == "cuda":
+            note_overlap(Slot)
     (seamark.Wrapper()(main) if options.wrapped else main)()

@@ -1,0 +1,326 @@
+"""Snapshots on GPUs: the copy runs beside the training, and a fault changes no bit."""
+
+from __future__ import annotations
+
+import ctypes
+import itertools
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import torch
+from gpu_jobs import run_job
+
+from seamark.host_memory import HostMemory
+from seamark.snapshots import checksums, copying
+from seamark.snapshots.checksums import bytes_of, content_of, dense, matches, row_sums
+from seamark.snapshots.copying import ChangedDuringCopy, Copy, Item
+from seamark.snapshots.slots import Slot, Slots
+from support.proofs import SEED, size
+from support.standalone import TORCH
+from support.tracked_jobs import RANKS, digests, repeated_steps, reports, steps_for, train_plainly, train_tracked
+
+KINDS = ("fsdp", "pipeline")
+FAULTS = size(3, 50)
+"""For each kind. Three are one at any moment, one in a snapshot, and one in a restore."""
+TIMEOUT = 240.0 + 30.0 * FAULTS
+SAME_SUMS = {"CUBLAS_WORKSPACE_CONFIG": ":4096:8", "NCCL_ALGO": "Ring", "NCCL_PROTO": "Simple"}
+
+
+@pytest.mark.proof
+@pytest.mark.gpus(RANKS)
+@pytest.mark.timeout(2 * TIMEOUT)
+def test_kills_change_no_bit_and_repeat_at_most_one_step(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in SAME_SUMS.items():
+        monkeypatch.setenv(name, value)
+    training = (*KINDS, "--device", "cuda", "--steps", steps_for(FAULTS))
+    plain = train_plainly(home / "plain", *training, timeout=TIMEOUT)
+    out, terminal = train_tracked(home, *training, "--faults", str(FAULTS), "--seed", str(SEED), timeout=TIMEOUT)
+    for kind in KINDS:
+        kills, repeated = len(list(out.glob(f"fault_{kind}_*"))), repeated_steps(out, kind)
+        overlapped = [share for rank in range(RANKS) for share in overlaps(out, rank, kind)]
+        print(f"{kind}: {kills} kills, {sum(repeated)} finished steps repeated in all, {len(overlapped)} copies")
+        assert digests(out, kind) == digests(plain, kind), f"{kind}\n{terminal}"
+        assert kills == FAULTS
+        assert max(repeated) <= 1, kind
+        assert set(overlapped) == {3.0}, "the weights and Adam's two averages are copied on the side stream"
+    assert "waits for each" not in terminal
+
+
+def overlaps(out: Path, rank: int, kind: str) -> list[float]:
+    """For each snapshot, what was copied beside the training, as a multiple of the weights."""
+    steps = reports(out, rank, "begins", kind)
+    # The first step of a process has no snapshot before it.
+    return [step["overlapped"] for before, step in itertools.pairwise(steps) if before["pid"] == step["pid"]]
+
+
+# --- checksums and copies, in this process ---------------------------------------------------------------------------
+
+
+def awkward_tensors(device: str) -> list[torch.Tensor]:
+    """They have odd sizes, offsets and strides, and the same bytes on each device."""
+    noise = torch.randint(256, (3 << 20,), dtype=torch.uint8, generator=torch.Generator().manual_seed(0)).to(device)
+    tensors = [noise[start : start + length] for start in (0, 1, 2) for length in (1, 4095, 4096, 4097, 2 << 20)]
+    for dtype in (torch.bfloat16, torch.float32, torch.int64, torch.complex64, torch.float8_e4m3fn):
+        tensors += [noise.view(dtype)[1:1028], noise.view(dtype)[3]]
+    return [*tensors, noise[1:], noise[:999] > 99, noise.view(torch.int16)[:6000].view(60, 100).t(), noise[5::7]]
+
+
+def slot_for(tensors: list[torch.Tensor], *, is_stable: bool = True) -> tuple[Slot, list[Item]]:
+    items, end = [], 0
+    for tensor in tensors:
+        items.append(Item(tensor, end, is_stable))
+        end += -(-tensor.nbytes // 64) * 64
+    slot = Slots(HostMemory.private(), 0).take(end, (), 1)
+    assert slot is not None
+    return slot, items
+
+
+@contextmanager
+def stopped_side_stream() -> Iterator[None]:
+    """Within the block, the stream of the copies waits for a semaphore."""
+    native, semaphore = ctypes.CDLL(None), ctypes.create_string_buffer(64)
+    stream = copying._side_stream(torch.device("cuda", 0))
+    native.sem_init(semaphore, 0, 0)
+    assert native.cudaLaunchHostFunc(ctypes.c_void_p(stream.cuda_stream), native.sem_wait, semaphore) == 0
+    try:
+        yield
+    finally:
+        native.sem_post(semaphore)
+        stream.synchronize()
+
+
+def test_gpu_and_processor_compute_the_same_sums(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(checksums, "PIECE_BYTES", 1 << 20)
+    on_gpu, on_processor = awkward_tensors("cuda"), awkward_tensors("cpu")
+    expected = [row_sums([tensor]) for tensor in on_processor]
+    assert [row_sums([tensor]).tolist() for tensor in on_gpu] == [sums.tolist() for sums in expected]
+    assert row_sums(on_gpu).tolist() == torch.cat(expected).tolist()
+
+
+@pytest.mark.parametrize("is_stable", [False, True])
+def test_a_copy_has_the_bytes_and_checksums_of_its_tensors(is_stable: bool) -> None:
+    tensors = awkward_tensors("cuda")
+    slot, items = slot_for([*tensors, torch.ones(0, device="cuda"), torch.ones(3)], is_stable=is_stable)
+    contents = Copy(items, slot, is_checked=True).contents()
+    assert contents == [content_of(item.tensor) for item in items]
+    for item, content in zip(items[: len(tensors)], contents, strict=False):
+        data = slot.data(item.offset, content.size)
+        assert torch.equal(data, bytes_of(dense(item.tensor)).cpu())
+        assert matches(data, content)
+        data[-1] ^= 1
+        assert not matches(data, content)
+
+
+def test_the_training_goes_on_during_a_copy_and_only_the_update_waits() -> None:
+    weight, buffer = torch.ones(5000, device="cuda"), torch.ones(7, device="cuda")
+    slot, items = slot_for([weight, buffer])
+    items[1] = items[1]._replace(is_stable=False)
+    # CUDA loads a kernel at its first use, and may wait for all streams then.
+    Copy(items, slot, is_checked=True).contents()
+    weight.add_(1).sum().item()
+    with stopped_side_stream():
+        copy = Copy(items, slot, is_checked=True)
+        assert buffer.add_(1).sum().item() == 14
+        update = threading.Thread(target=lambda: (copy.before_update(), weight.add_(1)))
+        update.start()
+        update.join(0.2)
+        assert update.is_alive()
+    update.join()
+    assert [content.size for content in copy.contents()] == [20_000, 28]
+    assert slot.data(0, 20_000).view(torch.float32).tolist() == [2.0] * 5000
+    assert slot.data(items[1].offset, 28).view(torch.float32).tolist() == [1.0] * 7
+
+
+def test_a_write_during_the_copy_is_found_at_once_or_at_the_restore() -> None:
+    weight = torch.ones(5000, device="cuda")
+    slot, items = slot_for([weight])
+    Copy(items, slot, is_checked=True).contents()
+    weight[4999:].add_(1).item()
+
+    def disturbed(*, is_checked: bool) -> Copy:
+        with stopped_side_stream():
+            copy = Copy(items, slot, is_checked=is_checked)
+            weight[4999:].add_(1).item()
+        return copy
+
+    with pytest.raises(ChangedDuringCopy):
+        disturbed(is_checked=True).contents()
+    assert not matches(slot.data(0, 20_000), *disturbed(is_checked=False).contents())
+
+
+def test_memory_that_the_script_frees_is_not_reused_during_the_copy() -> None:
+    weight = torch.ones(5000, device="cuda")
+    slot, items = slot_for([weight])
+    expected = Copy(items, slot, is_checked=True).contents()
+    with stopped_side_stream():
+        copy, address = Copy(items, slot, is_checked=False), weight.data_ptr()
+        weight.untyped_storage().resize_(0)
+        others = [torch.empty(5000, device="cuda") for _ in range(8)]
+        assert address not in [other.data_ptr() for other in others]
+    assert copy.contents() == expected
+
+
+def test_a_copy_holds_neither_gradients_nor_dense_copies_on_the_gpu() -> None:
+    weights = [torch.ones(8, 64, 32, 32, device="cuda").to(memory_format=torch.channels_last) for _ in range(4)]
+    slot, items = slot_for([*weights, torch.ones(1 << 18, device="cuda")])
+    items[-1] = items[-1]._replace(is_stable=False)
+    Copy(items, slot, is_checked=True).contents()
+    before = torch.cuda.memory_allocated()
+    copy = Copy(items, slot, is_checked=True)
+    items.pop()
+    assert torch.cuda.memory_allocated() == before - (1 << 20)
+    copy.contents()
+
+
+def test_a_refusal_to_pin_is_named_and_fails_no_kernel_of_the_script(caplog: pytest.LogCaptureFixture) -> None:
+    weight = torch.ones(5000, device="cuda")
+    slot, items = slot_for([weight])
+    runtime, address = torch.cuda.cudart(), slot.data(0, 1).data_ptr()
+    # CUDA refuses memory that is pinned already.
+    assert int(runtime.cudaHostRegister(address, slot.capacity, 0)) == 0
+    try:
+        contents = Copy(items, slot, is_checked=True).contents()
+        assert matches(slot.data(0, 20_000), *contents)
+        assert "can't pin the memory of the snapshots" in caplog.text
+    finally:
+        runtime.cudaHostUnregister(address)
+
+
+ON_THE_SECOND_GPU = """
+import torch
+from seamark import gpu
+from seamark.host_memory import HostMemory
+from seamark.snapshots.checksums import matches
+from seamark.snapshots.copying import Copy, Item
+from seamark.snapshots.slots import Slots
+
+slot = Slots(HostMemory.private(), 0).take(20_000, (), 1)
+copy = Copy([Item(torch.ones(5000, device="cuda:1"), 0, is_stable=True)], slot, is_checked=True)
+copy.before_update()
+assert matches(slot.data(0, 20_000), *copy.contents())
+assert copy.gpu_seconds() > 0
+slot.free()
+assert gpu.devices() == [1]
+"""
+
+
+@pytest.mark.gpus(2)
+def test_a_copy_makes_no_context_on_another_gpu() -> None:
+    subprocess.run([sys.executable, "-c", ON_THE_SECOND_GPU], check=True, timeout=120)
+
+
+# --- jobs ------------------------------------------------------------------------------------------------------------
+
+CHANGES_A_WEIGHT = """
+import ctypes
+from seamark.snapshots.copying import _side_stream
+
+# The script never calls set_device, so its GPU is not the current one.
+GPU = torch.device("cuda", torch.cuda.device_count() - 1)
+native, semaphore = ctypes.CDLL(None), ctypes.create_string_buffer(64)
+native.sem_init(semaphore, 0, 0)
+
+def train(is_tracked):
+    torch.manual_seed(0)
+    model = torch.nn.Linear(64, 64, device=GPU)
+    optimizer = torch.optim.AdamW(model.parameters())
+    totals = {"loss": torch.zeros((), device=GPU), "steps": torch.zeros(())}
+    steps = range(8)
+    if is_tracked:
+        steps = seamark.track(None, max_overhead=None, model=model, optimizer=optimizer, totals=totals).steps(8)
+    for step in steps:
+        torch.cuda.set_sync_debug_mode("default")
+        model.bias.data.add_(0.01 if step == 4 else 0.0).tolist()
+        if is_tracked:
+            say("step", step)
+            if step == 4:
+                native.sem_post(semaphore)
+            if step == 7 and not (OUT / "killed").exists():
+                (OUT / "killed").touch()
+                die()
+        optimizer.zero_grad()
+        loss = model(torch.randn(2, 64, device=GPU)).square().mean()
+        loss.backward()
+        optimizer.step()
+        totals["loss"] += loss.detach()
+        totals["steps"] += 1
+        if step in (1, 2):
+            # A snapshot must not let the host wait for the GPU. Only the first one does, to find equal tensors.
+            torch.cuda.set_sync_debug_mode("error")
+        if is_tracked and step == 3:
+            # The next copy waits for the write.
+            native.cudaLaunchHostFunc(ctypes.c_void_p(_side_stream(GPU).cuda_stream), native.sem_wait, semaphore)
+    tensors = [model.bias, *optimizer.state[model.bias].values(), *totals.values()]
+    say("result", [[str(tensor.device), tensor.tolist()] for tensor in tensors])
+
+train(is_tracked=True)
+train(is_tracked=False)
+"""
+
+
+def test_a_script_that_writes_to_a_weight_during_the_copy_gets_its_state_back_on_its_gpu(home: Path) -> None:
+    job = run_job(home, CHANGES_A_WEIGHT, ranks=1, options=("--max-restarts", "1"))
+    tracked, plain = job.said(0, "result")
+    assert tracked == plain
+    assert [device[:4] for device, _ in tracked] == ["cuda", "cpu", "cuda", "cuda", "cuda", "cpu"]
+    assert "changes weights or the state of an optimizer outside of optimizer.step()" in job.terminal
+    assert job.said(0, "step")[8:] in ([6, 7], [7])
+
+
+TIMES_OUT = """
+from datetime import timedelta
+from seamark.snapshots.slots import Slot
+
+# With this setting, the watchdog aborts the collective and lets the process live.
+os.environ |= {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "2", "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "10"}
+os.environ["TORCH_NCCL_DUMP_ON_TIMEOUT"] = "0"
+torch.cuda.set_device(GPU)
+dist.init_process_group("nccl")
+dist.all_reduce(torch.ones(1, device=GPU))
+is_first = not (OUT / "failed").exists()
+dist.barrier()
+
+def publish(slot, description, original=Slot.publish):
+    say("published", description.version.step)
+    original(slot, description)
+    (OUT / f"published_{RANK}_{description.version.step}").touch()
+
+if is_first:
+    Slot.publish = publish
+totals = {"sum": torch.zeros(4, device=GPU) if sys.argv[1] == "tensor" else 0.0}
+state = seamark.track(OUT / "saved", max_overhead=None, totals=totals)
+try:
+    for step in state.steps(4):
+        ones = torch.ones(4, device=GPU)
+        if is_first and step == 2 and RANK == 0:
+            wait_until(lambda: len(list(OUT.glob("published_?_2"))) == 2)
+            dist.distributed_c10d._set_pg_timeout(timedelta(seconds=0.2))
+        if not is_first or step < 2 or (step, RANK) == (2, 0):
+            dist.all_reduce(ones)
+        totals["sum"] += ones if sys.argv[1] == "tensor" else ones[0].item()
+except seamark.inprocess.fence.SpoiledError as error:
+    say("refused", [str(error), [path.name for path in OUT.glob("saved/**/*.pt")]])
+    (OUT / f"refused_{RANK}").touch()
+    wait_until(lambda: len(list(OUT.glob("refused_*"))) == 2)
+    (OUT / "failed").touch()
+    die()
+say("sum", torch.as_tensor(totals["sum"]).mean().item())
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.gpus(2)
+@pytest.mark.parametrize("value", ["tensor", "number"])
+def test_nothing_is_kept_after_the_watchdog_aborts_a_collective(value: str, home: Path) -> None:
+    job = run_job(home, TIMES_OUT, value, options=(*TORCH, "--max-restarts", "1"))
+    assert job.said(0, "published") == [1, 2]
+    for rank in range(2):
+        ((error, files),) = job.said(rank, "refused")
+        assert "step 4 is not saved: an NCCL collective has failed or timed out" in error
+        assert files == []
+        assert job.said(rank, "sum") == [8.0]
