@@ -266,6 +266,11 @@ class Snapshots:
             self._most_slots, self._is_short_of_memory = self._slots.count(kept), True
             return None
         if slot is None:
+            if self._rank == 0:
+                tell_user(
+                    f"the hosts have memory for only {self._room.slots} snapshots of each rank, so some steps get none "
+                    "while one is written to the disk or sent to another host. A fault then repeats several steps"
+                )
             return None
         self._taken += 1
         # The snapshots 1, 2, 4, 8 and so on are checked.
