@@ -24,7 +24,8 @@ from support.proofs import SEED, size
 from support.standalone import TORCH
 from support.tracked_jobs import RANKS, digests, repeated_steps, reports, steps_for, train_plainly, train_tracked
 
-KINDS = ("fsdp", "pipeline")
+JOBS = size([("fsdp", "pipeline")], [("fsdp",), ("pipeline",)])
+"""The kinds that each job trains. In the short form they share one, because its start takes most of the time."""
 FAULTS = size(3, 50)
 """For each kind. Three are one at any moment, one in a snapshot, and one in a restore."""
 TIMEOUT = 240.0 + 30.0 * FAULTS
@@ -34,13 +35,16 @@ SAME_SUMS = {"CUBLAS_WORKSPACE_CONFIG": ":4096:8", "NCCL_ALGO": "Ring", "NCCL_PR
 @pytest.mark.proof
 @pytest.mark.gpus(RANKS)
 @pytest.mark.timeout(2 * TIMEOUT)
-def test_kills_change_no_bit_and_repeat_at_most_one_step(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("kinds", JOBS, ids="-".join)
+def test_kills_change_no_bit_and_repeat_at_most_one_step(
+    kinds: tuple[str, ...], home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name, value in SAME_SUMS.items():
         monkeypatch.setenv(name, value)
-    training = (*KINDS, "--device", "cuda", "--steps", steps_for(FAULTS))
+    training = (*kinds, "--device", "cuda", "--steps", steps_for(FAULTS))
     plain = train_plainly(home / "plain", *training, timeout=TIMEOUT)
     out, terminal = train_tracked(home, *training, "--faults", str(FAULTS), "--seed", str(SEED), timeout=TIMEOUT)
-    for kind in KINDS:
+    for kind in kinds:
         kills, repeated = len(list(out.glob(f"fault_{kind}_*"))), repeated_steps(out, kind)
         overlapped = [share for rank in range(RANKS) for share in overlaps(out, rank, kind)]
         print(f"{kind}: {kills} kills, {sum(repeated)} finished steps repeated in all, {len(overlapped)} copies")
