@@ -6,7 +6,7 @@ import pytest
 
 from seamark.protocol.messages import Beat, JobProgress, NodeHello, Reached, StopJob, StopWorkers
 from seamarkd.coordinator.model.cluster import STOP_GRACE
-from support.coordinator_bench import Bench
+from support.coordinator_bench import Bench, lose_node, wide
 
 
 def running(*, tracked: bool = True) -> Bench:
@@ -71,3 +71,14 @@ def test_a_stop_after_an_earlier_fault_leaves_the_grace_time() -> None:
     bench.start_workers()
     bench.send(StopJob(1, "job", "cancelled"), b"operator")
     assert [order.grace for order in bench.told(StopWorkers)] == [STOP_GRACE]
+
+
+def test_a_restart_does_not_wait_for_a_node_that_is_lost_meanwhile() -> None:
+    bench = wide(wrapped=False)
+    bench.core.cluster.nodes["n1"].route = b"silent"
+    bench.exit(0, 1)
+    bench.all_stopped()
+    assert bench.job.nodes_to_stop == {"n1"}
+    lose_node(bench, "n1")
+    bench.core.tick(bench.now)
+    assert (bench.job.state, {slot.node for slot in bench.job.slots}) == ("STARTING", {"n0"})

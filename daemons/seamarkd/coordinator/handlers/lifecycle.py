@@ -305,7 +305,7 @@ class Lifecycle:
         job.roster_request = 0
         job.stop_deadline = now + _grace(job) + NODE_SILENT
         nodes = {slot.node for slot in job.slots}
-        job.nodes_to_stop = {node for node in nodes if node in cluster.nodes or now < cluster.settles_at}
+        job.nodes_to_stop = {node for node in nodes if self._may_answer(now, node)}
         effects: list[Effect] = []
         if final:
             for node in sorted(job.former_nodes - nodes):
@@ -316,6 +316,10 @@ class Lifecycle:
         if not job.nodes_to_stop:
             effects += self._all_stopped(now, job)
         return [*effects, *cluster.notify_followers(job)]
+
+    def _may_answer(self, now: float, node: str) -> bool:
+        """False for a lost node. A coordinator that has just started may not have heard from all others yet."""
+        return node in self._cluster.nodes or now < self._cluster.settles_at
 
     @staticmethod
     def stop_order(job: Job) -> StopWorkers:
@@ -347,8 +351,8 @@ class Lifecycle:
         return [] if job.nodes_to_stop else self._all_stopped(now, job)
 
     def stop_waiting(self, now: float, job: Job, gone: set[str]) -> list[Effect]:
-        """Stops waiting for nodes that are ``gone``, and for all nodes once the deadline is over."""
-        late = job.nodes_to_stop & gone
+        """Stops waiting for nodes that are ``gone`` or lost, and for all nodes once the deadline is over."""
+        late = {node for node in job.nodes_to_stop if node in gone or not self._may_answer(now, node)}
         if now >= job.stop_deadline:
             # The workers of a node that drains keep the time to save that their agent gave them.
             nodes, may_save = self._cluster.nodes, now < job.stop_deadline + LONGEST_GRACE
