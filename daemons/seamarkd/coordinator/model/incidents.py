@@ -35,6 +35,8 @@ EXPLAIN_INTERVAL = 100
 """With many ranks, a hang is explained again after so many more reports."""
 _NUMBERS = re.compile(r"0x[0-9a-f]+|\d+")
 """Process ids and addresses differ between equal faults."""
+_PEER_IS_GONE = re.compile(r"gloo/transport.*Connection (closed|reset) by peer|NCCL error.*remote process exited")
+"""In the last error of a process without the wrapper, which ends when another rank is gone."""
 
 
 class IncidentLog:
@@ -356,5 +358,7 @@ def _precedence(failure: Failure) -> tuple[int, float]:
 
     The loss of a node that was found late comes before all of them, because they may have followed from it.
     """
-    rank = 0 if failure.kind == "lost" else 2 if failure.cause.communication else 1
+    cause = failure.cause
+    follows = cause.communication or (cause.kind == "exit" and _PEER_IS_GONE.search(cause.text))
+    rank = 2 if follows else 0 if failure.kind == "lost" else 1
     return -1 if failure.detector in FOUND_LATE else rank, failure.detected_at

@@ -72,6 +72,14 @@ def test_the_root_cause_comes_first() -> None:
     assert [reported.rank for reported in log.incidents[0].failures] == [2, 1, 0]
 
 
+def test_a_lost_node_comes_before_the_ranks_that_have_exited_because_of_it() -> None:
+    text = "exited with code 1: RuntimeError: [gloo/transport/tcp/pair.cc:561] Connection closed by peer"
+    log = IncidentLog()
+    failed(log, msgspec.structs.replace(failure(0, at=1.0), cause=Cause("exit", status=1, text=text)))
+    failed(log, msgspec.structs.replace(failure(1, at=3.0), cause=Cause("node")))
+    assert [reported.rank for reported in log.incidents[0].failures] == [1, 0]
+
+
 def test_one_quorum_ends_one_incident() -> None:
     log = IncidentLog()
     assert not answered(log, iteration=0)
