@@ -180,7 +180,8 @@ class Tracked:
         self._in_epochs = self._is_in_step = self._exits = False
         self._loaders: list[tuple[Batches[Any], Iterable[Any]]] = []
         self._epoch: Epoch[Any] | None = None
-        self._announce(min(finished))
+        # A new host has no note of finished steps.
+        self._announce(min(filter(None, finished), default=0))
         self._has_hooks = False
 
     # --- the loops -----------------------------------------------------------------------------------------
