@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import glob
 import json
 import os
 import shutil
@@ -16,6 +15,7 @@ import psutil
 import pytest
 
 from seamark.environment import MEMORY_FD
+from support.host_memories import holders
 from support.standalone import Run, standalone, wait_for
 from support.suite import Suite, suite
 
@@ -57,15 +57,6 @@ def life(run: Run, number: int, rank: int = 0) -> dict[str, Any]:
     said: dict[str, Any] = json.loads(path.read_text().splitlines()[number])
     assert said["found"] == number
     return said
-
-
-def holders(file: str) -> set[int]:
-    found = set()
-    for path in glob.glob("/proc/[0-9]*/fd/*"):
-        with contextlib.suppress(OSError):
-            if os.readlink(path) == file:
-                found.add(int(path.split("/")[2]))
-    return found
 
 
 def kill(*pids: int) -> None:

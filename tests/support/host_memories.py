@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
+import glob
 import os
+from collections.abc import Iterable
 from pathlib import Path
+
+import psutil
 
 from seamark.host_memory import MEMFD_NAME, HostMemory
 from seamark.snapshots.retention import Held, restorable
@@ -30,3 +35,31 @@ def whole_steps(*pids: int) -> list[int]:
 def destroy_memory(pid: int) -> None:
     """Empties the memory of this worker's host. Stop that host's workers first."""
     os.truncate(memory_file(pid), 0)
+
+
+def holders(file: str) -> set[int]:
+    """The processes that have a memory open or mapped. ``file`` is its name in /proc."""
+    found = set()
+    for path in glob.glob("/proc/[0-9]*/fd/*"):
+        with contextlib.suppress(OSError):
+            if os.readlink(path) == file:
+                found.add(int(path.split("/")[2]))
+    for path in glob.glob("/proc/[0-9]*/maps"):
+        with contextlib.suppress(OSError):
+            if os.fsencode(file) in Path(path).read_bytes():
+                found.add(int(path.split("/")[2]))
+    return found
+
+
+def kill_at_once(parents: Iterable[int]) -> None:
+    """Kills these processes and their descendants. All are stopped first, so that none reacts to another's end."""
+    stopped: set[psutil.Process] = set()
+    roots = [psutil.Process(pid) for pid in parents]
+    while running := {process for root in roots for process in (root, *root.children(recursive=True))} - stopped:
+        for process in running:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.suspend()
+        stopped |= running
+    for process in stopped:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process.kill()

@@ -280,7 +280,7 @@ def small_disk(place: Path, size: str) -> Iterator[tuple[int, tuple[str, ...]]]:
     Yields:
         The process that holds the namespace, and what a command has to be run by to be in it.
     """
-    place.mkdir(parents=True)
+    place.mkdir(parents=True, exist_ok=True)
     user = [] if os.geteuid() == 0 else ["--map-root-user"]
     mount = f"mount -t tmpfs -o size={size} tmpfs '{place}' && echo mounted && exec sleep infinity"
     holder = subprocess.Popen(["unshare", "--mount", *user, "sh", "-c", mount], stdout=subprocess.PIPE, text=True)
