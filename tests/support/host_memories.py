@@ -13,6 +13,7 @@ import psutil
 from seamark.host_memory import MEMFD_NAME, HostMemory
 from seamark.snapshots.retention import Held, restorable
 from seamark.snapshots.slots import slots_in
+from support.standalone import wait_for
 
 
 def memory_file(pid: int) -> Path:
@@ -63,3 +64,12 @@ def kill_at_once(parents: Iterable[int]) -> None:
     for process in stopped:
         with contextlib.suppress(psutil.NoSuchProcess):
             process.kill()
+    wait_for("the end of the killed processes", lambda: all(map(_has_ended, stopped)))
+
+
+def _has_ended(process: psutil.Process) -> bool:
+    """Its memory is free only when its last thread has ended."""
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE and process.num_threads() == 1
+    except psutil.NoSuchProcess:
+        return True
