@@ -47,7 +47,7 @@ _SECTIONS = range(32, 32 + _SECTION_WORDS * MAX_SECTIONS, _SECTION_WORDS)
 _PID, _START_TIME, _MARK, _NAMES_BYTES, _NAMES = range(160, 165)
 # How far the function has got since it was entered (``failures/progress_signs.py``).
 _CALL, _PINGS_AT_ENTRY, _OPTIMIZER_STEPS, _COLLECTIVES, _SAVED_STEP, _HAS_SAVED, _WEIGHTS, _ERROR = range(480, 488)
-_INTERRUPTED, _LIMITS_ITSELF, _TRACKED, _PLAIN_LOOP = range(488, 492)
+_INTERRUPTED, _LIMITS_ITSELF, _TRACKED, _PLAIN_LOOP, _TRAINING = range(488, 493)
 # The number of threads that write a checkpoint.
 _WRITING = 506
 # Word 507 has the exit status, which a worker writes for its keeper.
@@ -224,6 +224,7 @@ class ProgressPage:
     optimizer_steps = _Number(_OPTIMIZER_STEPS)
     collectives = _Number(_COLLECTIVES)
     saved_step = _Number(_SAVED_STEP)
+    training = _Number(_TRAINING)
     has_saved = _Flag(_HAS_SAVED)
     weights = _Number(_WEIGHTS)
     error = _Number(_ERROR)

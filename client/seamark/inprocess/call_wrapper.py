@@ -57,6 +57,8 @@ class CallWrapper:
         """The training state of the last iteration, if this process has one."""
         self.stamps: dict[str, float] = {}
         """When the phases of the last restart ended, by the names in ``Stamps``."""
+        self.training = 0
+        """The number of the latest ``track`` or `live` in the job. Each one counts its steps from 0."""
         self.repeated_steps = -1
         """The committed steps that the ranks repeat after the last fault; -1: not known."""
         self.state_source = ""
@@ -117,6 +119,7 @@ class CallWrapper:
 
     def saved(self, step: int) -> None:
         """Notes that the state of this step is saved, which shows that the job gets further."""
+        self._page.training = self.training
         self._page.saved(step)
 
     @property

@@ -82,6 +82,7 @@ class KeptTraining:
         self._training: OpenTraining = OpenTraining(
             call.next_place(), directory, after_restart=call.state.restarts > 0, call="call.live()"
         )
+        call.training = self._training.number
         if call.kept_live and call.kept_live._training.number < self._training.number:
             call.kept_live = None
         if self._training.first_step is None:

@@ -162,7 +162,7 @@ class Tracked:
         self._objects = TrackedObjects(objects)
         self._check_plain()
         training = OpenTraining(call.next_place(), directory, after_restart=call.state.restarts > 0, call="track()")
-        self._training = training
+        self._training, call.training = training, training.number
         self._shards, finished = zip(*gather((self._objects.state.shard, training.noted_steps())), strict=True)
         training.begin()
         call.stamp("state_agreed")

@@ -175,6 +175,14 @@ def test_the_steps_of_a_second_training_count_below_those_of_the_first() -> None
     assert (training.job.state, training.job.generation) == ("RUNNING", 0)
 
 
+def test_the_trainings_of_a_sweep_may_fail_at_the_same_steps() -> None:
+    training = Training()
+    for number in range(3):
+        for step in range(10, 200, 10):
+            training.fail(raised(), saved_step=step, training=number)
+    assert (training.job.state, training.job.generation) == ("RUNNING", 0)
+
+
 def test_runs_from_a_checkpoint_are_compared_with_each_other_and_not_with_the_run_that_wrote_it() -> None:
     training = Training()
     training.fail(raised(), steps=145, saved_step=100)

@@ -108,6 +108,7 @@ class Reached(Part, frozen=True):
         error: a checksum of the exception that ended the iteration.
         interrupted: that was another rank's exception.
         limits_itself: the script limits its restarts, with ``RetryController``.
+        training: the number of the ``track`` or ``call.live`` in the job that ``saved_step`` belongs to.
     """
 
     iteration: Count = 0
@@ -121,6 +122,7 @@ class Reached(Part, frozen=True):
     error: Count = 0
     interrupted: bool = False
     limits_itself: bool = False
+    training: Count = 0
 
 
 class JobProgress(Message, frozen=True):

@@ -83,5 +83,6 @@ def reached(job: str, page: ProgressPage) -> JobProgress:
         error=page.error,
         interrupted=page.interrupted,
         limits_itself=page.limits_itself,
+        training=page.training,
     )
     return JobProgress(job, {}, {}, reached=found, tracked=page.tracked)

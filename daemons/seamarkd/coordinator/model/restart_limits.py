@@ -143,9 +143,10 @@ class Progress:
         if not reached.saved_step:
             return reached.has_saved and self._is_new(reached.weights or (reached.call, counts, reached.error))
         # Not only a higher step counts, because a second training of the script begins with low ones again.
-        found = self._is_new((reached.call, reached.saved_step)), self.is_higher("checkpoint", reached.saved_step)
+        training = reached.call, reached.training
+        found = self._is_new((training, reached.saved_step)), self.is_higher("checkpoint", reached.saved_step)
         # Another rank may have been interrupted just before this step.
-        self._is_new((reached.call, reached.saved_step - 1))
+        self._is_new((training, reached.saved_step - 1))
         return any(found)
 
     def _has_more(self, run: Run, reached: Reached, counts: tuple[int, ...]) -> bool:
