@@ -421,6 +421,8 @@ class Tracked:
         self._snapshots.secure(self.step, self._packed)
         self._secured = self.step
         outcome = self._save_now()
+        # If an earlier write to the disk had the last free slot, there is room now.
+        self._snapshots.secure(self.step, self._packed)
         if _has_got_sigterm():
             log.warning("step %d: %s, and this process ends, because it got SIGTERM", self.step, outcome)
             self._exits = True
