@@ -9,12 +9,17 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
+
+from seamark._base.torch_threads import wait_for_torch_threads
 
 T = TypeVar("T")
 
 EXIT_PATIENCE = 5.0
 """Seconds that the end of the process waits. If Python ends while a thread returns from torch, the process aborts."""
+
+_Task = tuple[list[Callable[[], Any]], list[Any], Any]
+"""A function, a list for its result, and the lock that is released then."""
 
 _running: set[threading.Lock] = set()
 
@@ -27,7 +32,7 @@ class Background(Generic[T]):
     """
 
     def __init__(self, name: str) -> None:
-        self._tasks: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._tasks: queue.SimpleQueue[_Task | None] = queue.SimpleQueue()
         self._done = threading.Lock()
         self._outcome: list[T | Exception] = []
         threading.Thread(target=_serve, args=(self._tasks,), name=name, daemon=True).start()
@@ -35,22 +40,10 @@ class Background(Generic[T]):
 
     def start(self, function: Callable[[], T]) -> None:
         """Calls the function in the thread. The one before must have returned."""
-        done = self._done = threading.Lock()
-        outcome: list[T | Exception] = []
-        self._outcome = outcome
-
-        def task() -> None:
-            try:
-                outcome.append(function())
-            except Exception as error:  # result() raises it
-                outcome.append(error)
-            finally:
-                _running.discard(done)
-                done.release()
-
-        done.acquire()
-        _running.add(done)
-        self._tasks.put(task)
+        self._done, self._outcome = threading.Lock(), []
+        self._done.acquire()
+        _running.add(self._done)
+        self._tasks.put(([function], self._outcome, self._done))
 
     @property
     def is_busy(self) -> bool:
@@ -67,11 +60,17 @@ class Background(Generic[T]):
         return self._outcome[0] if self._outcome else None  # type: ignore[return-value]
 
 
-def _serve(tasks: queue.SimpleQueue[Callable[[], None] | None]) -> None:
+def _serve(tasks: queue.SimpleQueue[_Task | None]) -> None:
     while task := tasks.get():
-        task()
-        # The task refers to the owner of this thread, which ends when that is freed.
-        del task
+        functions, outcome, done = task
+        try:
+            # The function is freed with its tensors before it counts as done. So is this thread's owner, at last.
+            outcome.append(functions.pop()())
+        except Exception as error:  # result() raises it
+            outcome.append(error)
+        _running.discard(done)
+        done.release()
+        del task, outcome
 
 
 @atexit.register
@@ -81,6 +80,8 @@ def _wait_for_all() -> None:
         for done in list(_running)[:1]:
             if done.acquire(timeout=left):
                 done.release()
+    # A script often ends right after the collectives of its last save, and only a keeper's workers wait by themselves.
+    wait_for_torch_threads()
 
 
 # A forked process, such as a DataLoader's worker, has none of these threads.

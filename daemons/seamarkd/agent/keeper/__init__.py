@@ -46,6 +46,7 @@ never uses a GPU. On SIGHUP, it creates its socket again if that was removed.
     memory          the job's memory on this node, which outlives workers, keepers and agents
     own_descriptor  programs that a worker starts don't get that memory; a link to `seamark._base.own_descriptor`
     worker          running a script as `__main__`
+    torch_threads   waiting for torch's threads at the end; a link to `seamark._base.torch_threads`
     stderr_copy     noting which parts of a worker's log are its stderr
     endings         workers whose script is over, while their destructors run
     huge_pages      pages of 2 MiB for what a worker allocates

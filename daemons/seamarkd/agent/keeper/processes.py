@@ -41,17 +41,6 @@ def is_dying(pid: int) -> bool:
     return any(int(mask, 16) & _SIGKILL_PENDING for mask in masks)
 
 
-def has_runnable_thread(prefixes: tuple[bytes, ...]) -> bool:
-    """Whether a thread of this process whose name begins like this runs, or waits for a processor."""
-    # The script may have used up the descriptors, and a thread may end meanwhile.
-    with contextlib.suppress(OSError):
-        for thread in os.listdir("/proc/self/task"):
-            with contextlib.suppress(OSError), open(f"/proc/self/task/{thread}/comm", "rb") as name:
-                if name.read().startswith(prefixes) and stat_fields(os.getpid(), thread=int(thread))[0] == b"R":
-                    return True
-    return False
-
-
 def show_command_line(argv: Sequence[str]) -> None:
     """Make ps, top and nvidia-smi show this command for the calling process, cut to the space that is there."""
     begin, end = map(int, stat_fields(os.getpid())[45:47])

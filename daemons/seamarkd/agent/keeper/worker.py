@@ -12,7 +12,6 @@ import os
 import runpy
 import signal
 import sys
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from types import ModuleType, TracebackType
@@ -22,20 +21,16 @@ from .first_import import hide_torch, use_threads
 from .init_again import give_each_group_new_keys
 from .memory import MEMORY_FD
 from .own_descriptor import keep_in_this_process
-from .processes import has_runnable_thread
 from .records import PROGRESS_FD, write_status
 from .source_files import SOURCE_FILES
 from .stderr_copy import copy_stderr
+from .torch_threads import wait_for_torch_threads
 
 # As in seamark.environment.
 CHECKPOINT_DIR = "SEAMARK_CHECKPOINT_DIR"
 CHECKPOINT_SECONDS = "SEAMARK_CHECKPOINT_SECONDS"
 
 OWN_DIRECTORY = os.path.dirname(os.path.abspath(__file__))
-
-TORCH_THREADS = (b"pt_gloo", b"pt_autograd")
-"""Beginnings of the names of torch's threads that free tensors, for which they need the interpreter's lock."""
-TORCH_THREADS_TIMEOUT = 2.0
 
 
 @dataclass
@@ -176,17 +171,6 @@ class Exit:
                 write_status(self._page, self.status)
                 if os.getppid() == self._keeper:
                     os.kill(self._keeper, signal.SIGCHLD)
-
-
-def wait_for_torch_threads() -> None:
-    """Let torch's threads free the tensors of the last collective or backward pass.
-
-    If one of them still waits for the interpreter's lock when Python shuts down, the process gets SIGABRT, although
-    its script has succeeded. Reading /proc releases that lock, so such a thread shows as runnable.
-    """
-    deadline = time.monotonic() + TORCH_THREADS_TIMEOUT
-    while has_runnable_thread(TORCH_THREADS) and time.monotonic() < deadline:
-        time.sleep(0.001)
 
 
 EXIT = Exit()
