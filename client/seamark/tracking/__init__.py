@@ -2,4 +2,5 @@
 
 ``tracked`` is what the script calls. ``objects`` describes and loads its state; ``gradients`` and ``ddp_state`` add
 what no ``state_dict`` has. ``saves`` writes it to the disk.
+``epoch_begin`` repeats the code before an epoch's loop, and ``untracked`` names what the script has forgotten.
 """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import json
 from collections.abc import Iterator, Mapping
@@ -11,21 +12,26 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LRScheduler
+from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader
 
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.tracking.ddp_state import DdpState, is_hook_state
 from seamark.tracking.gradients import Gradients
+from seamark.tracking.untracked import Attributes
 from seamark.training.ddp import find_earlier_wrappers
 from seamark.training.group import gather
+from seamark.training.layout import SMALL
 from seamark.training.outsiders import unprepared
-from seamark.training.plain import local
+from seamark.training.plain import from_plain, local, on_gpu, to_plain
 from seamark.training.resharding import GRADIENTS
-from seamark.training.state import BUFFERS, TrainingState
+from seamark.training.saved import copied
+from seamark.training.state import BUFFERS, ON_GPU, TrainingState
 from seamark.training.stateful import Value, as_value
 
 HOOKS = "state of DDP's communication hook"
 BUCKETS = " buckets"
+ATTRIBUTES = " attributes"
 OBJECTS = " objects"
 """In a packed state: JSON with the class of each object, and the whole shape of each parameter."""
 
@@ -45,6 +51,7 @@ class TrackedObjects:
         self.state.also_restored += given.values()
         self.gradients = Gradients(self.state)
         self._ddp = DdpState(self.state)
+        self._attributes = Attributes(self.state)
         find_earlier_wrappers()
         self._described: dict[str, dict[str, Any]] = {
             "objects": {name: _kind_of(thing) for name, thing in objects.items()},
@@ -74,6 +81,7 @@ class TrackedObjects:
             **self.state.packed(is_committed=False),
             GRADIENTS: self.gradients.packed(),
             BUCKETS: self._ddp.buckets(),
+            ATTRIBUTES: self._attributes.changed(),
             OBJECTS: self._as_json,
         }
 
@@ -92,13 +100,38 @@ class TrackedObjects:
             name = getattr(error, "__notes__", ["a model"])[-1]
             raise _does_not_fit(where, f"{name} refuses it ({type(error).__name__}: {error})") from error
         self.gradients.load(saved.get(GRADIENTS, {}))
+        self._attributes.name_losses(saved.get(ATTRIBUTES, {}))
 
     def preview(self, saved: Mapping[str, Any]) -> None:
-        """Takes over the weights and the dicts and lists, for the script's code before the loop that goes on."""
+        """Takes over the weights, dicts and lists, for the script's code before the loop that goes on."""
         self.state.load_models(saved, {name: saved[name + BUFFERS] for name, _ in self.state.models()})
         for name, thing in self.state.objects.items():
             if isinstance(thing, dict | list) and (value := as_value(thing)):
                 value.load_state_dict(self.state.on_devices(name, copy.deepcopy(saved[name]), saved))
+
+    def small(self) -> dict[str, Any]:
+        """Copies of the small objects, and of the optimizers' settings."""
+        found: dict[str, Any] = {ON_GPU: {}}
+        for name, thing in self._small_objects().items():
+            state = to_plain(thing.state_dict())
+            if sum(leaf.nbytes for leaf in tree_leaves(state) if isinstance(leaf, torch.Tensor)) <= SMALL:
+                found[name], found[ON_GPU][name] = copied(state), on_gpu(state)
+        return found
+
+    def load_small(self, saved: Mapping[str, Any]) -> None:
+        """Takes them over."""
+        for name, thing in self._small_objects().items():
+            # The script may have added a group to an optimizer, and the whole state is loaded later in any case.
+            with contextlib.suppress(KeyError, ValueError):
+                state = self.state.on_devices(name, copied(saved[name]), saved)
+                thing.load_state_dict(from_plain(state, thing.state_dict()))
+
+    def _small_objects(self) -> dict[str, Any]:
+        return {
+            name: _settings_of(thing) if isinstance(thing, torch.optim.Optimizer) else as_value(thing) or thing
+            for name, thing in self.state.objects.items()
+            if name != HOOKS and not isinstance(thing, nn.Module)
+        }
 
     def _differences(self, saved: Mapping[str, Any]) -> Iterator[str]:
         now = self._described
@@ -157,6 +190,9 @@ def _parts_of(name: str, thing: Any) -> Iterator[tuple[str, Any]]:
         if not hasattr(thing, "optim"):
             raise TypeError(f"track() got {name!r} with overlap_with_ddp=True, which is not supported: leave that out")
         yield from ((name, thing.optim), (f"{name} settings", _settings_of(thing)))
+    elif kind == "Accelerator":
+        yield name, Value(lambda: thing.step, lambda step: setattr(thing, "step", step))
+        yield from _parts_of(f"{name}.scaler", thing.scaler)
     elif kind == "PostLocalSGDOptimizer":
         steps = Value(lambda: thing.averager.step, lambda step: setattr(thing.averager, "step", step))
         yield from ((name, thing.optim), (f"{name} averager", steps))

@@ -33,13 +33,15 @@ from seamark.snapshots.finding import Found
 from seamark.snapshots.packing import Packed
 from seamark.snapshots.retention import Vote
 from seamark.snapshots.snapshots import Snapshots
+from seamark.tracking.epoch_begin import EPOCH_BEGIN, EpochBegin
 from seamark.tracking.objects import TrackedObjects
 from seamark.tracking.saves import Saves
+from seamark.tracking.untracked import Untracked
 from seamark.training.data import Batch, Batches, Epoch, Position
 from seamark.training.group import gather, own_rank, total, world_size
 from seamark.training.layout import similar_rank
 from seamark.training.loop_source import Loop
-from seamark.training.outsiders import Outsiders, name_what_begins_anew, with_article
+from seamark.training.outsiders import name_what_begins_anew
 from seamark.training.positions import OWN_POSITIONS, POSITIONS, Division, fitted
 from seamark.training.random_numbers import get_random_numbers, put_back_random_numbers
 from seamark.training.reach import variables_of
@@ -177,7 +179,11 @@ class Tracked:
         self._secured = self.step
         """The last step that needs no further snapshot."""
         self._place = Place()
-        self._in_epochs = self._is_in_step = self._exits = False
+        self._is_in_step = self._exits = False
+        self._epochs_frame: FrameType | None = None
+        """That of the script's function, inside of `epochs`."""
+        self._epoch_begin: EpochBegin | None = None
+        self._untracked: Untracked | None = None
         self._loaders: list[tuple[Batches[Any], Iterable[Any]]] = []
         self._epoch: Epoch[Any] | None = None
         # A new host has no note of finished steps.
@@ -206,8 +212,8 @@ class Tracked:
 
         When the loop ends, its state is on the disk.
         """
-        source = _Source.of(sys._getframe(1))
-        return Turns(lambda: self._epochs(count, source), lambda: count)
+        frame = sys._getframe(1)
+        return Turns(lambda: self._epochs(count, _Source.of(frame), frame), lambda: count)
 
     def epoch(self, loader: Iterable[Batch]) -> Turns[Batch]:
         """The batches of one pass over a loader, each as a step. It begins with the batch that was interrupted.
@@ -233,16 +239,14 @@ class Tracked:
 
     def _loop(self, items_from: Callable[[Found | None], Iterable[T]], source: _Source, *, saves: bool) -> Iterator[T]:
         """A loop whose items are steps. ``items_from`` gets the saved state, if this loop is the interrupted one."""
-        is_outer = not self._in_epochs
+        is_outer = self._epochs_frame is None
         with self._running(is_outer=is_outer):
             if self._pending and self._is_before_saved_place():
                 return
-            items = items_from(self._pending)
+            saved = self._pending
+            items = items_from(saved)
             self._load(source)
-            outsiders, first = Outsiders(self._objects.state, source.variables.values()), self.step
-            names = {id(thing): name for name, thing in source.variables.items()}
-            # The script may want to free what its variables have now.
-            source.variables.clear()
+            untracked, first = self._look_at(source), self.step
             for item in items:
                 self._before_step()
                 self._is_in_step = True
@@ -250,16 +254,38 @@ class Tracked:
                 self._after_step()
                 done = self.step - self._first_step
                 if done & (done - 1) == 0 or self.step == first + 1:
-                    _name_untracked(outsiders, names)
+                    untracked.name_changes()
+            if self.step == first and saved and saves and is_outer:
+                self._name_end(f"{self.step} steps")
             if self.step > first:
-                _name_untracked(outsiders, names)
+                untracked.name_changes()
                 self._end_loop(saves=saves and is_outer, may_stop=is_outer)
 
-    def _epochs(self, count: int, source: _Source) -> Iterator[int]:
-        if self._in_epochs:
+    def _look_at(self, source: _Source) -> Untracked:
+        """Takes note of the script's variables at the begin of a loop."""
+        if self._epochs_frame and self._epoch_begin:
+            source.variables.update(variables_of(self._epochs_frame) | source.variables)
+            self._epoch_begin.before_loop(self._place.inner, source.variables)
+        if self._untracked:
+            # A schedule may make its step between two loops.
+            self._untracked.name_changes()
+        self._untracked = Untracked(self._objects.state, source.variables)
+        # The script may want to free what its variables have now.
+        source.variables.clear()
+        return self._untracked
+
+    def _name_end(self, length: str) -> None:
+        if own_rank() == 0 and self._call.state.restarts == 0:
+            tell_user(
+                f"the loop makes no step, because the training in {self._training.directory} has made {length} "
+                "already. To begin anew, remove that directory or name another one"
+            )
+
+    def _epochs(self, count: int, source: _Source, frame: FrameType) -> Iterator[int]:
+        if self._epochs_frame:
             raise RuntimeError("state.epochs() can't be inside of another state.epochs()")
         with self._running(is_outer=True):
-            first = 0
+            first, begin = 0, None
             if self._pending:
                 saved = _place_of(self._pending)
                 if saved.outer > self._place.outer:
@@ -269,22 +295,26 @@ class Tracked:
                 if saved.inner and first < count:
                     self._name_losses(source)
                     self._objects.preview(self._pending.state)
+                    begin = self._pending.state.get(EPOCH_BEGIN)
                 else:
                     self._load(source)
+                if first >= count:
+                    self._name_end(f"{first} epochs")
             source.variables.clear()
-            self._in_epochs = True
+            self._epochs_frame = frame
             for epoch in range(first, count):
                 self._place = Place(self._place.outer, epoch)
+                self._epoch_begin, begin = EpochBegin(self._objects, variables_of(frame), begin), None
                 yield epoch
                 self._close_step()
                 self._load(source)
             if first < count:
-                self._place = Place(self._place.outer, count)
+                self._place, self._epoch_begin = Place(self._place.outer, count), None
                 self._end_loop(saves=True, may_stop=True)
 
     def _batches(self, loader: Iterable[Batch], saved: Found | None) -> Iterator[Batch]:
         """Those of `epoch`. A loader comes back to its position at once, before the generators get their states."""
-        number = self._place.epoch if self._in_epochs else self._place.outer - 1
+        number = self._place.epoch if self._epochs_frame else self._place.outer - 1
         self._epoch = batches = Epoch(loader, number, own_rank())
         again: list[Batch] = []
         if saved and _place_of(saved).has_ended:
@@ -319,7 +349,7 @@ class Tracked:
                 # So the workers of its loader end, as they would without Seamark.
                 self._epoch = None
                 if is_outer:
-                    self._in_epochs = False
+                    self._epochs_frame = self._epoch_begin = None
                     if not self._exits:
                         end_at_sigterm()
 
@@ -397,6 +427,7 @@ class Tracked:
             PLACE: tuple(self._place),
             GENERATORS: (own_rank(), world_size(), get_random_numbers()),
             OWN_POSITIONS: [plain(*pair) for pair in self._loaders],
+            EPOCH_BEGIN: self._epoch_begin and self._epoch_begin.packed(),
             IN_EPOCH: self._epoch and plain(self._epoch, self._epoch.loader),
         }
 
@@ -455,10 +486,11 @@ class Tracked:
         call.state_source = found.source if found else "new"
         call.repeated_steps = max(0, finished - self.step) if finished else -1
         if found and own_rank() == 0:
-            log.warning("step %d: continued from %s", self.step, self._where(found))
             if found.source == "disk" and self._training.first_step is None:
                 wanted = self._objects.state.settings.first
                 name_continuation(self.step, self._where(found), wanted, found.state.get(FIRST_SETTINGS, {}))
+            else:
+                log.warning("step %d: continued from %s", self.step, self._where(found))
 
     def _where(self, found: Found) -> str:
         return self._training.directory if found.source == "disk" else "the memory of the hosts"
@@ -504,7 +536,8 @@ class Tracked:
         if own_rank() != 0:
             return
         loop = Loop(*source.where)
-        name_what_begins_anew(loop, source.variables, self._objects.state, "keep them in a dict that track() gets")
+        cure = "keep them in a dict that track() gets; take batches from state.data()"
+        name_what_begins_anew(loop, source.variables, self._objects.state, cure)
         if loop.counts_by_enumerate and not (is_in_epoch and self._epoch and self._epoch.taken <= 1):
             tell_user(
                 "the training goes on, but enumerate() counts from 0 again. If the result depends on that number, use "
@@ -528,13 +561,6 @@ def _place_of(found: Found) -> Place:
 def _positions_of_live_state(state: dict[str, Any]) -> list[tuple[Any, ...]]:
     _, by_rank = state.get(POSITIONS) or (0, [[]])
     return list(by_rank[own_rank() % len(by_rank)])
-
-
-def _name_untracked(outsiders: Outsiders, names: dict[int, str]) -> None:
-    for thing in outsiders.changed():
-        kind = with_article(type(thing).__name__)
-        what = f"{names[id(thing)]}, {kind}," if id(thing) in names else kind
-        tell_user(f"the loop changes {what} that is not tracked, so a fault resets it: give it to seamark.track()")
 
 
 def _on_all_ranks(holds: bool) -> bool:

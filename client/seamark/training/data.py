@@ -187,6 +187,12 @@ class Batches(Generic[Batch]):
             return "set persistent_workers=False: such workers keep their random numbers from epoch to epoch"
         if self._seed is None and self._call.startswith("live"):
             return "leave out seed=None in call.live()"
+        if (
+            self._seed is None
+            and hasattr(self._loader, "base_dataloader")
+            and not getattr(self._loader, "num_workers", 0)
+        ):
+            return "augment in a worker (num_workers=1): Accelerate loads each batch a step before it is used"
         return "keep the data as it is, and shuffle and augment with the global generators of torch, numpy or random"
 
     def _rewind(self, taken: int, state: Any) -> None:
@@ -299,7 +305,8 @@ class Epoch(Batches[Batch]):
 
     def __init__(self, loader: Iterable[Batch], number: int, rank: int) -> None:
         super().__init__(loader, None, None, rank, call="state.epoch()")
-        self._position = Position(epoch=number)
+        # A loader of Accelerate counts its epochs itself, and shuffles by that number.
+        self._position = Position(epoch=getattr(loader, "iteration", number))
         self._last: list[Batch] = []
 
     @property
@@ -314,6 +321,8 @@ class Epoch(Batches[Batch]):
 
     def go_before_last(self, position: Position, on_all_ranks: Callable[[bool], bool]) -> list[Batch]:
         """Does what `go_to` does. Returns the batch that was taken last, if the position has it as not used yet."""
+        if hasattr(self._loader, "iteration"):
+            self._loader.iteration = position.epoch
         self.go_to(position, on_all_ranks)
         return self._last[:] if position.before_last else []
 

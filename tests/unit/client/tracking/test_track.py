@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 import math
 import os
 import random
 import threading
+import time
 from pathlib import Path
 
 import numpy as np
@@ -160,6 +162,15 @@ def with_a_generator(state, made, fault):
     by_epochs(state, made, fault, generator=torch.Generator().manual_seed(3))
 
 
+def shuffling_by_hand(state, made, fault):
+    samples = torch.randn(12, 3)
+    for _ in state.epochs(3):
+        order, rate = torch.randperm(12), made["optimizer"].param_groups[0]["lr"]
+        scale = rate + len(made["totals"]["losses"])
+        for first in state.epoch(range(0, 12, 4)):
+            backward(made, samples[order[first : first + 4]] * scale), fault(), update(made), made["schedule"].step()
+
+
 def by_plain_epochs(state, made, fault):
     loader = DataLoader(Samples(), 4, shuffle=True)
     for _ in range(3):
@@ -194,7 +205,17 @@ def result(script, track, fault_at=-1, directory=None, **options):
 @pytest.mark.filterwarnings("ignore:Detected call of")
 @pytest.mark.parametrize(
     "script",
-    [by_steps, accumulating, never_zeroing, two_stages, by_epochs, with_a_generator, by_plain_epochs, with_data],
+    [
+        by_steps,
+        accumulating,
+        never_zeroing,
+        two_stages,
+        by_epochs,
+        with_a_generator,
+        shuffling_by_hand,
+        by_plain_epochs,
+        with_data,
+    ],
 )
 def test_a_fault_at_any_step_gives_the_bits_of_the_plain_script(memory, caplog, script) -> None:
     expected, places = result(script, Plain)
@@ -372,6 +393,32 @@ def test_variables_and_counters_that_begin_anew_are_named(memory, caplog) -> Non
     result(script, seamark.track)
     assert "have their first values again: total," in notes(caplog)
     assert "enumerate() counts from 0 again" in notes(caplog)
+
+
+def test_what_an_epoch_computes_from_the_weights_and_what_it_forgets_is_named(memory, caplog) -> None:
+    def script(state, made, fault):
+        forgotten = torch.optim.lr_scheduler.ExponentialLR(made["optimizer"], 0.5)
+        for _ in state.epochs(2):
+            target, began = copy.deepcopy(made["model"]), time.time()
+            for inputs in state.epoch(DataLoader(Samples(), 4)):
+                backward(made, inputs + target(inputs).detach()), fault(), update(made)
+                made["model"][2].p *= 0.9
+            forgotten.step()
+        return began
+
+    with pytest.raises(Fault):
+        result(script, seamark.track, 4)
+    assert "the loop changes forgotten, an ExponentialLR, that is not tracked" in notes(caplog)
+    result(script, seamark.track)
+    assert "the code before its loop has given target another value than the first time" in notes(caplog)
+    assert "these attributes have their first values again: model.2.p." in notes(caplog)
+
+
+def test_a_finished_training_says_so(tmp_path: Path, caplog) -> None:
+    result(simple(3), seamark.track, directory=tmp_path)
+    assert notes(caplog) == ""
+    assert result(simple(3), seamark.track, directory=tmp_path) == (result(simple(3), Plain)[0], 0)
+    assert f"the training in {tmp_path} has made 3 steps already. To begin anew, remove" in notes(caplog)
 
 
 @pytest.mark.parametrize(
