@@ -158,7 +158,7 @@ class Snapshots:
         """Takes a snapshot whatever it costs, and waits until the other hosts have it too."""
         if not self._attempt:
             self._begin(step)
-        # The first one may show that tensors are no longer equal.
+        # Twice, because the first vote may show that shared tensors have begun to differ.
         for _ in range(2 * self._outlives):
             self._wait_for_mirror()
             if self._kept.confirmed != (version := self._version(step)) or self._kept.sending not in (None, version):

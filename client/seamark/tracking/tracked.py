@@ -19,7 +19,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sized
 from types import FrameType
-from typing import Any, Generic, NamedTuple, TypeVar, cast
+from typing import Any, Generic, TypeVar, cast
 
 import torch
 import torch.distributed as dist
@@ -29,39 +29,25 @@ from seamark.inprocess.exceptions import RestartAbort
 from seamark.inprocess.tracked_loops import current_call, watched
 from seamark.notices import abort_job, tell_user
 from seamark.preemption import EXIT_CODE, end_at_sigterm, preempted
-from seamark.snapshots.finding import Found
 from seamark.snapshots.packing import Packed
 from seamark.snapshots.retention import Vote
 from seamark.snapshots.snapshots import Snapshots
 from seamark.tracking.epoch_begin import EPOCH_BEGIN, EpochBegin
 from seamark.tracking.objects import TrackedObjects
+from seamark.tracking.resuming import GENERATORS, IN_EPOCH, PLACE, Place, Resumption, Source, packed_position, read_disk
 from seamark.tracking.saves import Saves
 from seamark.tracking.untracked import Untracked
-from seamark.training.data import Batch, Batches, Epoch, Position
-from seamark.training.group import gather, own_rank, total, world_size
-from seamark.training.layout import similar_rank
-from seamark.training.loop_source import Loop
-from seamark.training.outsiders import name_what_begins_anew
-from seamark.training.positions import OWN_POSITIONS, POSITIONS, Division, fitted
-from seamark.training.random_numbers import get_random_numbers, put_back_random_numbers
+from seamark.training.data import Batch, Batches, Epoch
+from seamark.training.group import gather, on_all_ranks, own_rank, world_size
+from seamark.training.positions import OWN_POSITIONS
+from seamark.training.random_numbers import get_random_numbers
 from seamark.training.reach import variables_of
-from seamark.training.resharding import BY_RANK, Indivisible
-from seamark.training.restoring import StateReader
-from seamark.training.saved import PARTS
-from seamark.training.settings import name_continuation
-from seamark.training.state import FIRST_SETTINGS
+from seamark.training.resharding import Indivisible
 from seamark.training.trainings import OpenTraining
 
 log = logging.getLogger("seamark.track")
 
 T = TypeVar("T")
-
-PLACE = " place"
-"""In a packed state: the `Place`."""
-GENERATORS = " generators"
-"""In a packed state: the rank, the number of ranks, and the states of that rank's global generators."""
-IN_EPOCH = " position in the epoch"
-"""In a packed state: that of the loader in `Tracked.epoch`."""
 
 
 def track(
@@ -107,33 +93,6 @@ def track(
         return Tracked(os.fspath(directory or ""), objects, save_every, max_overhead)
 
 
-class Place(NamedTuple):
-    """Where a training is in its script.
-
-    Attributes:
-        outer: the number of the loop among those that are in no other one, from 1.
-        epoch: the turn of that loop, if it is one of `Tracked.epochs`.
-        inner: the number of the loop in that turn, from 1; 0 outside of one.
-        has_ended: whether the innermost loop has made its last step.
-    """
-
-    outer: int = 0
-    epoch: int = 0
-    inner: int = 0
-    has_ended: bool = False
-
-
-class _Source(NamedTuple):
-    """The script's ``for`` statement, and the variables that it sees."""
-
-    where: tuple[str, int]
-    variables: dict[str, Any]
-
-    @classmethod
-    def of(cls, frame: FrameType) -> _Source:
-        return cls((frame.f_code.co_filename, frame.f_lineno), variables_of(frame))
-
-
 class Turns(Generic[T]):
     """What a ``for`` statement goes through.
 
@@ -172,9 +131,18 @@ class Tracked:
         with call.fence.atomic():
             self._saves = Saves(training.directory, save_every, self._shards, training.memory) if directory else None
         self._snapshots = Snapshots(training.memory, call, self._shards, max_overhead, self._saves)
-        self._pending = self._snapshots.restore(self._objects.packed) or self._read_disk()
+        found = self._snapshots.restore(self._objects.packed)
+        if found is None and self._saves:
+            if own_rank() == 0:
+                self._saves.saved.report_newest()
+            found = read_disk(training.directory, self._shards, self._objects)
+        self._pending = found and Resumption(found, self._objects, training)
         """The state that the script has not come to yet."""
-        self.step = self._first_step = self._pending.step if self._pending else 0
+        self.step = self._first_step = found.step if found else 0
+        call.state_source = found.source if found else "new"
+        # A new host has no note of finished steps.
+        by_all = min(filter(None, finished), default=0)
+        call.repeated_steps = max(0, by_all - self.step) if by_all else -1
         self.batch_index = 0
         self._secured = self.step
         """The last step that needs no further snapshot."""
@@ -184,17 +152,15 @@ class Tracked:
         """That of the script's function, inside of `epochs`."""
         self._epoch_begin: EpochBegin | None = None
         self._untracked: Untracked | None = None
-        self._loaders: list[tuple[Batches[Any], Iterable[Any]]] = []
+        self._loaders: list[Batches[Any]] = []
         self._epoch: Epoch[Any] | None = None
-        # A new host has no note of finished steps.
-        self._announce(min(filter(None, finished), default=0))
         self._has_hooks = False
 
     # --- the loops -----------------------------------------------------------------------------------------
 
     def steps(self, until: int) -> Turns[int]:
         """Like ``range(until)``, but it begins at `step`. When the loop ends, its state is on the disk."""
-        source = _Source.of(sys._getframe(1))
+        source = Source.of(sys._getframe(1))
 
         def left(_: object = None) -> range:
             return range(self.step, until)
@@ -213,14 +179,14 @@ class Tracked:
         When the loop ends, its state is on the disk.
         """
         frame = sys._getframe(1)
-        return Turns(lambda: self._epochs(count, _Source.of(frame), frame), lambda: count)
+        return Turns(lambda: self._epochs(count, Source.of(frame), frame), lambda: count)
 
     def epoch(self, loader: Iterable[Batch]) -> Turns[Batch]:
         """The batches of one pass over a loader, each as a step. It begins with the batch that was interrupted.
 
         To get there, a loader without a ``state_dict`` loads the earlier batches of the epoch again.
         """
-        source, batches = _Source.of(sys._getframe(1)), functools.partial(self._batches, loader)
+        source, batches = Source.of(sys._getframe(1)), functools.partial(self._batches, loader)
         return Turns(lambda: self._loop(batches, source, saves=False), lambda: len(cast(Sized, loader)))
 
     def data(self, loader: Iterable[Batch]) -> Batches[Batch]:
@@ -234,16 +200,19 @@ class Tracked:
         """
         if self._is_in_step:
             raise RuntimeError("call state.data() before the loop, not in a step")
-        self._loaders.append((Batches(loader, None, None, own_rank(), call="state.data()"), loader))
-        return self._loaders[-1][0]
+        self._loaders.append(Batches(loader, None, None, own_rank(), call="state.data()"))
+        return self._loaders[-1]
 
-    def _loop(self, items_from: Callable[[Found | None], Iterable[T]], source: _Source, *, saves: bool) -> Iterator[T]:
+    def _loop(
+        self, items_from: Callable[[Resumption | None], Iterable[T]], source: Source, *, saves: bool
+    ) -> Iterator[T]:
         """A loop whose items are steps. ``items_from`` gets the saved state, if this loop is the interrupted one."""
         is_outer = self._epochs_frame is None
         with self._running(is_outer=is_outer):
-            if self._pending and self._is_before_saved_place():
-                return
             saved = self._pending
+            if saved and (self._place.outer, self._place.inner) < (saved.place.outer, saved.place.inner):
+                saved.pass_loop()
+                return
             items = items_from(saved)
             self._load(source)
             untracked, first = self._look_at(source), self.step
@@ -261,7 +230,7 @@ class Tracked:
                 untracked.name_changes()
                 self._end_loop(saves=saves and is_outer, may_stop=is_outer)
 
-    def _look_at(self, source: _Source) -> Untracked:
+    def _look_at(self, source: Source) -> Untracked:
         """Takes note of the script's variables at the begin of a loop."""
         if self._epochs_frame and self._epoch_begin:
             source.variables.update(variables_of(self._epochs_frame) | source.variables)
@@ -278,24 +247,22 @@ class Tracked:
         if own_rank() == 0 and self._call.state.restarts == 0:
             tell_user(
                 f"the loop makes no step, because the training in {self._training.directory} has made {length} "
-                "already. To begin anew, remove that directory or name another one"
+                "already. To start again, remove that directory or name another one"
             )
 
-    def _epochs(self, count: int, source: _Source, frame: FrameType) -> Iterator[int]:
+    def _epochs(self, count: int, source: Source, frame: FrameType) -> Iterator[int]:
         if self._epochs_frame:
             raise RuntimeError("state.epochs() can't be inside of another state.epochs()")
         with self._running(is_outer=True):
             first, begin = 0, None
             if self._pending:
-                saved = _place_of(self._pending)
+                saved = self._pending.place
                 if saved.outer > self._place.outer:
-                    self._is_before_saved_place()
+                    self._pending.pass_loop()
                     return
                 first = saved.epoch
                 if saved.inner and first < count:
-                    self._name_losses(source)
-                    self._objects.preview(self._pending.state)
-                    begin = self._pending.state.get(EPOCH_BEGIN)
+                    begin = self._pending.enter_epoch(source)
                 else:
                     self._load(source)
                 if first >= count:
@@ -312,15 +279,13 @@ class Tracked:
                 self._place, self._epoch_begin = Place(self._place.outer, count), None
                 self._end_loop(saves=True, may_stop=True)
 
-    def _batches(self, loader: Iterable[Batch], saved: Found | None) -> Iterator[Batch]:
+    def _batches(self, loader: Iterable[Batch], saved: Resumption | None) -> Iterator[Batch]:
         """Those of `epoch`. A loader comes back to its position at once, before the generators get their states."""
         number = self._place.epoch if self._epochs_frame else self._place.outer - 1
         self._epoch = batches = Epoch(loader, number, own_rank())
-        again: list[Batch] = []
-        if saved and _place_of(saved).has_ended:
+        if saved and saved.place.has_ended:
             return iter(())
-        if saved and saved.state.get(IN_EPOCH):
-            again = batches.go_before_last(self._position(saved.state[IN_EPOCH], loader, repeats=1), _on_all_ranks)
+        again = saved.go_to_batch(batches) if saved else []
 
         def numbered() -> Iterator[Batch]:
             for batch in itertools.chain((again.pop() for _ in again[:]), batches):
@@ -362,10 +327,10 @@ class Tracked:
         vote, accumulates = self._last_vote(), not self._objects.gradients.has_updated
         if self.step == self._first_step + 1:
             self._check_plain()
-        if vote.leaves and _on_all_ranks(not self._objects.gradients.are_hidden):
+        if vote.leaves and on_all_ranks(not self._objects.gradients.are_hidden):
             self._stop()
             return
-        if vote.disk_is_due and not self._snapshots.has_room and _on_all_ranks(not accumulates):
+        if vote.disk_is_due and not self._snapshots.has_room and on_all_ranks(not accumulates):
             self._save_now()
         own = Vote(accumulates=accumulates, leaves=_has_got_sigterm())
         self._snapshots.take(self.step, self._capture, own, self._stable_addresses)
@@ -418,17 +383,13 @@ class Tracked:
         return None if self._objects.gradients.are_hidden else self._packed()
 
     def _packed(self) -> dict[str, Any]:
-        def plain(batches: Batches[Any], loader: object) -> tuple[Any, ...]:
-            division = tuple(Division.of(loader, world_size()))
-            return tuple(batches.position()._replace(rank=own_rank(), division=division))
-
         return {
             **self._objects.packed(),
             PLACE: tuple(self._place),
             GENERATORS: (own_rank(), world_size(), get_random_numbers()),
-            OWN_POSITIONS: [plain(*pair) for pair in self._loaders],
+            OWN_POSITIONS: [packed_position(batches) for batches in self._loaders],
             EPOCH_BEGIN: self._epoch_begin and self._epoch_begin.packed(),
-            IN_EPOCH: self._epoch and plain(self._epoch, self._epoch.loader),
+            IN_EPOCH: self._epoch and packed_position(self._epoch),
         }
 
     def _check_plain(self) -> None:
@@ -459,112 +420,12 @@ class Tracked:
             self._exits = True
             sys.exit(EXIT_CODE)
 
-    # --- after a fault -------------------------------------------------------------------------------------
-
-    def _read_disk(self) -> Found | None:
-        if self._saves is None:
-            return None
-        if own_rank() == 0:
-            self._saves.saved.report_newest()
-        found = StateReader(self._training.directory, list(self._shards)).read_newest(self._objects.packed)
-        if found is None:
-            return None
-        step, state = found
-        if not isinstance(state, dict) or PARTS not in state:
-            raise RestartAbort(
-                f"{self._training.directory} has a checkpoint of step {step} that track() has not written: give "
-                "track() a directory of its own"
-            )
-        by_rank = state.pop(BY_RANK, {})
-        return Found(step, state | (by_rank and by_rank[similar_rank(own_rank(), sorted(by_rank))]), "disk")
-
-    def _announce(self, finished: int) -> None:
-        """Checks the state that was found, and says where it is from."""
-        found, call = self._pending, self._call
-        if found:
-            self._objects.check_fit(found.state, self._where(found))
-        call.state_source = found.source if found else "new"
-        call.repeated_steps = max(0, finished - self.step) if finished else -1
-        if found and own_rank() == 0:
-            if found.source == "disk" and self._training.first_step is None:
-                wanted = self._objects.state.settings.first
-                name_continuation(self.step, self._where(found), wanted, found.state.get(FIRST_SETTINGS, {}))
-            else:
-                log.warning("step %d: continued from %s", self.step, self._where(found))
-
-    def _where(self, found: Found) -> str:
-        return self._training.directory if found.source == "disk" else "the memory of the hosts"
-
-    def _is_before_saved_place(self) -> bool:
-        """Whether this loop was over when the state was saved. Then the code after it gets the saved weights."""
-        assert self._pending is not None
-        saved = _place_of(self._pending)
-        if (self._place.outer, self._place.inner) >= (saved.outer, saved.inner):
-            return False
-        self._objects.preview(self._pending.state)
-        if own_rank() == 0:
-            tell_user(
-                "the training goes on in a later loop. The earlier ones make no step, and the code after them runs "
-                "again with the later weights. For epochs, write: for epoch in state.epochs(N)"
-            )
-        return True
-
-    def _load(self, source: _Source) -> None:
+    def _load(self, source: Source) -> None:
         """Gives the objects the state that was found, if they don't have it yet."""
-        found, self._pending = self._pending, None
-        if found is None:
-            return
-        saved = found.state.get(OWN_POSITIONS) or _positions_of_live_state(found.state)
-        if len(saved) < len(self._loaders):
-            tell_user(f"the state of step {found.step} has no position in a loader of state.data(): it begins anew")
-        for (batches, loader), position in zip(self._loaders, saved, strict=False):
-            batches.go_to(self._position(position, loader, repeats=0), _on_all_ranks)
-        self._objects.load(found.state, self._where(found))
-        rank, ranks, generators = found.state.get(GENERATORS, (-1, world_size(), None))
-        # A further rank keeps those that the script has seeded, or it would draw the same numbers as another.
-        if rank == own_rank() or (generators and own_rank() < ranks):
-            put_back_random_numbers(generators)
-        if ranks != world_size() and own_rank() == 0:
-            tell_user(
-                f"the state of {ranks} ranks is divided among {world_size()} now, so from step {found.step} on the "
-                "result differs from that of an undisturbed run"
-            )
-        self._name_losses(source, is_in_epoch=bool(found.state.get(IN_EPOCH)))
-        self._call.stamp("state_ready")
-
-    def _name_losses(self, source: _Source, *, is_in_epoch: bool = False) -> None:
-        if own_rank() != 0:
-            return
-        loop = Loop(*source.where)
-        cure = "keep them in a dict that track() gets; take batches from state.data()"
-        name_what_begins_anew(loop, source.variables, self._objects.state, cure)
-        if loop.counts_by_enumerate and not (is_in_epoch and self._epoch and self._epoch.taken <= 1):
-            tell_user(
-                "the training goes on, but enumerate() counts from 0 again. If the result depends on that number, use "
-                "state.batch_index or state.step"
-            )
-
-    def _position(self, plain: tuple[Any, ...], loader: object, *, repeats: int) -> Position:
-        """A saved position for the present ranks. So many of its last batches are not used yet."""
-        position, now = Position(*plain), Division.of(loader, world_size())
-        if Division(*position.division or now) == now:
-            return position
-        used = position._replace(taken=position.taken - repeats, before_last=None, digests={})
-        return fitted(used, loader, now, "state.epoch()" if repeats else "state.data()")
-
-
-def _place_of(found: Found) -> Place:
-    """A state of ``call.live`` has none, and is taken for one of the first loop."""
-    return Place(*found.state.get(PLACE, (1,)))
-
-
-def _positions_of_live_state(state: dict[str, Any]) -> list[tuple[Any, ...]]:
-    _, by_rank = state.get(POSITIONS) or (0, [[]])
-    return list(by_rank[own_rank() % len(by_rank)])
-
-
-def _on_all_ranks(holds: bool) -> bool:
-    return not total(int(not holds))
+        pending, self._pending = self._pending, None
+        if pending:
+            pending.load(self._loaders, self._epoch, source)
+            self._call.stamp("state_ready")
 
 
 def _has_got_sigterm() -> bool:

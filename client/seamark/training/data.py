@@ -109,6 +109,11 @@ class Batches(Generic[Batch]):
         """The epoch of the last batch, counted from 0."""
         return self._position.epoch
 
+    @property
+    def loader(self) -> Iterable[Batch]:
+        """As it was given."""
+        return self._loader
+
     def __iter__(self) -> Batches[Batch]:
         return self
 
@@ -308,11 +313,6 @@ class Epoch(Batches[Batch]):
         # A loader of Accelerate counts its epochs itself, and shuffles by that number.
         self._position = Position(epoch=getattr(loader, "iteration", number))
         self._last: list[Batch] = []
-
-    @property
-    def loader(self) -> Iterable[Batch]:
-        """As it was given."""
-        return self._loader
 
     @property
     def taken(self) -> int:

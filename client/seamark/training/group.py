@@ -98,6 +98,11 @@ def total(number: int) -> int:
     return totals([number])[0]
 
 
+def on_all_ranks(holds: bool) -> bool:
+    """Whether it is true on all ranks."""
+    return not total(int(not holds))
+
+
 def connect_ahead(parameters: Iterable[Any], given_up: Callable[[], bool]) -> None:
     """Makes the NCCL communicators that these parameters need. All ranks call this together.
 

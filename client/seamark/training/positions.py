@@ -18,7 +18,7 @@ from torch.utils.data import IterableDataset
 from seamark.host_memory import HostMemory
 from seamark.notices import tell_user
 from seamark.training.data import Batch, Batches, Position
-from seamark.training.group import gather, host_group, total
+from seamark.training.group import gather, host_group, on_all_ranks
 from seamark.training.random_numbers import mixed_seed
 
 log = logging.getLogger("seamark.live")
@@ -87,7 +87,7 @@ class Positions:
         division = Division.of(loader, dist.get_world_size())
         position, behind = self._find(step, number, division)
         position = fitted(position, loader, division)._replace(rank=self._rank)
-        batches = Batches(loader, position, seed, self._rank, lambda holds: not total(int(not holds)))
+        batches = Batches(loader, position, seed, self._rank, on_all_ranks)
         batches.skip(behind)
         # The state may be saved before the next commit.
         self._known.setdefault(step, [])[number : number + 1] = [batches.position()]

@@ -418,7 +418,7 @@ def test_a_finished_training_says_so(tmp_path: Path, caplog) -> None:
     result(simple(3), seamark.track, directory=tmp_path)
     assert notes(caplog) == ""
     assert result(simple(3), seamark.track, directory=tmp_path) == (result(simple(3), Plain)[0], 0)
-    assert f"the training in {tmp_path} has made 3 steps already. To begin anew, remove" in notes(caplog)
+    assert f"the training in {tmp_path} has made 3 steps already. To start again, remove" in notes(caplog)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,171 @@
+"""A state that was found in memory or on the disk, until the script comes to the loop that it belongs to."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from types import FrameType
+from typing import Any, NamedTuple
+
+from seamark.inprocess.exceptions import RestartAbort
+from seamark.notices import tell_user
+from seamark.snapshots.finding import Found
+from seamark.tracking.epoch_begin import EPOCH_BEGIN
+from seamark.tracking.objects import TrackedObjects
+from seamark.training.data import Batch, Batches, Epoch, Position
+from seamark.training.group import on_all_ranks, own_rank, world_size
+from seamark.training.layout import similar_rank
+from seamark.training.loop_source import Loop
+from seamark.training.outsiders import name_what_begins_anew
+from seamark.training.plain import Shard
+from seamark.training.positions import OWN_POSITIONS, POSITIONS, Division, fitted
+from seamark.training.random_numbers import put_back_random_numbers
+from seamark.training.reach import variables_of
+from seamark.training.resharding import BY_RANK
+from seamark.training.restoring import StateReader
+from seamark.training.saved import PARTS
+from seamark.training.settings import name_continuation
+from seamark.training.state import FIRST_SETTINGS
+from seamark.training.trainings import OpenTraining
+
+log = logging.getLogger("seamark.track")
+
+PLACE = " place"
+"""In a packed state: the `Place`."""
+GENERATORS = " generators"
+"""In a packed state: the rank, the number of ranks, and the states of that rank's global generators."""
+IN_EPOCH = " position in the epoch"
+"""In a packed state: that of the loader in `Tracked.epoch`."""
+
+
+class Place(NamedTuple):
+    """Where a training is in its script.
+
+    Attributes:
+        outer: the number of the loop among those that are in no other one, from 1.
+        epoch: the turn of that loop, if it is one of `Tracked.epochs`.
+        inner: the number of the loop in that turn, from 1; 0 outside of one.
+        has_ended: whether the innermost loop has made its last step.
+    """
+
+    outer: int = 0
+    epoch: int = 0
+    inner: int = 0
+    has_ended: bool = False
+
+
+class Source(NamedTuple):
+    """The script's ``for`` statement, and the variables that it sees."""
+
+    where: tuple[str, int]
+    variables: dict[str, Any]
+
+    @classmethod
+    def of(cls, frame: FrameType) -> Source:
+        return cls((frame.f_code.co_filename, frame.f_lineno), variables_of(frame))
+
+
+def read_disk(directory: str, shards: Sequence[Shard], objects: TrackedObjects) -> Found | None:
+    """This rank's state in the newest checkpoint. All ranks call this together."""
+    found = StateReader(directory, list(shards)).read_newest(objects.packed)
+    if found is None:
+        return None
+    step, state = found
+    if not isinstance(state, dict) or PARTS not in state:
+        raise RestartAbort(
+            f"{directory} has a checkpoint of step {step} that track() has not written: give track() a directory of "
+            "its own"
+        )
+    by_rank = state.pop(BY_RANK, {})
+    return Found(step, state | (by_rank and by_rank[similar_rank(own_rank(), sorted(by_rank))]), "disk")
+
+
+class Resumption:
+    """All ranks make it, and call its methods, together.
+
+    Attributes:
+        place: where the state was saved. One of ``call.live`` is taken for one of the first loop.
+
+    Raises:
+        RestartAbort: the state does not fit the objects.
+    """
+
+    def __init__(self, found: Found, objects: TrackedObjects, training: OpenTraining) -> None:
+        self._step, self._state, source = found
+        self._objects = objects
+        self._where = training.directory if source == "disk" else "the memory of the hosts"
+        objects.check_fit(self._state, self._where)
+        self.place = Place(*self._state.get(PLACE, (1,)))
+        if own_rank() == 0 and source == "disk" and training.first_step is None:
+            name_continuation(
+                self._step, self._where, objects.state.settings.first, self._state.get(FIRST_SETTINGS, {})
+            )
+        elif own_rank() == 0:
+            log.warning("step %d: continued from %s", self._step, self._where)
+
+    def pass_loop(self) -> None:
+        """A loop makes no step, because it was over when the state was saved. The code after it gets the weights."""
+        self._objects.preview(self._state)
+        if own_rank() == 0:
+            tell_user(
+                "the training goes on in a later loop. The earlier ones make no step, and the code after them runs "
+                "again with the later weights. For epochs, write: for epoch in state.epochs(N)"
+            )
+
+    def enter_epoch(self, source: Source) -> dict[str, Any] | None:
+        """Prepares the code at the begin of the interrupted epoch. Returns what `EpochBegin` has saved."""
+        self._name_losses(source, has_counted=self.place.epoch > 0)
+        self._objects.preview(self._state)
+        return self._state.get(EPOCH_BEGIN)
+
+    def go_to_batch(self, epoch: Epoch[Batch]) -> list[Batch]:
+        """Brings a loader to its position. Returns the batch of the interrupted step, if it has to come again."""
+        position = self._state.get(IN_EPOCH)
+        return epoch.go_before_last(_position(position, epoch.loader, repeats=1), on_all_ranks) if position else []
+
+    def load(self, loaders: Sequence[Batches[Any]], epoch: Epoch[Any] | None, source: Source) -> None:
+        """Gives the objects, the loaders of ``state.data`` and the generators their states."""
+        # call.live() saves the positions of all ranks.
+        _, by_rank = self._state.get(POSITIONS) or (0, [[]])
+        saved: list[tuple[Any, ...]] = self._state.get(OWN_POSITIONS) or by_rank[own_rank() % len(by_rank)]
+        if len(saved) < len(loaders):
+            tell_user(f"the state of step {self._step} has no position in a loader of state.data(): it starts again")
+        for batches, position in zip(loaders, saved, strict=False):
+            batches.go_to(_position(position, batches.loader, repeats=0), on_all_ranks)
+        self._objects.load(self._state, self._where)
+        _, ranks, generators = self._state.get(GENERATORS, (0, world_size(), None))
+        # A further rank keeps those that the script has seeded, or it would draw the same numbers as another.
+        if generators and own_rank() < ranks:
+            put_back_random_numbers(generators)
+        if ranks != world_size() and own_rank() == 0:
+            tell_user(
+                f"the state of {ranks} ranks is divided among {world_size()} now, so from step {self._step} on the "
+                "result differs from that of an undisturbed run"
+            )
+        self._name_losses(source, has_counted=epoch is None or epoch.taken > 1)
+
+    def _name_losses(self, source: Source, *, has_counted: bool) -> None:
+        if own_rank() != 0:
+            return
+        loop, cure = Loop(*source.where), "keep them in a dict that track() gets; take batches from state.data()"
+        name_what_begins_anew(loop, source.variables, self._objects.state, cure)
+        if has_counted and loop.counts_by_enumerate:
+            tell_user(
+                "the training goes on, but enumerate() counts from 0 again. If the result depends on that number, use "
+                "state.batch_index or state.step"
+            )
+
+
+def packed_position(batches: Batches[Any]) -> tuple[Any, ...]:
+    """The position of a loader, as it is saved."""
+    division = tuple(Division.of(batches.loader, world_size()))
+    return tuple(batches.position()._replace(rank=own_rank(), division=division))
+
+
+def _position(packed: tuple[Any, ...], loader: object, *, repeats: int) -> Position:
+    """A saved position for the present ranks. So many of its last batches are not used yet."""
+    position, now = Position(*packed), Division.of(loader, world_size())
+    if Division(*position.division or now) == now:
+        return position
+    used = position._replace(taken=position.taken - repeats, before_last=None, digests={})
+    return fitted(used, loader, now, "state.epoch()" if repeats else "state.data()")
