@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 import torch
 
@@ -16,10 +17,16 @@ class Gradients:
 
     Most loops call ``zero_grad()`` at the begin of a step, and so leave gradients that are never used again. These are
     left out once the script was seen to delete them after an update. All others are kept.
+
+    Args:
+        state: has the parameters and the optimizers.
+        wrappers: optimizers such as ZeRO's, of which the state has the inner one. Their step uses the gradients of all
+            ranks' parameters, so all ranks leave out the same ones, and can go on sharing the rest.
     """
 
-    def __init__(self, state: TrainingState) -> None:
+    def __init__(self, state: TrainingState, wrappers: Sequence[Any]) -> None:
         self._state = state
+        self._wrappers = wrappers
         self._names = {id(parameter): name for name, parameter in state.named_parameters().items()}
         self._steps = dict(state.steps_of_optimizers)
         self._used: dict[str, weakref.ref[torch.Tensor]] = {}
@@ -41,6 +48,7 @@ class Gradients:
             if name in self._used:
                 is_same = parameter.grad is not None and parameter.grad is self._used[name]()
                 (self._reused if is_same else self._deleted).add(name)
+        stepped += [wrapper for wrapper in self._wrappers if wrapper.optim in stepped]
         updated = (parameter for optimizer in stepped for parameter in parameters_of(optimizer))
         self._used = {
             self._names[id(parameter)]: weakref.ref(parameter.grad)
