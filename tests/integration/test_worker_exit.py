@@ -116,7 +116,8 @@ def test_a_failure_is_reported_first_and_the_next_worker_waits_only_for_what_is_
             exited = await session.next_exit()
             assert (exited.status, running(exited.pid)) == (3, True)
             if not held:
-                assert await session.client.stop(0, final=False) == []
+                # A stop that waited for the destructor would kill it after this grace time.
+                assert await session.client.stop(20, final=False) == []
             following = session.script("import os; print(os.path.exists('freed'))", "next.py")
             await session.start("next", following)
             if held:
