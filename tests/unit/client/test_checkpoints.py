@@ -28,7 +28,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from seamark import checkpoints
+from seamark import checkpoints, progress
 from seamark.canaries import worker_page
 from seamark.checkpointing import digests, places, saving
 from seamark.checkpoints import Checkpoint, CheckpointError
@@ -157,7 +157,10 @@ def test_a_save_succeeds_although_the_agent_cannot_be_notified(
 
     monkeypatch.setenv("SEAMARK_INCARNATION", f"{type(error).__name__}#job/0")
     monkeypatch.setattr(threading.Thread, "start", start)
-    saved(tmp_path, 3, 4)
+    # Only a process with an agent's page starts threads for it.
+    with os.fdopen(progress.create()) as page:
+        monkeypatch.setenv(progress.PROGRESS_FD, str(page.fileno()))
+        saved(tmp_path, 3, 4)
     assert names(tmp_path) == files_of(3, 4)
     assert caplog.text.count(f"does not learn of checkpoints: {error}") == 1
 
