@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from gpu_jobs import printed
+import pytest
+from gpu_jobs import printed, run_job
 
 from seamark.inprocess import nccl
 from support.checkout import PROGRAMS
@@ -56,6 +57,27 @@ def train(call: seamark.CallWrapper):
 train()
 """
 
+NAMES_WHO_DROPS_ITS_GROUP = """
+import gc, weakref
+
+droppers, kept = [], []
+
+@seamark.Wrapper()
+def train(call: seamark.CallWrapper):
+    dist.init_process_group("gloo")
+    if call.state.restarts == 0:
+        weakref.finalize(dist.group.WORLD, lambda: droppers.append(threading.current_thread().name))
+        kept.append(DistributedDataParallel(torch.nn.Linear(2, 2).to(GPU)))
+        raise ValueError("the model outlives this iteration")
+    kept.clear()
+    gc.collect()
+    call.ping()
+    wait_until(lambda: droppers)
+    say("dropped by", droppers[0])
+
+train()
+"""
+
 
 def test_two_ranks_on_one_gpu_restart_in_process_and_are_replaced(home: Path) -> None:
     with standalone(home / "quiet", *TWO, arguments=STEPS) as run:
@@ -73,6 +95,7 @@ def test_two_ranks_on_one_gpu_restart_in_process_and_are_replaced(home: Path) ->
         assert len(run.incidents()) == 2
 
 
+@pytest.mark.timeout(400)
 def test_live_state_outlives_faults_at_any_moment(home: Path) -> None:
     digests = []
     for name, faults in (("quiet", ()), ("faults", ("--faults", "10"))):
@@ -105,3 +128,9 @@ def test_an_nccl_group_is_aborted_and_made_again(home: Path) -> None:
     assert len(said) == 6
     assert len(set(said)) == 1, "one process"
     assert all(name in said[0][1] for name in nccl.SETTINGS)
+
+
+def test_the_main_thread_does_not_destroy_an_old_group_of_gloo(home: Path) -> None:
+    """After a lost connection, Gloo's destructor may never return."""
+    job = run_job(home, NAMES_WHO_DROPS_ITS_GROUP, ranks=1)
+    assert job.said(0, "dropped by") == ["seamark-drop-groups"]

@@ -17,7 +17,6 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any
 
-from seamark import gpu
 from seamark.inprocess import communicators, nccl
 from seamark.inprocess.base import Component
 from seamark.inprocess.gloo_sockets import Creation, GlooLoop, GroupWatch, Socket
@@ -89,6 +88,7 @@ class ProcessGroups:
         self._made: list[Any] = []
         self._given_up: list[Any] = []
         """Groups of the last iteration, which are destroyed when there is time for it."""
+        self._given_up_nccl: list[Any] = []
         self._dropping: list[threading.Thread] = []
         self._ready_at: float | None = None
         self._watch = GroupWatch(begins=self._begins, ends=self._ends)
@@ -169,10 +169,10 @@ class ProcessGroups:
         """Destroy the groups and forget their sockets, so that a new iteration can begin.
 
         The main thread calls this after it was freed. A group keeps its thread and sockets while something refers to
-        it, such as a model in DistributedDataParallel or a traceback. The last reference is dropped by ``settle`` or by
-        the next call. If a GPU is in use, this happens at once, because the group may hold memory that the next
-        iteration needs.
+        it, such as a model in DistributedDataParallel or a traceback. The main thread must not drop the last reference
+        (see ``_drop``), so one is kept until ``settle``, ``drop_nccl_groups`` or the next call.
         """
+        with_nccl = nccl.groups()
         c10d: Any = sys.modules.get("torch.distributed.distributed_c10d")
         if c10d is not None:
             _forget_groups(c10d)
@@ -183,13 +183,17 @@ class ProcessGroups:
             self._store_sockets.clear()
             self._cut_in_creation.clear()
             made, self._made = self._made, []
-            given_up, self._given_up = self._given_up, []
+            given_up, self._given_up = self._given_up, [group for group in made if group not in with_nccl]
+            self._given_up_nccl += with_nccl
             self._aborted = False
-        if gpu.is_used():
-            given_up += made
-        else:
-            self._given_up = made
         self._drop(given_up)
+
+    def drop_nccl_groups(self) -> None:
+        """Destroy the released groups of NCCL now, because they may hold memory that the next iteration needs."""
+        with self._changed:
+            given_up, self._given_up_nccl = self._given_up_nccl, []
+        if dropping := self._drop(given_up):
+            dropping.join(_DROP_TIMEOUT)
 
     def close_old_connections(self) -> None:
         """Close the connections of earlier iterations, once every rank has left them.
@@ -202,14 +206,15 @@ class ProcessGroups:
         for connection in held:
             connection.close()
 
-    def _drop(self, groups: list[Any]) -> None:
+    def _drop(self, groups: list[Any]) -> threading.Thread | None:
         """Destroy groups on another thread: Gloo's destructor joins threads and may never return (``end_reading``)."""
         if not groups:
-            return
+            return None
         dropping = threading.Thread(target=groups.clear, name="seamark-drop-groups", daemon=True)
         dropping.start()
         with self._changed:
             self._dropping = [thread for thread in self._dropping if thread.is_alive()] + [dropping]
+        return dropping
 
     def _refuse_when_aborted(self) -> None:
         if self._aborted:

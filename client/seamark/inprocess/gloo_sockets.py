@@ -159,7 +159,8 @@ class GroupWatch:
                 made = original(*args, **kwargs)
                 return made
             finally:
-                self._ends(creation, made)
+                # torch's helper returns the group together with its store.
+                self._ends(creation, made[0] if isinstance(made, tuple) else made)
 
         setattr(owner, name, create)
         self._undo.append(lambda: setattr(owner, name, original))

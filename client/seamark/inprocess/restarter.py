@@ -437,6 +437,7 @@ class Restarter:
             self._groups.release()
             self._inside = -1
         gc.collect()
+        self._groups.drop_nccl_groups()
 
     def _report_timeline(self) -> None:
         """Report the times of a restart, once per iteration: after its first step, or when it ends without one."""
