@@ -52,11 +52,11 @@ def test_advice_on_starting_a_suite_is_given_only_if_none_answers(answers: int, 
 
 
 class Lost(Silent):
-    """A coordinator that is silent after its first answer, until the job has ended."""
+    """A coordinator that is silent after its first answers, until the job has ended."""
 
-    def __init__(self) -> None:
+    def __init__(self, *first: JobStatus) -> None:
         super().__init__(1)
-        self._later = [None, None, replace(RUNNING, state="SUCCEEDED", alive=0, sentence="", result="done")]
+        self._later = [*first, None, None, replace(RUNNING, state="SUCCEEDED", alive=0, sentence="", result="done")]
 
     def ask(self, make: Callable[[int], Message], answer: type[Message], timeout: float) -> Any:
         return RUNNING
@@ -79,3 +79,11 @@ def test_a_command_says_that_the_coordinator_is_silent(
     said = " ".join(capsys.readouterr().err.split())
     assert said.count("2/2 ranks · iteration 0 · 0 restarts · step 7 · 1 s · the coordinator does not answer; the") == 1
     assert "job succeeded: done" in said
+
+
+def test_each_second_of_a_wait_is_not_another_line(capsys: pytest.CaptureFixture[str]) -> None:
+    waits = [(10, "rank 2"), (11, "rank 2"), (12, "rank 2"), (13, "rank 3")]
+    said = [f"makes no progress: its ranks have waited for {seconds} s: waits for {who}" for seconds, who in waits]
+    assert Follower(Lost(*(replace(RUNNING, sentence=one) for one in said)), "job").attach() == 0
+    printed = capsys.readouterr().err
+    assert [one for one in said if one in printed] == [said[0], said[3]]

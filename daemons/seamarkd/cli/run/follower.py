@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import secrets
 import signal
 import time
@@ -47,6 +48,8 @@ if TYPE_CHECKING:
 FOLLOW_INTERVAL = 3.0
 PRINT_INTERVAL = 10.0
 """Seconds between two lines without a terminal if the job's state does not change."""
+SECONDS = re.compile(r"(?<=waited for )\d+ s")
+"""These count up in the sentence of a job that waits, while its state stays the same."""
 ANSWER_TIMEOUT = 10.0
 SUBMIT_TIMEOUT = 60.0
 """Seconds for the coordinator to read the shards of the last run: it needs half of that for 10 million."""
@@ -229,8 +232,8 @@ class Follower:
         )
         if self._live is not None and self._live.is_started:
             self._live.update(progress_line(status, shards), refresh=True)
-        elif status.sentence != self._printed or is_due:
-            self._printed, self._printed_at = status.sentence, now
+        elif (state := SECONDS.sub("", status.sentence)) != self._printed or is_due:
+            self._printed, self._printed_at = state, now
             self._print(progress_line(status, shards))
 
     def _show_notes(self, status: JobStatus) -> None:
