@@ -94,7 +94,8 @@ def under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> str:
 def test_a_state_on_several_devices_travels_and_is_loaded_without_set_device(
     built_on: str, home: Path, under_torchrun: str
 ) -> None:
-    job = run_job(home, SEVERAL_DEVICES, built_on)
+    # Without snapshots, the state of step 6 comes from the disk. That of step 5 might be the newest in memory.
+    job = run_job(home, SEVERAL_DEVICES, built_on, options=("--env", "SEAMARK_SNAPSHOT_MEGABYTES=0"))
     assert job.said(1, "continues") == [0, 2, 6]
     assert str(job.said(0, "result")[0]) == under_torchrun
     assert job.said(1, "result") == job.said(0, "result")

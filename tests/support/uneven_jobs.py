@@ -31,7 +31,7 @@ class UnevenJob:
 
     def slow_down(self, rank: int, factor: float, steps: int = ENDLESS) -> str:
         """Makes the rank's node slower, and returns it. After so many steps, the job stands still."""
-        node = self.nodes(rank)[-1]
+        node = wait_for(f"a step of rank {rank}", lambda: self.nodes(rank))[-1]
         (self._home / "new").write_text(f"{node} {factor} {steps}")
         (self._home / "new").rename(self._home / "slow")
         return node
