@@ -32,6 +32,7 @@ from seamark.progress import ProgressPage, create, incarnation_hash
 from seamark.system_calls import pidfd_send_signal
 from seamarkd.agent.actions import connect_keeper, keeper_client
 from seamarkd.agent.actions import death_watch as watch
+from seamarkd.agent.actions.connect_keeper import start_keeper
 from seamarkd.agent.actions.death_watch import DeathWatch
 from seamarkd.agent.actions.keeper_answers import KeeperError, ProcessInfo
 from seamarkd.agent.rules.state import ProcessId
@@ -1045,6 +1046,28 @@ def test_a_keeper_whose_socket_was_removed_listens_again_when_it_is_asked(direct
             assert [one.process.pid for one in await later.client.list_processes()] == [held.process.pid]
             assert later.client.ready.pid == ready.pid
             later.client.close()
+
+    play(scenario())
+
+
+def test_a_keeper_starts_although_the_directory_of_its_socket_was_removed(directory: Path) -> None:
+    async def scenario() -> None:
+        client = await start_keeper(
+            sys.executable,
+            str(directory / "removed" / "keeper"),
+            job="job",
+            env=environment(),
+            cwd=str(directory),
+            log=str(directory / "keeper.log"),
+            epoch=1,
+            on_exited=print,
+            on_closed=print,
+            preload=(),
+        )
+        try:
+            assert (directory / "removed").stat().st_mode & 0o777 == 0o700
+        finally:
+            await client.stop(0)
 
     play(scenario())
 

@@ -34,14 +34,15 @@ while not end.exists() or not end.read_text():
 sys.exit(int(end.read_text()))
 """
 HELD = """
-import os, pathlib, signal
+import os, pathlib, time
 
 here = pathlib.Path(__file__).parent
 with (here / "imports").open("a") as file:
     print(os.getpid(), file=file)
 if (here / "hold").exists():
     (here / "hold").unlink()
-    signal.pause()
+    while not (here / "release").exists():
+        time.sleep(0.01)
 """
 # Starts a helper in a session of its own, in its first life, and says in the next whether that lives.
 HELPED = """
@@ -85,6 +86,11 @@ def life(run: Run, number: int) -> int:
 def lose_keeper(cluster: Suite, run: Run) -> None:
     (keeper,) = cluster.keepers(run.name)
     keeper.kill()
+
+
+def socket_of(keeper: psutil.Process) -> Path:
+    words = keeper.cmdline()
+    return Path(words[words.index("--socket") + 1])
 
 
 def end(run: Run, number: int, code: int) -> None:
@@ -157,10 +163,13 @@ def test_an_agent_started_anew_takes_up_a_worker_without_a_keeper(cluster: Suite
     assert run.finish() == 0, run.text()
 
 
-def test_a_keeper_that_does_not_answer_keeps_no_agent_from_serving(cluster: Suite, run: Run) -> None:
+@pytest.mark.parametrize("has_socket", [True, False])
+def test_a_keeper_that_does_not_answer_keeps_no_agent_from_serving(cluster: Suite, run: Run, has_socket: bool) -> None:
     pid = life(run, 0)
     (keeper,) = cluster.keepers(run.name)
     keeper.suspend()
+    if not has_socket:
+        socket_of(keeper).unlink()
     cluster.kill("agent-0")
     cluster.wait_healthy()
     (worker,) = cluster.status()["coordinator"]["members"][run.name]
@@ -199,17 +208,20 @@ def test_an_agent_without_descriptors_ends_a_job_and_can_run_another_of_its_name
     again.close()
 
 
+def held(cluster: Suite, home: Path) -> Run:
+    """One rank with a keeper that waits in its imports for a file ``release`` if it finds a file ``hold``."""
+    (home / "script.py").write_text(SCRIPT)
+    (home / "held.py").write_text(HELD)
+    (home / "hold").touch()
+    options = ("--preload", "held", "--max-restarts", "1", "--log-dir", str(home / "logs"))
+    env = cluster.env | {"PYTHONPATH": str(home)}
+    return Run(home, *options, env=env, name=home.name, script=home / "script.py")
+
+
 @pytest.fixture
 def importing(cluster: Suite, tmp_path: Path) -> Iterator[Run]:
-    """The same with a keeper that stops in the midst of its imports if it finds a file ``hold``."""
-    (tmp_path / "script.py").write_text(SCRIPT)
-    (tmp_path / "held.py").write_text(HELD)
-    (tmp_path / "hold").touch()
-    options = ("--preload", "held", "--max-restarts", "1", "--log-dir", str(tmp_path / "logs"))
-    env = cluster.env | {"PYTHONPATH": str(tmp_path)}
-    made = Run(tmp_path, *options, env=env, name=tmp_path.name, script=tmp_path / "script.py")
-    yield made
-    made.close()
+    with contextlib.closing(held(cluster, tmp_path)) as made:
+        yield made
 
 
 def kill_importing_keeper(run: Run) -> None:
@@ -233,6 +245,32 @@ def test_so_is_one_that_takes_the_place_of_another(cluster: Suite, importing: Ru
     lose_keeper(cluster, importing)
     kill_importing_keeper(importing)
     wait_for("another keeper", lambda: len((importing.home / "imports").read_text().split()) == 4)
+    end(importing, 0, 0)
+    assert importing.finish() == 0, importing.text()
+
+
+def test_a_keeper_that_no_record_names_is_found_without_its_socket(cluster: Suite, tmp_path: Path) -> None:
+    """Its agent has ended while it imported. If it were forgotten, it would stop its workers an hour later."""
+    with contextlib.closing(held(cluster, tmp_path)) as run:
+        wait_for("a keeper to import", lambda: not (tmp_path / "hold").exists())
+        (keeper,) = cluster.keepers(run.name)
+        with cluster.without("agent-0"):
+            socket_of(keeper).unlink()
+        (tmp_path / "release").touch()
+        assert psutil.Process(life(run, 0)).parent() == keeper
+        assert (tmp_path / "imports").read_text().split() == [str(keeper.pid)]
+        end(run, 0, 0)
+        assert run.finish() == 0, run.text()
+
+
+def test_a_keeper_listens_again_if_its_socket_was_removed_while_it_imported(cluster: Suite, importing: Run) -> None:
+    wait_for("a keeper to import", lambda: not (importing.home / "hold").exists())
+    (keeper,) = cluster.keepers(importing.name)
+    socket = socket_of(keeper)
+    socket.unlink()
+    (importing.home / "release").touch()
+    assert psutil.Process(life(importing, 0)).parent() == keeper
+    assert socket.is_socket()
     end(importing, 0, 0)
     assert importing.finish() == 0, importing.text()
 

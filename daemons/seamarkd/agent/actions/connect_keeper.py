@@ -190,7 +190,7 @@ async def _connect_to_child(process: subprocess.Popen[bytes], socket_path: str, 
 
 
 async def _make_listen(keeper: ProcessId, socket_path: str, timeout: float) -> socket.socket | None:
-    """Tells a living keeper to create its socket again, and connects. None if it has ended, or does not listen."""
+    """Tells a living keeper to create its socket again, and connects. None if it has ended, or had to be killed."""
     try:
         pidfd = pidfd_open(keeper.pid)
     except OSError:
@@ -211,6 +211,8 @@ async def _make_listen(keeper: ProcessId, socket_path: str, timeout: float) -> s
             await asyncio.sleep(CONNECT_INTERVAL)
             with contextlib.suppress(OSError):
                 return _connect(socket_path)
+        # It must not go on later, beside another keeper: without an agent it would stop its workers.
+        pidfd_send_signal(pidfd, signal.SIGKILL)
     except ProcessLookupError:
         return None
     finally:

@@ -16,6 +16,7 @@ from seamarkd.agent.actions.keeper_client import KeeperClient
 from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob, other_logs
 from seamarkd.agent.host.gpus import job_environment
 from seamarkd.agent.host.leftovers import Leftovers
+from seamarkd.agent.host.state_directory import JobRecord
 from seamarkd.agent.rules.effects import StartKeeper
 from seamarkd.agent.rules.state import ProcessId
 from seamarkd.config.slots import AgentGpus, first_set
@@ -75,6 +76,10 @@ class Keepers:
         elif running.keeper.done() and (running.keeper.cancelled() or running.keeper.exception() is not None):
             self.replace(job, running, running.keeper)
         return running
+
+    def process_of(self, record: JobRecord) -> ProcessId:
+        """The process of the keeper that an earlier agent started for this job."""
+        return self._leftovers.keeper_at(record.keeper_socket, record.keeper_process)
 
     def find(self, job: str, socket: str, process: ProcessId, timeout: float) -> asyncio.Task[KeeperClient]:
         """Connects to a keeper that an earlier agent started; ``timeout``: seconds until it has to answer."""

@@ -61,19 +61,20 @@ class Recovery:
         # A keeper with workers has finished its imports, and answers soon. Another one may still import torch.
         ready = any(one.process.pid and not one.orphan for one in job.workers.values())
         timeout = REQUEST_TIMEOUT if ready else READY_TIMEOUT
+        keeper_process = self._keepers.process_of(record)
         running = self._jobs.add(
             job.name,
             RunningJob(
-                self._keepers.find(job.name, record.keeper_socket, record.keeper_process, timeout),
+                self._keepers.find(job.name, record.keeper_socket, keeper_process, timeout),
                 record.keeper_socket,
                 store=job.store_incarnation,
                 store_process=record.store_process,
-                keeper_process=record.keeper_process,
+                keeper_process=keeper_process,
                 adopted=True,
                 recovered=asyncio.Event(),
             ),
         )
-        running.hold_memory(record.keeper_process.pid, *(worker.process.pid for worker in job.workers.values()))
+        running.hold_memory(keeper_process.pid, *(worker.process.pid for worker in job.workers.values()))
         for worker in [one for one in job.workers.values() if one.orphan]:
             self._recover_orphan(job, running, worker)
         work = asyncio.ensure_future(self._finish(job, running, job.stopping))
@@ -97,7 +98,7 @@ class Recovery:
         processes: list[ProcessHandle] = []
         try:
             keeper = await connecting
-            # The record does not name a keeper that was still importing.
+            # A keeper that had only just started may not have had the job's memory before.
             running.hold_memory(keeper.ready.pid)
             processes = await keeper.list_processes()
         except KeeperError as error:

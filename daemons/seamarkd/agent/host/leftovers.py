@@ -82,9 +82,14 @@ class Leftovers:
     def __init__(self, address: str, run_directory: Path, recorded: Collection[str]) -> None:
         self._address = address
         self._directory = run_directory
-        found = {keeper.job for keeper in keepers(run_directory)}
-        found |= {worker.job for worker in workers(address)}
+        self._keepers = keepers(run_directory)
+        found = {keeper.job for keeper in self._keepers} | {worker.job for worker in workers(address)}
         self.jobs = found.difference(recorded)
+
+    def keeper_at(self, socket: str, recorded: ProcessId) -> ProcessId:
+        """The process of the keeper with this socket. A record does not name a keeper that was still importing."""
+        found = [keeper.process for keeper in self._keepers if keeper.socket == socket]
+        return found[0] if found and recorded not in found else recorded
 
     async def end(self, job: str) -> None:
         """Ends the job's processes. Returns when they are gone, or can't be ended."""

@@ -90,6 +90,9 @@ class Keeper:
     def serve(self) -> ForkedChild | None:
         """Returns None after the final stop; in a forked child, the `ForkedChild`."""
         self._catch_signals()
+        if not os.path.exists(self._listener.sock.getsockname()):
+            # The socket was removed during the imports, perhaps before the agent could connect.
+            signal.raise_signal(signal.SIGHUP)
         pid = os.getpid()
         try:
             return self._serve()

@@ -11,7 +11,7 @@ import sys
 from typing import NoReturn
 
 from .child_process import Task, add_options, task_of, wait_at_gate
-from .connection import CannotListenError, Listener, leads_here, listen
+from .connection import CannotListenError, Listener, leads_here, listen_again
 from .huge_pages import restore
 from .job_code import DIRECTORY, JobCode, back_up_own_copy
 from .launch import Launcher
@@ -32,7 +32,7 @@ def keep(options: argparse.Namespace) -> Task:
     # An agent may send SIGHUP, to have the socket restored, while the modules are still being imported.
     signal.signal(signal.SIGHUP, lambda *_: None)
     try:
-        listener = Listener(listen(options.socket))
+        listener = Listener(listen_again(options.socket))
     except CannotListenError as error:
         sys.exit(str(error))
     # This comes before the imports, during which the last other process that has the memory may end.
