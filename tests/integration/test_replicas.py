@@ -440,15 +440,22 @@ def test_a_source_without_a_process_group_gives_its_state_all_the_same() -> None
         lighthouse() as served,
         pair(served, timeout=60.0, state_dict=lambda: "state", load_state_dict=loaded.append) as managers,
     ):
-        source = managers["A"]._group  # whose state all take at step 0
-        configure = source.configure
+        source, target = managers["A"]._group, managers["B"]._group  # all take the state of A at step 0
+        configure_source, configure_target = source.configure, target.configure
+        connected = threading.Event()
 
         def fail(*arguments: Any, **options: Any) -> None:
-            configure(*arguments, **options)
+            configure_source(*arguments, **options)
+            # If B's group failed too, B would not ask for the state in this step.
+            assert connected.wait(SLOW_MACHINE)
             source.cut()
             raise RuntimeError("Connection reset by peer")
 
-        source.configure = fail  # type: ignore[method-assign]
+        def succeed(*arguments: Any, **options: Any) -> None:
+            configure_target(*arguments, **options)
+            connected.set()
+
+        source.configure, target.configure = fail, succeed  # type: ignore[method-assign]
         pending = [managers.start(name, target_world_size=2) for name in "AB"]
         for one in pending:
             one.result(timeout=SLOW_MACHINE)
