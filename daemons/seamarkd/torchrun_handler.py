@@ -15,6 +15,7 @@ from typing import Any
 
 BACKEND = "seamark"
 JOB_KEY = "seamark/job"
+ALL_ADDRESSES = "0.0.0.0"
 
 
 def get_handler() -> Callable[[Any], Any]:
@@ -30,6 +31,8 @@ def create(params: Any) -> Any:
     """
     from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import C10dRendezvousBackend, create_backend
     from torch.distributed.elastic.rendezvous.dynamic_rendezvous import create_handler
+
+    from seamarkd.runtime.job_ports import candidates
 
     class Backend(C10dRendezvousBackend):  # type: ignore[misc]
         """The backend ``c10d``, under the name by which the user has chosen it."""
@@ -50,7 +53,12 @@ def create(params: Any) -> Any:
         os.environ["SEAMARK_JOB"] = name.decode()
         return info
 
+    def serve_master_port(address: str, port: int) -> Any:
+        """torchrun would take any port, although the monitor of rank 0 also needs MASTER_PORT+2."""
+        return type(handler)._create_tcp_store_server(handler, address, port or next(candidates(ALL_ADDRESSES, 0), 0))
+
     handler.next_rendezvous = next_rendezvous
+    handler._create_tcp_store_server = serve_master_port
     return handler
 
 

@@ -23,8 +23,8 @@ from seamark.protocol.codec import decode, encode
 from seamark.protocol.keys import own
 from seamark.protocol.messages import Beat, LighthouseStatus, Refused, StatusRequest
 from seamark.protocol.sockets import connect, make_socket
-from seamarkd.agent.actions.start_store import candidates
 from seamarkd.remote.client import ask_one
+from seamarkd.runtime.job_ports import candidates
 from support.keyring import keyring
 from support.standalone import wait_for
 

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import configparser
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from seamarkd.runtime.job_ports import LOWEST, USUAL_LOWEST_EPHEMERAL
 from support.suite import suite
 
 pytestmark = pytest.mark.suite
 
 SCRIPT = """
+import os
 from seamark.autorestart import fork_and_monitor
 
 fork_and_monitor(restart_delay=0.1)
@@ -25,6 +28,7 @@ import seamark
 @seamark.Wrapper()
 def train(call: seamark.CallWrapper):
     dist.init_process_group("gloo")
+    print(f"MASTER_PORT={os.environ['MASTER_PORT']};", flush=True)
     dist.barrier()
     if call.iteration == 0 and call.state.rank == 1:
         raise ValueError("the third column is missing")
@@ -69,6 +73,8 @@ def test_the_lighthouse_of_the_suite_hears_of_a_failure_under_torchrun(tmp_path:
         code, output = torchrun(tmp_path, env)
         assert code == 0, output
         assert "the third column is missing" in running.command("events", "--json")
+    (port,) = set(re.findall(r"MASTER_PORT=(\d+);", output))
+    assert LOWEST <= int(port) < USUAL_LOWEST_EPHEMERAL, "above, any socket of this host could have MASTER_PORT+2"
 
 
 def test_without_a_suite_the_message_names_the_cure(tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ LIGHTHOUSE_OFFSET, EVENTS_OFFSET = 3, 4
 """Ports of the lighthouse, counted from MASTER_PORT. The TCPStore's service has MASTER_PORT+2."""
 ANOTHER_PORT = (
     "choose another MASTER_PORT, below 32768, where Linux begins to give out ports itself "
-    "(torchrun --master-port PORT; its --standalone takes any)"
+    "(torchrun --master-port PORT; its --standalone and its backend c10d take any)"
 )
 _TASK_VARIABLES = ("SLURM_PROCID", "SLURM_NTASKS", "SLURM_LOCALID", "SLURM_NODEID")
 

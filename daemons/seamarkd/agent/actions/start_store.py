@@ -1,17 +1,8 @@
-"""Starts a job's TCPStore service, and chooses its ports.
-
-A job gets a pair of ports: MASTER_PORT for its script, and MASTER_PORT + 2 for the store. They lie below the range from
-which the kernel takes ports for outgoing connections. In that range any client of the host could take a port that was
-free a moment ago.
-"""
+"""Starts a job's TCPStore service."""
 
 from __future__ import annotations
 
-import random
-import socket
 import time
-from collections.abc import Iterator
-from pathlib import Path
 
 from seamark.environment import ADDRESS, JOB, STORE_OFFSET
 from seamark.protocol.messages import StoreAddress
@@ -21,9 +12,7 @@ from seamarkd.agent.actions.keeper_client import KeeperClient
 from seamarkd.agent.actions.keepers import Keepers
 from seamarkd.agent.actions.running_jobs import AgentContext, other_logs
 from seamarkd.agent.rules.effects import StartStore
-
-LOWEST = 20_000
-TRIES = 64
+from seamarkd.runtime.job_ports import LOWEST, candidates
 
 
 class StoreStarter:
@@ -107,30 +96,3 @@ class PortsTaken(Exception):
             )
         else:
             super().__init__(f"no free pair of ports from {LOWEST} on was found on {host}")
-
-
-def candidates(host: str, fixed: int) -> Iterator[int]:
-    """Values of MASTER_PORT to try, in order; only ``fixed`` if the user asked for it."""
-    if fixed:
-        ports = [fixed]
-    else:
-        ceiling = _lowest_ephemeral() - STORE_OFFSET - 1
-        ports = random.sample(range(LOWEST, ceiling), min(TRIES, ceiling - LOWEST))
-    for port in ports:
-        if _is_free(host, port) and _is_free(host, port + STORE_OFFSET):
-            yield port
-
-
-def _lowest_ephemeral() -> int:
-    return int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
-
-
-def _is_free(host: str, port: int) -> bool:
-    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((host, port))
-            probe.listen(1)
-        except OSError:
-            return False
-    return True

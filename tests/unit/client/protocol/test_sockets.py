@@ -8,8 +8,8 @@ import pytest
 import zmq
 
 from seamark.protocol.sockets import bind, connect, make_socket
-from seamarkd.agent.actions.start_store import candidates
 from seamarkd.config.addresses import connectable
+from seamarkd.runtime.job_ports import candidates
 
 
 def has_ipv6() -> bool:
