@@ -23,8 +23,8 @@ from .preload import READ_LATER, READERS, THREAD_VARIABLES
 
 TORCH_THREADS = ("MKL_NUM_THREADS", "OMP_NUM_THREADS")
 """torch takes its number of threads from the first of these that is set."""
-SETTINGS_CLASS = "ConfigModuleInstance"
-"""The class of torch's modules that hold nothing but settings."""
+SETTINGS_CLASS = "ConfigModule"
+"""The base class of torch's modules that hold nothing but settings."""
 
 # These tables were made by recording each getenv(3) and each access to ``os.environ`` while torch 2.14 was imported and
 # used. Variables that are in none of them were not read by then.
@@ -155,7 +155,11 @@ class _HiddenTorch(importlib.abc.MetaPathFinder, importlib.abc.Loader):
 
 def apply_changes(torch: Any, changed: Mapping[str, str]) -> None:
     """Make torch use the new values of variables that it has read already, and warn of those that it can't use."""
-    settings = {name: module for name, module in sys.modules.items() if type(module).__name__ == SETTINGS_CLASS}
+    settings = {
+        name: module
+        for name, module in sys.modules.items()
+        if any(base.__name__ == SETTINGS_CLASS for base in type(module).__mro__)
+    }
     found = sort_changes(changed, READERS, settings)
     no_effect = list(found.no_effect)
     steps: list[tuple[Callable[[], object], list[str]]] = [
