@@ -118,6 +118,7 @@ COMMANDS = [
         *(2, 2),
         notes=("--monitor-interval", "--start-method"),
     ),
+    Command("--nproc-per-node 2 --exit-barrier-timeout 1800 train.py", *(2, 2), notes=("--exit-barrier-timeout",)),
     Command("--nproc-per-node 2 --numa-binding node --virtual-local-rank train.py", 2, 2, often=True),
     Command(
         "--nproc-per-node 2 --signals-to-handle SIGTERM,SIGINT,SIGUSR1 --shutdown-timeout 60 --event-log-handler null "

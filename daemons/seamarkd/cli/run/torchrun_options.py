@@ -37,6 +37,7 @@ NOT_NEEDED = {
     "duplicate_stdout_filters": SEARCH,
     "duplicate_stderr_filters": SEARCH,
     "monitor_interval": "an agent sees the end of a rank at once",
+    "exit_barrier_timeout": "a job ends when its last rank has ended, on any node",
     "start_method": "ranks are forked from a process that has imported torch (--preload)",
     "event_log_handler": "seamark events prints the events of all jobs",
     "signals_to_handle": "SIGTERM, SIGINT, SIGUSR1 and SIGUSR2 always reach the ranks",
@@ -98,6 +99,7 @@ _OPTIONS: list[tuple[tuple[str, ...], dict[str, Any]]] = [
     (("--run-path",), {"is_flag": True, "hidden": True}),
     (("--use-env",), {"is_flag": True, "hidden": True}),
     (("--monitor-interval",), {"type": float, "hidden": True}),
+    (("--exit-barrier-timeout",), {"type": float, "hidden": True}),
     *(
         ((f"--{name}",), {"hidden": True})
         for name in (
