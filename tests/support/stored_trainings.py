@@ -1,0 +1,75 @@
+"""Trainings that a release has saved at a SIGTERM: ``tests/released/VERSION`` has them, with the script and the wheel.
+
+To store those of a new release, put its wheel and a ``train.py`` there, and run this in ``tests``:
+
+    python -m support.stored_trainings VERSION /srv/demo
+
+The last argument is a new directory to work in. The frameworks write its path into their checkpoints.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import signal
+import sys
+import zipfile
+from contextlib import AbstractContextManager
+from pathlib import Path
+
+from support.installations import released_wheel
+from support.standalone import Standalone, standalone, wait_for
+
+KINDS = (
+    *("track-ddp", "track-fsdp", "live-ddp", "live-fsdp"),
+    *("auto-resume-transformers", "auto-resume-lightning", "train", "fit"),
+)
+STEPS = 20
+
+
+def training(home: Path, version: str, kind: str, *variables: str) -> AbstractContextManager[Standalone]:
+    """The release's script, with ``home`` as its working directory."""
+    options = ("--nproc-per-node", "2", *["--auto-resume"] * kind.startswith("auto-resume"))
+    script, prefix = released_wheel(version).with_name("train.py"), ("env", "--chdir", str(home), *variables)
+    home.mkdir(parents=True, exist_ok=True)
+    return standalone(home, *options, script=Path(shutil.copy(script, home)), arguments=(kind,), prefix=prefix)
+
+
+def steps_made(home: Path) -> int:
+    path = home / "steps-0"
+    return path.read_text().count("\n") if path.exists() else 0
+
+
+def weights(home: Path) -> list[float]:
+    return json.loads((home / "weights.json").read_text())
+
+
+def store(version: str, kind: str, place: Path) -> None:
+    """Stores what the release saves at a SIGTERM, and the weights that it computes without one."""
+    whole, stopped, stored = place / kind / "whole", place / kind, released_wheel(version).with_name("stored")
+    release = f"PYTHONPATH={place / 'release'}"
+    with training(whole, version, kind, release) as run:
+        assert run.finish(300.0) == 0, run.text() + run.logs()
+    with training(stopped, version, kind, release, "SLOW=1") as run:
+        wait_for("the tenth step", lambda: steps_made(stopped) >= 10, 300.0)
+        run.process.send_signal(signal.SIGTERM)
+        run.finish()
+    shutil.copytree(stopped / kind, stored / kind)
+    expected = {"steps_made": steps_made(stopped), "final_weights": weights(whole)}
+    (stored / f"{kind}.json").write_text(json.dumps(expected) + "\n")
+    print(f"{kind}: stopped after {expected['steps_made']} steps")
+
+
+def main(version: str, place: Path) -> None:
+    place.mkdir(parents=True)
+    try:
+        with zipfile.ZipFile(released_wheel(version)) as wheel:
+            wheel.extractall(place / "release")
+        for kind in KINDS:
+            store(version, kind, place)
+    finally:
+        shutil.rmtree(place)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], Path(sys.argv[2]).absolute())
