@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import ast
+import os
 import subprocess
 import sys
 import zipfile
+from pathlib import Path
 
 import pytest
 
 import seamark
-from support.checkout import ROOT
+from support.checkout import PROGRAMS, ROOT
+from support.installations import released_wheel
 
 PUBLIC = {
     "seamark": (
@@ -81,6 +84,21 @@ def test_the_public_modules_have_the_pinned_names_and_export_no_others() -> None
     assert done.stdout == ""
 
 
+def surface(**variables: str) -> set[str]:
+    command = [sys.executable, PROGRAMS / "public_surface.py", *PUBLIC]
+    return set(subprocess.check_output(command, env=os.environ | variables, text=True).splitlines())
+
+
+def test_all_members_arguments_commands_and_flags_of_the_last_release_are_kept(tmp_path: Path) -> None:
+    with zipfile.ZipFile(released_wheel("0.3.0")) as wheel:
+        wheel.extractall(tmp_path)
+    released, today = surface(PYTHONPATH=str(tmp_path)), surface()
+    assert {"seamark.track takes save_every", "seamark.Tracked.epochs", "seamark run --auto-resume"} <= released
+    assert "seamark run --exit-barrier-timeout" in today - released, "both lists are of the same Seamark"
+    assert sorted(line for line in released - today if " needs " not in line) == []
+    assert sorted(line for line in today - released if " needs " in line and line.split()[0] in released) == []
+
+
 @pytest.mark.parametrize("module", [name for name in PUBLIC if name.startswith("seamark.")])
 def test_the_package_says_that_the_module_is_public(module: str) -> None:
     name = module.removeprefix("seamark.")
@@ -89,12 +107,12 @@ def test_the_package_says_that_the_module_is_public(module: str) -> None:
     assert name in seamark.__doc__.partition("Public are")[2]
 
 
-def test_each_client_module_that_the_last_release_imports_late_is_at_its_place() -> None:
+def test_each_client_module_that_0_2_0_imports_late_is_at_its_place() -> None:
     """After an upgrade, its running ranks import the new files by the old paths.
 
     What one of its modules imports at the top is loaded with it, and may move.
     """
-    with zipfile.ZipFile(ROOT / "tests/released/0.2.0/seamark-0.2.0-py3-none-any.whl") as wheel:
+    with zipfile.ZipFile(released_wheel("0.2.0")) as wheel:
         sources = {name: ast.parse(wheel.read(name)) for name in wheel.namelist() if name.endswith(".py")}
     late = set()
     for tree in sources.values():
