@@ -19,7 +19,7 @@ from seamarkd.agent.actions.hang_stacks import Way, describe
 PTRACE_ATTACH, PTRACE_DETACH = 16, 17
 ANY_CHILD_THREAD = 0x40000000
 WORKER = """
-import faulthandler, os, re, signal, sys, threading
+import faulthandler, os, re, signal, sys, threading, time
 from seamark.hangs.stacks import STACKS_SIGNAL, StacksOnSignal
 from seamark.progress import ProgressPage
 
@@ -44,7 +44,8 @@ if len(sys.argv) > 1:
 if len(sys.argv) == 1:
     hangs()
 print("ready", flush=True)
-signal.pause()
+while True:  # In signal.pause(), Python would never run the handler of a signal that came just before.
+    time.sleep(0.05)
 """
 
 
