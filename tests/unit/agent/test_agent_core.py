@@ -745,6 +745,16 @@ def test_a_draining_node_answers_a_stop_order_that_arrives_while_it_stops() -> N
     assert not bench.agent.node.stopping
 
 
+def test_a_draining_node_answers_a_stop_order_that_arrives_before_its_last_worker_has_ended() -> None:
+    bench = Bench()
+    bench.agent.node.drain("spot")
+    bench.exit(-9)
+    bench.agent.from_coordinator(NOW, StopWorkers(9, "job", 0, 1.0, final=False))
+    bench.exit(-9, "i1")
+    assert to_coordinator(bench.agent.stopped(NOW, "job", final=False), WorkersStopped) == [], "the store still runs"
+    assert to_coordinator(bench.agent.stopped(NOW, "job", final=True), WorkersStopped) == [WorkersStopped(9, "job", 0)]
+
+
 def test_a_drain_does_not_signal_workers_that_are_already_stopping() -> None:
     bench = Bench()
     bench.agent.from_coordinator(NOW, StopWorkers(9, "job", 0, 5.0, True))

@@ -48,8 +48,10 @@ class Stops:
         self._node.staying.discard(job.name)
         under_way = job.stopping is not None and (job.stopping.final or not order.final)
         job.ended = job.ended or order.final
+        # An order without a number, such as the agent's own, must not replace one whose answer the coordinator awaits.
+        request = order.request or (job.stopping.request if job.stopping else 0)
         # An order to stop for good stays one, even if a weaker order follows.
-        job.stopping = order = replace(order, final=job.ended)
+        job.stopping = order = replace(order, request=request, final=job.ended)
         for worker in job.workers.values():
             worker.end_ordered = True
         if under_way:
