@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from support.releases import skip_if_early_releases_cannot_run
 from support.standalone import TRAINING, Run, wait_for
 
 pytestmark = [
@@ -60,6 +61,7 @@ class Installation:
 
 @pytest.fixture
 def installation(tmp_path: Path) -> Iterator[Installation]:
+    skip_if_early_releases_cannot_run()
     archive = subprocess.run(["git", "-C", str(CHECKOUT), "archive", RELEASE], capture_output=True, check=False)
     if archive.returncode:
         pytest.skip(f"this checkout has no commit {RELEASE}")

@@ -15,6 +15,7 @@ import torch
 
 from support.checkout import PROGRAMS
 from support.installations import Installation, build_wheel, changed_wheel, released_wheel
+from support.releases import skip_if_early_releases_cannot_run
 from support.standalone import TORCH, Run, standalone, wait_for
 from support.suite import Suite, free_ports, suite
 
@@ -107,6 +108,7 @@ def finish(run: Run, *, changed: bool = False) -> None:
 def test_jobs_of_an_earlier_release_run_on_until_a_fault_and_then_restart_on_the_new_one(
     release: str, kinds: tuple[str, ...], wheel: Path, tmp_path: Path, stack: ExitStack
 ) -> None:
+    skip_if_early_releases_cannot_run()
     installation = Installation(tmp_path / "v", released_wheel(release))
     made = stack.enter_context(suite(tmp_path / "s", agents=1, slots=6, prefix=installation.prefix))
     # One restart is for the kill, so none is left for the upgrade.
@@ -134,6 +136,38 @@ def test_jobs_of_an_earlier_release_run_on_until_a_fault_and_then_restart_on_the
         finish(run)
         assert run.text().count("note: Seamark was upgraded on node host, and this job has no copy") == 1, run.text()
         assert RESTARTED in run.text()
+
+
+def test_tracked_jobs_of_0_3_0_keep_their_release_and_their_step_until_they_move_to_another_node(
+    wheel: Path, tmp_path: Path, stack: ExitStack
+) -> None:
+    installation = Installation(tmp_path / "v", released_wheel("0.3.0"))
+    made = stack.enter_context(suite(tmp_path / "s", agents=3, slots=3, prefix=installation.prefix))
+    staying = start(stack, made, tmp_path / "staying", "tracked", *TWO_RANKS)
+    moving = start(stack, made, tmp_path / "moving", "tracked", "--nnodes", "2")
+    before = {run: paused(run, 15) for run in (staying, moving)}
+
+    installation.install(changed_wheel(wheel, tmp_path))
+    restart_daemons(made)
+    for run in before:
+        go_on(run, 15)
+        assert paused(run, 25) == before[run]
+
+    kill_rank_0(staying)
+    wait_for("the other rank to end", lambda: not lives(before[staying][1]))
+    assert set(paused(staying, 25)).isdisjoint(before[staying])
+    finish(staying)
+    assert RESTARTED not in staying.text()
+
+    node = made.status()["coordinator"]["members"]["moving"][1]["node"]
+    made.command("drain", node, "--reason", "a drill")
+    # On a busy machine, the job trains for up to two minutes while the other node imports its modules.
+    wait_for("the reason", lambda: "has another Seamark than this job began with" in moving.text(), 240.0)
+    finish(moving, changed=True)
+
+    for run in before:
+        began = [report["number"] for report in run.reports(0) if report["event"] == "began"]
+        assert len(began) <= len(set(began)) + 2, "only the interrupted step and the one before it may be repeated"
 
 
 def test_jobs_keep_their_seamark_through_an_upgrade_unless_they_move_to_a_node_without_it(

@@ -1,6 +1,7 @@
 """``train_through_upgrade.py KIND OUT``: a training on two ranks that each release can run, for tests of upgrades.
 
-KIND is ``live`` (not with 0.1.0), ``checkpoints``, or ``late``, which first uses ``seamark.checkpoints`` after a pause.
+KIND is ``tracked`` (since 0.3.0, without the wrapper), ``live`` (since 0.2.0), ``checkpoints``, or ``late``, which
+first uses ``seamark.checkpoints`` after a pause.
 The ranks pause before the steps in PAUSES, until the file ``OUT/go-STEP`` exists.
 """
 
@@ -36,11 +37,14 @@ def say(out: Path, event: str, **fields: object) -> None:
         file.write(json.dumps({"event": event, "pid": os.getpid(), **fields}) + "\n")
 
 
-def summed_gradient(call: seamark.CallWrapper, out: Path, weights: torch.Tensor, step: int) -> torch.Tensor:
+def summed_gradient(call: seamark.CallWrapper | None, out: Path, weights: torch.Tensor, step: int) -> torch.Tensor:
     if step in PAUSES:
         say(out, "paused", step=step)
         while not (out / f"go-{step}").exists():
-            call.ping()
+            if call is not None:
+                call.ping()
+            elif seamark.preempted():  # A tracked loop saves only between two steps.
+                (out / f"go-{step}").touch()
             time.sleep(0.05)
     summed = gradient(weights.detach(), step, dist.get_rank())
     dist.all_reduce(summed)
@@ -58,6 +62,17 @@ def with_live_state(call: seamark.CallWrapper, out: Path) -> torch.Tensor:
         live.model[0].grad = summed_gradient(call, out, live.model[0], step)
         live.commit(live.optimizer.step, live.optimizer.zero_grad)
     return live.model[0].detach()
+
+
+def with_track(out: Path) -> torch.Tensor:
+    made = build()
+    for step in seamark.track(out / "saved", **made).steps(STEPS):
+        say(out, "began", number=step)
+        # A tracked loop has no ping, and a pause may take longer than the timeout for hangs.
+        with seamark.section("pause", timeout=600.0):
+            made["model"][0].grad = summed_gradient(None, out, made["model"][0], step)
+        made["optimizer"].step()
+    return made["model"][0].detach()
 
 
 def with_checkpoints(call: seamark.CallWrapper, out: Path, first_save: int) -> torch.Tensor:
@@ -82,9 +97,11 @@ def changed_parts() -> list[bool]:
     return sorted({child.stdout == "True\n", *("CHANGED" in vars(module) for module in own)})
 
 
-def train(kind: str, out: Path, call: seamark.CallWrapper) -> None:
+def train(kind: str, out: Path, call: seamark.CallWrapper = None) -> None:
     dist.init_process_group("gloo")
-    if kind == "live":
+    if kind == "tracked":
+        weights = with_track(out)
+    elif kind == "live":
         weights = with_live_state(call, out)
     else:
         weights = with_checkpoints(call, out, 2 * EVERY if kind == "late" else 0)
@@ -92,4 +109,4 @@ def train(kind: str, out: Path, call: seamark.CallWrapper) -> None:
 
 
 if __name__ == "__main__":
-    seamark.Wrapper()(train)(sys.argv[1], Path(sys.argv[2]))
+    (train if sys.argv[1] == "tracked" else seamark.Wrapper()(train))(sys.argv[1], Path(sys.argv[2]))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import sys
@@ -11,6 +12,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from support.installations import released_wheel
 from support.standalone import Run, descendants_of, wait_for
 from support.suite import Suite
@@ -19,8 +22,14 @@ RELEASED = released_wheel("0.1.0").parent
 DAEMONS = ("lighthouse", "coordinator", "agent")
 
 
+def skip_if_early_releases_cannot_run() -> None:
+    if not hasattr(os, "pidfd_open"):
+        pytest.skip("releases before 0.3.0 need os.pidfd_open, which this build of Python lacks")
+
+
 def install(place: Path) -> Path:
     """Release 0.1.0, unpacked into this directory from its wheel."""
+    skip_if_early_releases_cannot_run()
     with zipfile.ZipFile(released_wheel("0.1.0")) as files:
         files.extractall(place)
     return place
