@@ -247,7 +247,8 @@ def outcomes(tmp_path_factory: pytest.TempPathFactory) -> dict[str, tuple[str, s
     found = {}
 
     async def scenario() -> None:
-        async with keeper_with_site(tmp_path_factory.mktemp("k")) as session:
+        # A real keeper gets random with torch. If a script loads it first, its generator counts as the script's.
+        async with keeper_with_site(tmp_path_factory.mktemp("k"), "json", "random") as session:
             jobs = {name: Job(session, case, rank) for rank, (name, case) in enumerate(CASES.items())}
             await run_and_warm(session, list(jobs.values()))
             # A restart of all ranks begins with this.
@@ -266,7 +267,7 @@ def test_a_restarted_script_gives_the_result_of_plain_python(
 ) -> None:
     ahead, output, expected, log = outcomes[name]
     assert output == expected
-    assert ahead.split() == sorted(["base", *CASES[name].ahead.split()])
+    assert ahead.split() == sorted(["base", *CASES[name].ahead.split()]), log
     if CASES[name].reason:
         assert f"spares stop before they import a_ID: {CASES[name].reason}" in log
 

@@ -456,9 +456,9 @@ def test_an_exception_inside_a_batch_is_reported_with_that_batch(shard_server: S
 
 
 def test_a_drain_ends_a_process_with_a_dataloader_with_exit_code_143(shard_server: ShardServer) -> None:
-    loading = DataLoader(
-        seamark.ShardDataset("set", size=8, shard_size=4, batch_size=2), batch_size=None, num_workers=1
-    )
+    data = seamark.ShardDataset("set", size=8, shard_size=4, batch_size=2)
+    # Python 3.14 starts workers from a fork server, which would still have the variables of an earlier test.
+    loading = DataLoader(data, batch_size=None, num_workers=1, multiprocessing_context="fork")
     shard_server.hold = "drain"
     batches = iter(loading)
     with pytest.raises(SystemExit) as ended:
