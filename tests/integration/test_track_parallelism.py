@@ -27,7 +27,19 @@ def plain(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.parametrize(("kinds", "wrapper"), [(KINDS, ()), (KINDS[:2], ("--wrapped",))], ids=["alone", "wrapped"])
 def test_kills_change_no_bit_and_repeat_at_most_one_step(plain: Path, tmp_path: Path, kinds, wrapper) -> None:
     faults = ("--faults", str(FAULTS), "--seed", str(SEED))
-    out, terminal = train_tracked(tmp_path, *kinds, *LENGTH, *faults, *wrapper, timeout=TIMEOUT)
+    check(plain, kinds, *train_tracked(tmp_path, *kinds, *LENGTH, *faults, *wrapper, timeout=TIMEOUT))
+
+
+@pytest.mark.timeout(2 * TIMEOUT)
+def test_the_same_holds_without_any_option_or_variable(plain: Path, tmp_path: Path, monkeypatch) -> None:
+    """So the spares import the script's packages, which tests/conftest.py turns off for the other tests."""
+    monkeypatch.delenv("SEAMARK_SPARE_MEGABYTES")
+    monkeypatch.delenv("OMP_NUM_THREADS")
+    faults = ("--faults", str(FAULTS), "--seed", str(SEED))
+    check(plain, KINDS[:2], *train_tracked(tmp_path, *KINDS[:2], *LENGTH, *faults, timeout=TIMEOUT, options=()))
+
+
+def check(plain: Path, kinds: tuple[str, ...], out: Path, terminal: str) -> None:
     for kind in kinds:
         repeated = repeated_steps(out, kind)
         print(f"{kind}: {len(list(out.glob(f'fault_{kind}_*')))} kills, {sum(repeated)} finished steps repeated in all")

@@ -107,6 +107,7 @@ def damage(model, optimizer, step):
 
 
 def train(kind, call=None):
+    """The tests name the step that is computed again, so ``max_overhead`` must leave no snapshot out."""
     if API == "live":
         live = call.live(lambda: build(kind), str(OUT / kind), every=1, seed=None, max_overhead=None)
         made, steps = live.state.objects, live.steps(STEPS)

@@ -178,7 +178,9 @@ def train(call: seamark.CallWrapper) -> str:
     dist.init_process_group(options.backend, device_id=device)
     faults = Faults()
     faults.during_restart(call)
-    live = call.live(build, str(options.out / "ckpt"), every=EVERY, max_overhead=None)
+    # Simulated GPUs copy so slowly that the default would leave snapshots out.
+    settings = {"max_overhead": None} if options.device == "cuda" else {}
+    live = call.live(build, str(options.out / "ckpt"), every=EVERY, **settings)
     report("entered", step=live.step, source=call.state_source)
     model = (
         live.model

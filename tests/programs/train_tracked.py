@@ -165,7 +165,9 @@ def train(kind):
     steps = range(options.steps)
     if not options.plain:
         objects = {"model": model, "optimizer": optimizer, "schedule": schedule, "totals": totals}
-        steps = seamark.track(OUT / kind, max_overhead=None, **objects).steps(options.steps)
+        # Simulated GPUs copy so slowly that the default would leave snapshots out.
+        settings = {"max_overhead": None} if options.device == "cuda" else {}
+        steps = seamark.track(OUT / kind, **settings, **objects).steps(options.steps)
     attempt, seconds = fault._file.name, 0.0
     for step in steps:
         began = time.monotonic()

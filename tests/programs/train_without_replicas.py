@@ -81,6 +81,7 @@ def main():
         import seamark
 
         sys.addaudithook(note_checkpoint)
+        # The tests count the repeated steps of a long run with tiny steps, where the default would leave snapshots out.
         state = seamark.track(options.directory, save_every=1, max_overhead=None, model=model, optimizer=optimizer)
         steps = state.steps(length)
     for step in steps:

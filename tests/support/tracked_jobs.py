@@ -15,6 +15,8 @@ MODULES = (
     "numpy,torch,torch._dynamo,torch.distributed.fsdp,torch.distributed.optim,torch.distributed.pipelining,"
     "torch.distributed.tensor.parallel,seamark.inprocess.wrapper,seamark.tracking.tracked"
 )
+PRELOAD = ("--preload", MODULES)
+"""Without it, four ranks or their spares import these modules at each of the many restarts."""
 
 
 def steps_for(faults: int) -> str:
@@ -35,9 +37,9 @@ def train_plainly(out: Path, *arguments: str, timeout: float = 300.0) -> Path:
     return out
 
 
-def train_tracked(home: Path, *arguments: str, timeout: float) -> tuple[Path, str]:
+def train_tracked(home: Path, *arguments: str, timeout: float, options: tuple[str, ...] = PRELOAD) -> tuple[Path, str]:
     """The directory of the reports, and the terminal's text."""
-    options = ("--nproc-per-node", str(RANKS), "--preload", MODULES)
+    options = ("--nproc-per-node", str(RANKS), *options)
     with standalone(home, *options, script=SCRIPT, arguments=(str(home / "out"), *arguments)) as run:
         assert run.finish(timeout) == 0, run.text() + run.logs()
         return run.out, run.text()

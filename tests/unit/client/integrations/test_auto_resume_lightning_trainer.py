@@ -69,6 +69,7 @@ def new_process():
 
 @pytest.fixture(autouse=True)
 def _own_process(monkeypatch, memory, tmp_path):
+    # The tests count repeated steps, and these are so short that the default would leave snapshots out.
     monkeypatch.setenv("SEAMARK_MAX_OVERHEAD", "none")
     monkeypatch.setattr(attached, "_remove_at_exit", lambda pid: None)
     monkeypatch.setattr(os, "environ", os.environ.copy())
