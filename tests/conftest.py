@@ -2,6 +2,7 @@
 
 import fcntl
 import gc
+import multiprocessing
 import os
 import signal
 from contextlib import suppress
@@ -24,7 +25,10 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 # The jobs of most tests end before the imports of a spare process have paid off.
 os.environ.setdefault("SEAMARK_SPARE_MEGABYTES", "0")
 
-pytest_plugins = ("support.postgres_server", "support.coordinator_stores", "support.one_rank")
+# From Python 3.14 on, the workers of a DataLoader come from a fork server. Each of them would import torch again.
+multiprocessing.set_forkserver_preload(["torch", "torchdata.stateful_dataloader"])
+
+pytest_plugins = ("support.postgres_server", "support.coordinator_stores", "support.one_rank", "support.file_times")
 
 # scripts/test-gpu.sh runs these.
 collect_ignore = ["gpu"]
@@ -42,6 +46,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     proofs.is_long = config.getoption("long")
+
+
+def pytest_report_header() -> str:
+    return f"seed {proofs.SEED} (SEAMARK_SEED), part {proofs.part()} of the long tables (SEAMARK_PART)"
 
 
 @pytest.hookimpl(wrapper=True)

@@ -6,13 +6,18 @@ Each run of the tests has its short form. ``scripts/test.sh --long`` runs the sa
 from __future__ import annotations
 
 import os
+import subprocess
 from collections.abc import Iterable
+from functools import cache
 from typing import TypeVar
+
+from support.checkout import ROOT
 
 T = TypeVar("T")
 
 SEED = int(os.environ.get("SEAMARK_SEED", "0"))
 """What a random test begins with."""
+PARTS = 4
 is_long = False
 """Whether pytest has the option ``--long``. tests/conftest.py sets this before the tests are loaded."""
 
@@ -22,9 +27,21 @@ def size(short: T, long: T) -> T:
     return long if is_long else short
 
 
+@cache
+def part() -> int:
+    """Which part of each long table the short form runs: that of ``SEAMARK_PART``, or else one for each commit."""
+    if "SEAMARK_PART" in os.environ:
+        return int(os.environ["SEAMARK_PART"]) % PARTS
+    try:
+        return int(subprocess.run(["git", "rev-parse", "HEAD"], cwd=ROOT, capture_output=True).stdout, 16) % PARTS
+    except (OSError, ValueError):  # A source archive has no commit.
+        return 0
+
+
 def cases(names: Iterable[str]) -> list[str]:
-    """All these parameters in the long form, and every fourth in the short one."""
-    return list(names)[:: size(4, 1)]
+    """All these parameters in the long form. The short one has every fourth, and at least one."""
+    names = list(names)
+    return names if is_long else names[part() % len(names) :: PARTS]
 
 
 def seeds(short: int, long: int) -> range:
