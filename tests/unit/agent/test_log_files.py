@@ -94,6 +94,15 @@ def test_shortening_keeps_the_newest_half_and_the_file_size(tmp_path: Path) -> N
     shorten(tmp_path / "absent", 1)
 
 
+def test_the_last_lines_after_a_crash_name_the_script_and_not_the_interpreter(tmp_path: Path) -> None:
+    python = ["Fatal Python error: Segmentation fault", "", '  File "train.py", line 24 in step']
+    native = ["", "Current thread's C stack trace (most recent call first):"]
+    native += ['  Binary file "/usr/bin/python3.15", at +0x1f114d [0x55d67219314d]'] * 32
+    native += ["  <truncated rest of calls>"]
+    (tmp_path / "log").write_text("\n".join([*python, *native, "", "Extension modules: torch._C (total: 1)"]))
+    assert log_tail(tmp_path / "log") == [*python, "", "Extension modules: torch._C (total: 1)"]
+
+
 def test_without_hole_punching_a_log_is_copied_and_truncated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise OSError(errno.EOPNOTSUPP, "Operation not supported")

@@ -16,6 +16,8 @@ from seamarkd.common.worker_exits import LOG_DISK_FULL, RECORDED_ERROR
 FILE_NAME = re.compile(r"rank_(\d+)(?:\.generation_(\d+))?(?:\.seamark\d*)?\.log", re.ASCII)
 TAIL_LINES = 20
 TAIL_BYTES = 16_384
+C_STACK = re.compile(r"\nCurrent thread's C stack trace .*\n(?:  .*\n)*")
+"""From Python 3.14 on, a crash writes this after Python's own stack, which it would push out of the last lines."""
 
 
 def log_path(spec: JobSpec, slot: Slot, generation: int) -> Path:
@@ -38,7 +40,7 @@ def log_tail(path: Path) -> list[str]:
             text = file.read().decode(errors="replace")
     except OSError:
         return []
-    return without_passwords(text).splitlines()[-TAIL_LINES:]
+    return without_passwords(C_STACK.sub("", text)).splitlines()[-TAIL_LINES:]
 
 
 def failure_log(path: Path, error: str = "") -> list[str]:
