@@ -17,7 +17,9 @@ from .processes import stat_fields
 RLIMIT_LOCKS = 10
 """include/uapi/asm-generic/resource.h; Python's `resource` has no name for it."""
 BIT = 1 << 62
-"""Set in every mark: no limit that a person sets is so high. "Unlimited" is -1 here."""
+"""Set in every mark: no limit that a person sets is so high."""
+MARKS = range(BIT, 2 * BIT)
+"""A process without a mark usually has "unlimited", which is -1 up to Python 3.14 and 2**64 - 1 from 3.15 on."""
 LIFE_BITS = 22
 
 
@@ -53,7 +55,7 @@ def mark_on(pid: int) -> int:
         soft, _ = resource.prlimit(pid, RLIMIT_LOCKS)
     except (ProcessLookupError, PermissionError):
         return 0
-    return soft if soft >= BIT else 0
+    return soft if soft in MARKS else 0
 
 
 def marked() -> dict[int, int]:
@@ -66,7 +68,7 @@ def marked() -> dict[int, int]:
                 soft, _ = resource.prlimit(int(name), RLIMIT_LOCKS)
             except (ProcessLookupError, PermissionError):
                 continue
-            if soft >= BIT:
+            if soft in MARKS:
                 found[int(name)] = soft
     return found
 

@@ -65,6 +65,12 @@ def test_a_mark_identifies_one_start_of_a_worker_and_its_slot() -> None:
     assert all(BIT <= mark < 2 * BIT for mark in (again, *others)), "higher than any other limit but 'unlimited'"
 
 
+@pytest.mark.parametrize("limit", [-1, 2**64 - 1, 1024], ids=["unlimited", "unlimited in Python 3.15", "set"])
+def test_processes_with_a_usual_limit_have_no_mark_in_common(limit: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(marks.resource, "prlimit", lambda *_: (limit, limit))
+    assert (marks.mark_on(os.getpid()), marks.marked()) == (0, {})
+
+
 def test_processes_of_earlier_workers_of_the_slot_have_to_end() -> None:
     waiting = WaitingWorkers()
     there = {10: OLD.mark, 11: NEW.mark, 12: OTHER.mark}
