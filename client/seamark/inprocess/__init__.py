@@ -12,6 +12,8 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from seamark.inprocess import script_stores
+
 if TYPE_CHECKING:
     from seamark.fault_tolerance import RankMonitorClient as RankMonitorClient
     from seamark.inprocess import abort as abort
@@ -55,10 +57,12 @@ _MODULES = (
 )
 __all__ = [*_HOMES, *_MODULES, "RankMonitorClient"]
 
+script_stores.share_job_store(0)
+
 
 def __getattr__(name: str) -> Any:
     if name in __all__:
-        importlib.import_module("seamark.inprocess.script_stores").share_job_store(0)
+        script_stores.share_job_store(0)  # The script may have imported torch after this package.
     if name in _HOMES:
         return getattr(importlib.import_module(f"seamark.inprocess.{_HOMES[name]}"), name)
     if name in _MODULES:

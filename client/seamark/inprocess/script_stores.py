@@ -4,8 +4,8 @@ Their rank 0 starts a TCPStore on MASTER_PORT+2, or, as in Megatron, on MASTER_P
 function. The job's store has the first of these ports, nothing has the second, and the job's store outlives rank 0. So
 all ranks only connect to it.
 
-A script may do this before it makes its wrapper. So the first of these ports is shared as soon as the script uses a
-name of ``seamark.inprocess``: no store of its own could start there. The second one needs the wrapper's arguments.
+A script may do this before it makes its wrapper. So the first of these ports is shared as soon as
+``seamark.inprocess`` is imported: no store of its own could start there. The second one needs the wrapper's arguments.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import os
 import sys
 from typing import Any
 
-from seamark.environment import STORE
+from seamark import environment
 
 _distances: set[int] = set()
 """How far below the port of the job's store a script may ask for its own, and gets the job's."""
@@ -38,7 +38,7 @@ def share_job_store(*distances: int) -> None:
         **named: Any,
     ) -> None:
         for distance in _distances:
-            if os.environ.get(STORE) == f"{host_name}:{port + distance}":
+            if os.environ.get(environment.STORE) == f"{host_name}:{port + distance}":
                 port, is_master = port + distance, False
                 break
         make(self, host_name, port, world_size, is_master, *more, **named)

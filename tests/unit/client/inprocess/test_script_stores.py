@@ -22,10 +22,13 @@ def job_store() -> dist.TCPStore:
     return dist.TCPStore(HOST, port, is_master=True, wait_for_workers=False)
 
 
-def test_tcpstore_is_not_patched_for_a_plain_script() -> None:
-    before = dist.TCPStore.__init__
+def test_a_script_that_is_not_for_nvrx_has_its_own_store_on_a_free_port(monkeypatch: pytest.MonkeyPatch) -> None:
+    job = job_store()
+    job.set("whose", "the job's")
+    monkeypatch.setenv("SEAMARK_STORE", f"{HOST}:{job.port}")
+    monkeypatch.setattr(script_stores, "_distances", {0})
     seamark.Wrapper()
-    assert dist.TCPStore.__init__ is before
+    assert not dist.TCPStore(HOST, job.port - 1, 1, True, wait_for_workers=False).check(["whose"])
 
 
 def test_a_script_for_nvrx_may_make_its_store_before_the_wrapper(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -34,7 +37,7 @@ def test_a_script_for_nvrx_may_make_its_store_before_the_wrapper(monkeypatch: py
     monkeypatch.setenv("SEAMARK_STORE", f"{HOST}:{job.port}")
     monkeypatch.setattr(dist.TCPStore, "__init__", vars(dist.TCPStore)["__init__"])  # restored afterwards
     monkeypatch.setattr(script_stores, "_distances", set())
-    with pytest.raises(dist.DistNetworkError, match="EADDRINUSE"):
+    with pytest.raises(RuntimeError, match="EADDRINUSE"):
         dist.TCPStore(HOST, job.port, 1, True, wait_for_workers=False)
     assert inprocess.CallWrapper is seamark.CallWrapper
     assert dist.TCPStore(HOST, job.port, 1, True, wait_for_workers=False).get("whose") == b"the job's"
@@ -54,5 +57,8 @@ def test_a_script_for_nvrx_shares_only_the_store_of_its_job(monkeypatch: pytest.
     listener = socket.create_server((HOST, 0))
     port = listener.getsockname()[1]
     monkeypatch.setenv("MASTER_PORT", str(port - 2))
-    own = dist.TCPStore(HOST, port, 1, True, wait_for_workers=False, master_listen_fd=listener.detach())
+    # With libuv, the store of torch 2.6 takes no socket.
+    own = dist.TCPStore(
+        HOST, port, 1, True, wait_for_workers=False, master_listen_fd=listener.detach(), use_libuv=False
+    )
     assert not own.check(["whose"])
