@@ -102,8 +102,8 @@ def flush_files() -> str | None:
     for file in compress(objects, map(set(map(id, kinds)).__contains__, map(id, map(type, objects)))):
         with contextlib.suppress(Exception):
             file.flush()
-            if type(file).__module__ in COMPRESSING and file.writable():
-                reason = f"a preloaded module has opened a {type(file).__name__}, which workers can't share"
+            if (module := type(file).__module__) in COMPRESSING and file.writable():
+                reason = f"a preloaded module has opened a file with {module}, which workers can't share"
     return reason
 
 
