@@ -83,7 +83,9 @@ def step_of_stage(model):
 def train():
     if DEVICE.type == "cuda":
         torch.cuda.set_device(DEVICE)
-    dist.init_process_group("nccl" if DEVICE.type == "cuda" else "gloo")
+        dist.init_process_group("nccl", device_id=DEVICE)  # Otherwise torch 2.16 takes the GPU of LOCAL_RANK.
+    else:
+        dist.init_process_group("gloo")
     torch.manual_seed(0)
     norm = nn.BatchNorm1d(8) if KIND == "tracked" else nn.Identity()
     model = nn.Sequential(nn.Linear(8, 8), norm, Work(), nn.Linear(8, 8)).to(DEVICE)

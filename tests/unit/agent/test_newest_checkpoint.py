@@ -40,7 +40,7 @@ def accelerate(home: Path, *, last: bool = True) -> None:
 
 
 def distributed(home: Path, *, last: bool = True) -> None:
-    dcp.save({"w": torch.ones(10)}, checkpoint_id=home / "step_500", no_dist=True)
+    dcp.save({"w": torch.ones(10)}, checkpoint_id=home / "step_500")
     if not last:
         (home / "step_500" / ".metadata").unlink()
 

@@ -22,6 +22,7 @@ def _no_mapping_stays(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(exceptions, "_mapped", {})
 
 
+AcceleratorError = getattr(torch, "AcceleratorError", RuntimeError)  # Older versions of torch lack it.
 CUDA_HINT = "\nCUDA kernel errors might be asynchronously reported at some other API call"
 
 
@@ -35,14 +36,14 @@ CUDA_HINT = "\nCUDA kernel errors might be asynchronously reported at some other
         (RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`"), "oom"),
         (MemoryError(), "oom"),
         (OSError(errno.ENOMEM, "Cannot allocate memory"), "oom"),
-        (torch.AcceleratorError("CUDA error: uncorrectable ECC error encountered" + CUDA_HINT), "hardware"),
+        (AcceleratorError("CUDA error: uncorrectable ECC error encountered" + CUDA_HINT), "hardware"),
         (RuntimeError("CUDA error: uncorrectable NVLink error detected during the execution"), "hardware"),
         (RuntimeError("CUDA error: hardware stack error"), "hardware"),
         (RuntimeError("CUDA error: Invalid access of peer GPU memory over nvlink or a hardware error"), "hardware"),
         (RuntimeError("CUDA error: no CUDA-capable device is detected"), "hardware"),
         (dist.DistBackendError("NCCL error: unhandled cuda error: uncorrectable ECC error encountered"), "hardware"),
-        (torch.AcceleratorError("CUDA error: device-side assert triggered" + CUDA_HINT), "transient"),
-        (torch.AcceleratorError("CUDA error: an illegal memory access was encountered"), "transient"),
+        (AcceleratorError("CUDA error: device-side assert triggered" + CUDA_HINT), "transient"),
+        (AcceleratorError("CUDA error: an illegal memory access was encountered"), "transient"),
         (RuntimeError("CUDA error: unspecified launch failure"), "transient"),
         (dist.DistBackendError("NCCL error in: ProcessGroupNCCL.cpp:1, remote process exited"), "transient"),
         (dist.DistBackendError("said in other words"), "transient"),

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import configparser
-import importlib.util
+import re
+import runpy
 
 import pytest
 
@@ -13,17 +13,14 @@ from seamarkd.cli.checks.host import PACKAGES
 from support.checkout import ROOT
 
 
-def test_the_version_script_and_doctor_agree_with_setup_cfg_on_the_oldest_torch() -> None:
-    config = configparser.ConfigParser()
-    config.read(ROOT / "setup.cfg")
-    (wanted,) = [line for line in config["options"]["install_requires"].split() if line.startswith("torch")]
-    specification = importlib.util.spec_from_file_location("torch_versions", ROOT / "scripts/torch-versions.py")
-    assert specification is not None
-    assert specification.loader is not None
-    script = importlib.util.module_from_spec(specification)
-    specification.loader.exec_module(script)
-    oldest = ".".join(map(str, PACKAGES["torch"]))
-    assert script.ends_of(script.requirements()["torch"]) == [f"torch=={oldest}", wanted]
+def test_the_manual_names_the_versions_that_are_tested_and_the_oldest_is_that_of_setup_cfg_and_doctor() -> None:
+    pairs = runpy.run_path(str(ROOT / "scripts/torch-versions.py"))["PAIRS"]
+    table = re.findall(r"(?m)^\| (3\.\d+) \| ([\d.]+) \| (.*) \|$", (ROOT / "docs/start/install.md").read_text())
+    assert [(python, torch, tuple(re.findall(r"scripts/([\w.-]+)", tests))) for python, torch, tests in table] == [
+        *pairs
+    ]
+    assert f"torch>={pairs[0].torch}" in (ROOT / "setup.cfg").read_text().split()
+    assert pairs[0].torch == ".".join(map(str, PACKAGES["torch"]))
 
 
 def test_a_torch_without_a_required_function_is_refused_by_its_name(monkeypatch: pytest.MonkeyPatch) -> None:

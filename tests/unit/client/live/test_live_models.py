@@ -17,6 +17,7 @@ from torch.utils._pytree import tree_map_only
 from seamark.checkpoints import CheckpointError, save
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.live.live import Live
+from support.torch_versions import needs_fsdp2_on_cpus
 
 
 class Plain(nn.Module):
@@ -209,6 +210,7 @@ class Average:
         self.weights = state["weights"]
 
 
+@needs_fsdp2_on_cpus
 def test_an_average_of_a_partly_sharded_model_stays_sharded(call) -> None:
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
@@ -325,7 +327,7 @@ def test_a_change_after_the_commit_ends_the_job(call) -> None:
             live.optimizer.param_groups[0]["lr"] /= 2
 
 
-@pytest.mark.parametrize("kind", ["sharded", "fused"])
+@pytest.mark.parametrize("kind", [pytest.param("sharded", marks=needs_fsdp2_on_cpus), "fused"])
 @pytest.mark.parametrize("when", ["before", "after"])
 def test_a_step_of_an_optimizer_outside_of_the_commit_ends_the_job(call, kind, when) -> None:
     from torch.distributed.device_mesh import init_device_mesh
