@@ -124,3 +124,10 @@ def test_help_teaches_a_set_up_of_two_hosts() -> None:
         assert word in text
     for command in ("init", "add", "list", "revoke"):
         assert "Example" in CliRunner().invoke(keys_group, [command, "--help"]).output
+
+
+@pytest.mark.parametrize("role", ["operator", "node"])
+def test_only_a_key_of_an_operator_comes_with_a_warning(directory: Path, role: str) -> None:
+    keys(directory, "init")
+    output = keys(directory, "add", "alice", "--role", role).output
+    assert ("Jobs on the head can read its keys" in output) == (role == "operator")

@@ -115,3 +115,9 @@ def test_of_many_incidents_the_latest_are_shown_with_their_number() -> None:
     assert f"the last {INCIDENTS_SHOWN} of 1000" in text
     assert "#1000 " in text
     assert "#900 " not in text
+
+
+def test_a_hang_is_shown_with_the_places_of_its_ranks() -> None:
+    fault = incident(1, "x")
+    hang = replace(fault.failures[0], cause=Cause("hang", text="no progress\nrank 1 is at train.py:7 in step"))
+    assert "\n   rank 1 is at train.py:7 in step\n" in shown([replace(fault, failures=[hang], consequences=[])])

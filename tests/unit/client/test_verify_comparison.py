@@ -2,10 +2,21 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 from msgspec.structs import replace
 
-from seamark.verifying.comparison import Tolerance, distance, first_difference, locate, plan_kills, tolerance_of
+from seamark.verifying.comparison import (
+    Pair,
+    Tolerance,
+    distance,
+    first_difference,
+    locate,
+    pairs,
+    plan_kills,
+    tolerance_of,
+)
 from seamark.verifying.records import Kind, Step, Stop, Trace, Value
 from seamarkd.cli.verify.report import Verdict, judge, kill_lines
 
@@ -163,3 +174,13 @@ def test_files_of_both_runs_are_compared_and_others_are_named() -> None:
     )
     found = verdict(with_files(killed(), best=6, extra=1), reference=reference)
     assert (found.is_equal, found.lines[-1]) == (True, "Not compared, because only one run has written them: extra.")
+
+
+def test_a_value_that_only_one_run_has_is_within_no_tolerance() -> None:
+    assert Pair("weight", tensor(1.0), None).gap == math.inf
+    assert Pair("weight", tensor(1.0), tensor(3.0)).gap == 2.0
+
+
+def test_steps_beyond_the_end_of_the_reference_are_not_compared() -> None:
+    short = Trace({0: [step(0), step(1)]}, [], Stop("end"))
+    assert {pair.step.number for pair in pairs(short, calm())} == {0, 1}

@@ -232,6 +232,33 @@ async def _refusing(home: Path) -> None:
         assert (await bench.hear(bench.node, ShardAnswer, kind="leased")).request == 4
 
 
+def test_a_commit_that_has_failed_replaces_no_change_that_came_meanwhile(home: Path) -> None:
+    fails, go_on = threading.Event(), threading.Event()
+
+    class Failing(Database):
+        def commit(self, *changes: Any) -> None:
+            if fails.is_set():
+                fails.clear()
+                assert go_on.wait(30.0)
+                raise DatabaseFileError("the disk is full")
+            super().commit(*changes)
+
+    async def scenario() -> None:
+        async with begun(home, Failing) as bench:
+            leases, asker = bench.shell.core.jobs["job"].shards._ledgers["d"]._leases, ("job", "job/0", "w#d/0", "d")
+            await bench.ask(bench.node, CompleteShard(3, *asker, 0, leases.get(0).lease_id, "sum"), ShardAnswer)
+            fails.set()
+            bench.node.send_multipart(encode(LeaseShard(4, *asker)))
+            await until(lambda: not fails.is_set(), "the commit of the lease")
+            bench.node.send_multipart(encode(CompleteShard(5, *asker, 1, leases.get(1).lease_id, "sum")))
+            await until(lambda: bool(bench.shell._waiting), "the completion")
+            go_on.set()
+            await bench.hear(bench.node, ShardAnswer, kind="recorded", request=5)
+            assert [entry.state for entry in bench.database.page(_number(bench), 0, 10)] == ["DONE", "DONE"]
+
+    asyncio.run(scenario())
+
+
 def _number(bench: Bench) -> int:
     ((number, _),) = bench.database.datasets("job")
     return number

@@ -12,9 +12,15 @@ import pytest
 
 import seamark
 from seamark import inprocess
-from seamark.inprocess.abort import AbortTransformerEngine
+from seamark.inprocess.abort import AbortTransformerEngine, IterationAborted, ProcessGroups
 from seamark.inprocess.components import Components
-from seamark.inprocess.exceptions import HealthCheckError, RestartAbort, RestartError, TimeoutError
+from seamark.inprocess.exceptions import (
+    HealthCheckError,
+    MissingEnvironmentError,
+    RestartAbort,
+    RestartError,
+    TimeoutError,
+)
 from seamark.inprocess.finalize import ThreadedFinalize
 from seamark.inprocess.health_check import CudaHealthCheck, FaultCounter
 from seamark.inprocess.initialize import RetryController, check_minimum
@@ -239,3 +245,19 @@ def test_a_call_with_missing_arguments_raises_type_error_before_it_connects() ->
     with pytest.raises(RestartError):
         # It can be made, but for want of a launcher.
         seamark.Wrapper()(annotated)(steps=3)  # type: ignore[call-arg]
+
+
+def test_after_an_abort_no_store_client_is_taken() -> None:
+    groups = ProcessGroups()
+    groups.cut()
+    with pytest.raises(IterationAborted, match="no new process group or store client"):
+        groups.adopt(object(), None)
+
+
+def test_outside_of_a_job_the_wrapper_says_how_to_start() -> None:
+    with pytest.raises(MissingEnvironmentError, match="seamark run --standalone"):
+        seamark.Wrapper()(lambda: None)()
+
+
+def test_a_disabled_wrapper_returns_the_function_untouched() -> None:
+    assert seamark.Wrapper(enabled=False)(print) is print

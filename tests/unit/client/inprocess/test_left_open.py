@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+import multiprocessing
+import signal
 import sys
 import threading
 from collections.abc import Iterator
@@ -91,3 +93,24 @@ def test_a_tensorboard_writer_is_closed_and_can_be_used_again(tmp_path: Path) ->
     writer.add_scalar("loss", 0.5, 2)
     writer.close()
     assert len(list(tmp_path.iterdir())) == 2
+
+
+def test_a_process_that_the_function_has_left_is_named_once(caplog: pytest.LogCaptureFixture) -> None:
+    left_open = LeftOpen()
+    child = multiprocessing.get_context("fork").Process(target=signal.pause, name="helper")
+    child.start()
+    try:
+        left_open.name_processes()
+        left_open.name_processes()
+    finally:
+        child.kill()
+        child.join()
+    assert caplog.messages == [f"the function has left process {child.pid} (helper) running"]
+
+
+def test_handlers_that_write_to_an_unknown_place_stay(logger: logging.Logger) -> None:
+    left_open = LeftOpen()
+    for _ in range(2):
+        logger.addHandler(logging.NullHandler())
+        left_open.after_fault()
+    assert len(logger.handlers) == 2

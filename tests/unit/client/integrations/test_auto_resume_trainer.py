@@ -8,6 +8,7 @@ import os
 import random
 import time
 from collections import defaultdict
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -29,13 +30,16 @@ class Fault(Exception):
 
 
 @pytest.fixture(autouse=True)
-def _own_process(monkeypatch, memory, tmp_path):
+def at_exit(monkeypatch, memory, tmp_path):
+    """Each test is a process of its own. Gives the functions that would be called at its exit."""
     # The tests count repeated steps, and these are so short that the default would leave snapshots out.
     monkeypatch.setenv("SEAMARK_MAX_OVERHEAD", "none")
-    monkeypatch.setattr(attached, "_remove_at_exit", lambda pid: None)
+    monkeypatch.setattr(attached, "_has_ended", {})
+    monkeypatch.setattr(attached, "atexit", SimpleNamespace(register=(functions := []).append))
+    attached._remove_at_exit.cache_clear()
     monkeypatch.chdir(tmp_path)
     new_process()
-    yield
+    yield functions
     new_process()
     preemption.attach(None, preemption.nullcontext)
 
@@ -304,6 +308,21 @@ def test_the_disk_gets_the_state_from_time_to_time_for_a_job_that_loses_its_memo
     resumed = outcome(trainer, trainer.train())
     assert seen[0][1] > 0
     assert resumed == plain_script()()
+
+
+@pytest.mark.parametrize("second_ends", [False, True])
+def test_the_saved_states_are_removed_only_after_the_last_training(at_exit, tmp_path, monkeypatch, second_ends):
+    monkeypatch.setattr(attached, "SAVE_EVERY", 1e-6)
+    monkeypatch.delattr("sys.last_value", raising=False)
+    made(AutoResume(), max_steps=4).train()
+    second = made(Faults([] if second_ends else [("on_step_end", 3)], []), AutoResume(), max_steps=4)
+    second.args.output_dir = "second"
+    with contextlib.suppress(Fault):
+        second.train()
+    new_process()
+    for function in at_exit:
+        function()
+    assert len(list(tmp_path.glob("*/_seamark*"))) == (0 if second_ends else 2)
 
 
 def with_adapter(seed=0):

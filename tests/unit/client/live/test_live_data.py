@@ -312,6 +312,18 @@ def test_a_new_world_size_skips_no_sample_and_reports_the_repeated_ones(
     assert f"from {before} to {after}: in epoch 0 of live.data(), {repeated or 'no'} samples are rep" in caplog.text
 
 
+def test_a_rank_that_has_lost_its_position_catches_up_across_the_end_of_an_epoch(call, monkeypatch) -> None:
+    loader = DataLoader(SAMPLES, batch_size=2, shuffle=True)
+    peer, division = Batches(loader, Position(), 0, 0), tuple(Division.of(loader, 1))
+    peer.skip(3)
+    positions = Positions(None, None)
+    positions.saved = 3, [[tuple(peer.position()._replace(division=division))]]
+    peer.skip(6)
+    of_peer = peer.position()._replace(rank=1, division=division)
+    monkeypatch.setattr("seamark.training.positions.gather", lambda own: [own, (of_peer, 3)])
+    assert taken(positions.open(loader, 9, 0), 5) == taken(peer, 5)
+
+
 def test_a_new_world_size_without_a_distributed_sampler_reports_the_most_samples_lost(call, caplog) -> None:
     positions = Positions(None, None)
     positions.saved = 3, [[(0, 3, 3, None, None)]] * 2

@@ -217,6 +217,24 @@ def test_code_before_and_after_the_loop_has_its_effect_once(call, tmp_path: Path
     assert function(tmp_path) == function(tmp_path) == expected
 
 
+@pytest.mark.parametrize("fault_at", [1, 2])
+def test_a_setting_that_changes_between_two_loops_outlives_a_fault(call, fault_at) -> None:
+    def function(fault_at=-1):
+        live = Live(call.restarted(), seeded, "", every=9, seed=...)
+        steps_of(live, 2, fault_at)
+        if fault_at == 2:
+            raise Fault
+        live.optimizer.param_groups[0]["lr"] /= 10
+        steps_of(live, 4)
+        return live.model[0].weight.tolist()
+
+    expected = function()
+    call.replace_process()
+    with pytest.raises(Fault):
+        function(fault_at)
+    assert function() == expected
+
+
 class Meter:
     scale = 1.0
 

@@ -10,7 +10,7 @@ import pytest
 
 import seamark
 from seamark.protocol.messages import Dataset
-from seamark.sharded.result_files import Place, Reader, Record, ResultFile, ResultsError, claim, records, write
+from seamark.sharded.result_files import SUFFIX, Place, Reader, Record, ResultFile, ResultsError, claim, records, write
 from seamark.sharded.results import merged
 
 SPEC = Dataset("set", 20, 10)
@@ -114,3 +114,8 @@ def test_a_write_replaces_a_file_only_if_allowed_and_leaves_no_temporary_file(tm
     write(tmp_path / "a", b"second")
     assert os.listdir(tmp_path) == ["a"]
     assert (tmp_path / "a").read_bytes() == b"second"
+
+
+def test_the_empty_file_of_a_killed_rank_has_no_results(tmp_path: Path) -> None:
+    (tmp_path / f"killed{SUFFIX}").touch()
+    assert list(records(tmp_path)) == []

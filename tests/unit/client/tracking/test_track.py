@@ -161,6 +161,13 @@ def shuffling_by_hand(state, made, fault):
             backward(made, samples[order[first : first + 4]] * scale), fault(), update(made), made["schedule"].step()
 
 
+def two_loops_in_an_epoch(state, made, fault):
+    for _ in state.epochs(2):
+        for samples in (torch.arange(24.0).view(2, 4, 3), -torch.arange(36.0).view(3, 4, 3)):
+            for inputs in state.epoch(samples):
+                backward(made, inputs), fault(), update(made)
+
+
 def by_plain_epochs(state, made, fault):
     loader = DataLoader(Samples(), 4, shuffle=True)
     for _ in range(3):
@@ -203,6 +210,7 @@ def result(script, track, fault_at=-1, directory=None, **options):
         by_epochs,
         with_a_generator,
         shuffling_by_hand,
+        two_loops_in_an_epoch,
         by_plain_epochs,
         with_data,
     ],
@@ -219,7 +227,8 @@ def test_a_fault_at_any_step_gives_the_bits_of_the_plain_script(memory, caplog, 
         assert rest <= places - fault_at + 1, "more than one finished step was repeated"
     # These two variables belong to the test.
     told = {note[:36] for note in notes(caplog).splitlines() if "first values again: made, calls." not in note}
-    assert told == ({"the training goes on in a later loop"} if script in (two_stages, by_plain_epochs) else set())
+    passes_loops = script in (two_stages, two_loops_in_an_epoch, by_plain_epochs)
+    assert told == ({"the training goes on in a later loop"} if passes_loops else set())
 
 
 @pytest.mark.filterwarnings("ignore:This DataLoader will create")
