@@ -8,14 +8,15 @@ usage() {
 Usage: scripts/test.sh [--quick | --long] [--repeat N] [ARGUMENTS OF PYTEST]
 
   scripts/test.sh --quick    style, types, imports, links, and the tests that start no training: for each commit
-  scripts/test.sh            the same, and all other tests but those of test-gpu.sh: CI runs this
-  scripts/test.sh --long     only the proofs, at their long sizes, also those on GPUs: many hours
+  scripts/test.sh            the same, and all other tests but the slow ones and those of test-gpu.sh: CI runs this
+  scripts/test.sh -m slow    the slow tests: after a change to what they test
+  scripts/test.sh --long     the slow tests, and the proofs at their long sizes, also those on GPUs: many hours
 
 Examples:
-  scripts/test.sh tests/unit/cli -k status              some tests
+  scripts/test.sh tests/unit/cli -k status              some tests, also slow ones
   scripts/test.sh -m suite                              one marker: integration, inprocess, suite, replicas, chaos
   scripts/test.sh --repeat 10 -m integration            ten times, with the number of failures
-  scripts/test.sh --long --collect-only                 lists the proofs
+  scripts/test.sh --long --collect-only                 lists the long tests
   scripts/test.sh --long tests/chaos tests/gpu          some of them
   scripts/test.sh --long -m waits                       those that mostly wait, beside each other: an hour
   scripts/test.sh --long -k many_kills -n 0 -s          one of them, with its output while it runs
@@ -63,6 +64,10 @@ scripts/install.sh dev
 PATH=$PWD/.venv/bin:$PATH
 # Otherwise each of the many processes compiles the same modules again.
 unset PYTHONDONTWRITEBYTECODE
+
+if [[ $way != long && -z $marker ]] && ((${#options[@]} + ${#paths[@]} + ${#gpu_paths[@]} == 0)); then
+    marker="not slow"
+fi
 
 folders=(tests)
 case $way in

@@ -22,8 +22,6 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # The agents of a test share one machine. Threads of OpenMP would spin while they wait for each other.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
-# The jobs of most tests end before the imports of a spare process have paid off.
-os.environ.setdefault("SEAMARK_SPARE_MEGABYTES", "0")
 
 # From Python 3.14 on, the workers of a DataLoader come from a fork server. Each of them would import torch again.
 multiprocessing.set_forkserver_preload(["torch", "torchdata.stateful_dataloader"])
@@ -41,7 +39,7 @@ gc.disable()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--long", action="store_true", help="run only the proofs, at their long sizes")
+    parser.addoption("--long", action="store_true", help="run only the slow tests, and the proofs at their long sizes")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -85,12 +83,13 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """The files that mostly wait come first, and ``--long`` selects the proofs."""
+    """The files that mostly wait come first, and ``--long`` selects the slow tests and the proofs."""
     items.sort(key=lambda item: not item.get_closest_marker("waits"))
     if not proofs.is_long:
         return
-    config.hook.pytest_deselected(items=[item for item in items if not item.get_closest_marker("proof")])
-    items[:] = [item for item in items if item.get_closest_marker("proof")]
+    long = {item for item in items if item.get_closest_marker("proof") or item.get_closest_marker("slow")}
+    config.hook.pytest_deselected(items=[item for item in items if item not in long])
+    items[:] = [item for item in items if item in long]
     for item in items:
         if not (item.get_closest_marker("timeout") or config.getoption("timeout")):
             item.add_marker(pytest.mark.timeout(LONG_TIMEOUT))

@@ -26,7 +26,7 @@ from support.proofs import SEED, size
 from support.standalone import wait_for
 
 # A thread of the test routes the packets. Beside other tests it falls behind, so that leases end and nodes are lost.
-pytestmark = [pytest.mark.chaos, pytest.mark.proof, pytest.mark.alone]
+pytestmark = [pytest.mark.slow, pytest.mark.chaos, pytest.mark.proof, pytest.mark.alone]
 
 LOSSES = size(1, 50)
 MEDIAN = 3.0

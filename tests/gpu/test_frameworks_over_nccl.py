@@ -35,6 +35,7 @@ def _deterministic_cublas(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 @pytest.mark.parametrize("policy", size(["in-place"], ["in-place", "any-failed"]))
 @pytest.mark.parametrize("faults", size([ONE_IN_EACH], EACH_ALONE), ids=" ".join)
@@ -46,6 +47,7 @@ def test_a_fault_in_an_example_changes_no_parameter(home: Path, faults: list[str
     assert trained(home / "faults", *faults, options=options, changes=ON_GPUS | DETERMINISTIC) == calm
 
 
+@pytest.mark.slow
 def test_accelerate_with_fp16_trains_the_bits_of_the_unported_script(home: Path) -> None:
     digest, skipped = unported_accelerate("--fp16")
     assert min(skipped) < 13 < 20 < max(skipped), "steps overflow before and after the fault"
@@ -54,6 +56,6 @@ def test_accelerate_with_fp16_trains_the_bits_of_the_unported_script(home: Path)
 
 
 def test_fp16_in_the_accelerate_loop_of_release_0_2_0_is_refused(home: Path) -> None:
-    terminal = old_accelerate_loop(home, "fp16")
+    terminal = old_accelerate_loop(home)
     assert "accelerator.backward() scales the gradients" in terminal
     assert "live_state(" in terminal

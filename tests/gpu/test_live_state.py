@@ -216,6 +216,7 @@ train()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["whole", "sharded"])
 def test_gpu_memory_does_not_grow_with_restarts(model: str, home: Path) -> None:
     job = run_job(home, MANY_RESTARTS, model)
@@ -228,6 +229,7 @@ def test_gpu_memory_does_not_grow_with_restarts(model: str, home: Path) -> None:
         assert max(reserved) < reserved[0] + 30e6, reserved
 
 
+@pytest.mark.slow
 @pytest.mark.gpus(4)
 @pytest.mark.timeout(400)
 def test_the_example_trains_on_gpus_through_a_kill(home: Path) -> None:

@@ -79,6 +79,7 @@ train()
 """
 
 
+@pytest.mark.slow
 def test_two_ranks_on_one_gpu_restart_in_process_and_are_replaced(home: Path) -> None:
     with standalone(home / "quiet", *TWO, arguments=STEPS) as run:
         assert run.finish() == 0, run.text() + run.logs()
@@ -95,6 +96,7 @@ def test_two_ranks_on_one_gpu_restart_in_process_and_are_replaced(home: Path) ->
         assert len(run.incidents()) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_live_state_outlives_faults_at_any_moment(home: Path) -> None:
     digests = []

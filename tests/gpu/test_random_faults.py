@@ -29,6 +29,7 @@ PATIENCE = 180.0 + 15.0 * FAULTS
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(2 * PATIENCE)]
 
 
+@pytest.mark.slow
 @pytest.mark.gpus(2)
 def test_with_checkpoints(home: Path) -> None:
     chance, until = random.Random(SEED), home / "until"

@@ -14,6 +14,7 @@ SIMULATOR = Path(__file__).with_name("simulator")
 pytestmark = pytest.mark.simulated
 
 
+@pytest.mark.slow
 @pytest.mark.gpus(2)
 def test_simulated_gpus_compute_hang_and_fail_as_described() -> None:
     output = torchrun(SIMULATOR / "check.py")

@@ -12,6 +12,7 @@ from support.suite import suite
 from support.uneven_jobs import uneven_job
 
 
+@pytest.mark.slow
 @pytest.mark.gpus(2)
 @pytest.mark.proof
 @pytest.mark.timeout(400)

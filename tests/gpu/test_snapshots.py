@@ -236,6 +236,7 @@ def train(is_tracked):
     totals = {"loss": torch.zeros((), device=GPU), "steps": torch.zeros(())}
     steps = range(8)
     if is_tracked:
+        # The write below must meet the copy of its step, so no snapshot may be left out.
         steps = seamark.track(None, max_overhead=None, model=model, optimizer=optimizer, totals=totals).steps(8)
     for step in steps:
         torch.cuda.set_sync_debug_mode("default")
@@ -297,6 +298,7 @@ def publish(slot, description, original=Slot.publish):
 if is_first:
     Slot.publish = publish
 totals = {"sum": torch.zeros(4, device=GPU) if sys.argv[1] == "tensor" else 0.0}
+# The test names the steps that are published, so no snapshot may be left out.
 state = seamark.track(OUT / "saved", max_overhead=None, totals=totals)
 try:
     for step in state.steps(4):

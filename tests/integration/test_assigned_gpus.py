@@ -65,6 +65,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Suite]:
         yield made
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inherited", [False, True])
 def test_two_jobs_get_four_gpus_of_the_agent(node: Suite, inherited: bool) -> None:
     own = node.env[VARIABLE] if inherited else None
@@ -87,6 +88,7 @@ def test_each_rank_sees_only_its_own_gpu_if_the_job_asks_for_that(node: Suite) -
         assert second.reports(1)[-1]["local_rank"] == "0"
 
 
+@pytest.mark.slow
 def test_a_job_keeps_its_own_choice_and_jobs_that_share_a_gpu_are_told(node: Suite) -> None:
     with job(node, "own", own=f"{C},{A}") as first, job(node, "rest") as second:
         assert (seen(first), seen(second)) == ([(C, A)] * 2, [(B, D, A, C)] * 2)

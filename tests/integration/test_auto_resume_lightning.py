@@ -20,23 +20,16 @@ PRELOAD = ("--preload", "numpy,torch,torch._dynamo,torch.distributed.fsdp,lightn
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("kind", size([], ["ddp"]))
-def test_kills_change_no_step_no_log_and_no_checkpoint(tmp_path: Path, kind: str) -> None:
-    terminal = train_with_faults(tmp_path, FAULTS, [SCRIPT, kind], *PRELOAD)
-    check_same_training(tmp_path / "out", train_plainly(tmp_path / "plain", [SCRIPT, kind]))
-    assert terminal.count("note:") == 1, terminal
-    assert "auto-resume is attached to Trainer (Lightning" in terminal
-    assert not list(tmp_path.glob("out/_seamark*"))
-
-
-@pytest.mark.proof
-@pytest.mark.parametrize("kind", size([], ["fsdp2", "tensor", "gan pytorch_lightning"]))
-def test_other_strategies_have_the_bits_of_torchrun_through_kills_and_a_sigterm(tmp_path: Path, kind: str) -> None:
+@pytest.mark.parametrize("kind", size(["ddp"], ["ddp", "fsdp2", "tensor", "gan pytorch_lightning"]))
+def test_kills_and_a_sigterm_change_no_step_no_log_and_no_checkpoint(tmp_path: Path, kind: str) -> None:
     command, faults = [SCRIPT, *kind.split()], f"{FAULTS},term:20"
     terminal = train_with_faults(tmp_path, faults, command, *PRELOAD, code=143)
+    assert "auto-resume is attached to Trainer (Lightning" in terminal
     assert "not tested" not in terminal
+    assert kind != "ddp" or terminal.count("note:") == 1, terminal
     assert "to start again, remove" in train_with_faults(tmp_path, faults, command, *PRELOAD)
     assert check_same_training(tmp_path / "out", train_plainly(tmp_path / "plain", command))[-1] == 0
+    assert not list(tmp_path.glob("out/_seamark*"))
 
 
 @pytest.mark.proof

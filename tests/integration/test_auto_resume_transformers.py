@@ -21,26 +21,19 @@ from support.verifying import verify
 pytestmark = [pytest.mark.inprocess, pytest.mark.timeout(600)]
 
 
-@pytest.fixture(scope="module")
-def plain(tmp_path_factory):
-    return train_plainly(tmp_path_factory.mktemp("plain"), [WITH_TRANSFORMERS])
-
-
-def test_faults_change_no_step_no_log_and_no_checkpoint(tmp_path: Path, plain: Path) -> None:
-    terminal = train_with_faults(tmp_path, FAULTS, [WITH_TRANSFORMERS], *PRELOAD)
-    check_same_training(tmp_path / "out", plain)
+@pytest.mark.proof
+@pytest.mark.parametrize("kind", size([""], ["", "peft"]))
+def test_kills_and_a_sigterm_change_no_step_no_log_and_no_checkpoint(tmp_path: Path, kind: str) -> None:
+    command, faults = [WITH_TRANSFORMERS, *kind.split()], f"{FAULTS},term:17"
+    terminal = train_with_faults(tmp_path, faults, command, *PRELOAD, code=143)
     assert terminal.count("note:") == 1, terminal
     assert "auto-resume is attached to Trainer (transformers" in terminal
+    assert "to start again, remove trained/_seamark" in train_with_faults(tmp_path, faults, command, *PRELOAD)
+    assert check_same_training(tmp_path / "out", train_plainly(tmp_path / "plain", command))[-1] == 0
     assert not (tmp_path / "out/trained/_seamark").exists()
 
 
-def test_the_same_command_continues_at_the_step_of_a_sigterm(tmp_path: Path, plain: Path) -> None:
-    train_with_faults(tmp_path, "term:7", [WITH_TRANSFORMERS], *PRELOAD, code=143)
-    terminal = train_with_faults(tmp_path, "term:7", [WITH_TRANSFORMERS], *PRELOAD)
-    assert check_same_training(tmp_path / "out", plain) == [0]
-    assert "to start again, remove trained/_seamark" in terminal
-
-
+@pytest.mark.slow
 def test_a_script_without_a_trainer_is_told_so(tmp_path: Path) -> None:
     script = tmp_path / "own_loop.py"
     script.write_text("import torch\ntorch.optim.SGD([torch.nn.Parameter(torch.ones(1))]).step()\n")
@@ -67,14 +60,7 @@ def test_a_script_without_a_seed_draws_the_same_numbers_after_a_fault(tmp_path: 
     assert first == second
 
 
-@pytest.mark.proof
-@pytest.mark.parametrize("kind", size([], ["peft"]))
-def test_other_setups_have_the_bits_of_torchrun(tmp_path: Path, kind: str) -> None:
-    command = [WITH_TRANSFORMERS, *kind.split()]
-    train_with_faults(tmp_path, FAULTS, command, *PRELOAD)
-    check_same_training(tmp_path / "out", train_plainly(tmp_path / "plain", command))
-
-
+@pytest.mark.slow
 @pytest.mark.proof
 @pytest.mark.parametrize("kind", size([""], ["", "peft"]))
 def test_verify_finds_equal_bits(tmp_path: Path, kind: str) -> None:

@@ -275,6 +275,7 @@ def _name(process: psutil.Process) -> str:
     return ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "code", "lives"),
     [
@@ -365,6 +366,7 @@ def test_a_child_meets_nothing_that_an_earlier_one_left_and_the_last_may_leave_s
         background.kill()
 
 
+@pytest.mark.slow
 def test_ranks_of_several_agents_hang_only_together(tmp_path: Path) -> None:
     with launched(tmp_path, TRAIN + EVALUATES_THEN_SLEEPS, ranks=2) as job:
         assert job.finish() == [0, 0], job.text()
@@ -403,6 +405,7 @@ def test_a_taken_port_is_named(tmp_path: Path) -> None:
         assert "choose another MASTER_PORT" in second.stderr
 
 
+@pytest.mark.slow
 def test_restarts_of_both_kinds_number_iterations_as_the_diagrams_do_whatever_the_clocks_say(tmp_path: Path) -> None:
     with launched(tmp_path, TRAIN + BOTH_KINDS, ranks=2, ahead=(1,)) as job:
         assert job.finish() == [0, 0], job.text()
@@ -457,6 +460,7 @@ def test_a_job_goes_on_through_the_loss_of_every_part_and_ends_as_asked(tmp_path
         assert job.said(0)[-1]["restarts"] == job.said(1)[-1]["restarts"] == 4
 
 
+@pytest.mark.slow
 def test_the_others_go_on_without_a_rank_that_is_not_started_again_and_rank_0_leaves_them_what_they_need(
     tmp_path: Path,
 ) -> None:
@@ -484,6 +488,7 @@ def test_the_others_go_on_without_a_rank_that_is_not_started_again_and_rank_0_le
         assert len({one["pid"] for one in job.said(0)[1:]} | {job.said(1)[0]["pid"]}) == 1
 
 
+@pytest.mark.slow
 def test_under_torchrun(tmp_path: Path) -> None:
     torchrun = (sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2", "--max-restarts", "0")
     text = TRAIN + (
@@ -520,6 +525,7 @@ train()
 """
 
 
+@pytest.mark.slow
 def test_with_keys_the_ranks_lighthouse_hears_them_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     keys = keyring(tmp_path / "keys", client="client", a="node")
     monkeypatch.setenv("SEAMARK_SECURITY_KEYS", str(keys))

@@ -36,7 +36,8 @@ if sys.argv[2] == "loader":
     from torch.utils.data import DataLoader
 
     dataset = seamark.ShardDataset("inputs", size=200, shard_size=10, batch_size=5, load=load)
-    for batch in filter(None, DataLoader(dataset, batch_size=None, num_workers=1)):
+    # Unless it is forked, a worker runs this script again.
+    for batch in filter(None, DataLoader(dataset, batch_size=None, num_workers=1, multiprocessing_context="fork")):
         with batch:
             work(batch.indices)
 else:
@@ -51,6 +52,7 @@ else:
 PRELOAD = {"loop": "none", "loader": TORCH[1]}
 
 
+@pytest.mark.slow
 @pytest.mark.integration
 @pytest.mark.parametrize(("way", "bad"), [("loop", [33, 71, 118, 152, 187]), ("loader", [33])])
 def test_a_batch_that_fails_in_two_processes_is_left_out_and_no_restart_is_charged(

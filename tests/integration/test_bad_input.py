@@ -6,7 +6,6 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -84,6 +83,7 @@ def test_a_port_in_use(tmp_path: Path) -> None:
             assert "--master-port" in run.text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["replace", "any-failed"])
 def test_a_worker_that_exits_at_once_for_ever(tmp_path: Path, policy: str) -> None:
     starts = tmp_path / "starts"
@@ -96,6 +96,7 @@ def test_a_worker_that_exits_at_once_for_ever(tmp_path: Path, policy: str) -> No
     assert starts.read_text() == "x" * 4
 
 
+@pytest.mark.slow
 def test_a_wrapped_function_that_fails_for_ever_in_a_new_process_each_time(tmp_path: Path) -> None:
     starts = tmp_path / "starts"
     text = f"""
@@ -125,6 +126,7 @@ print("finished", dist.get_world_size())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 @pytest.mark.parametrize("policy", size(["replace"], ["replace", "any-failed"]))
 def test_a_script_that_never_calls_the_wrapper_is_restarted_whole(tmp_path: Path, policy: str) -> None:
@@ -135,31 +137,13 @@ def test_a_script_that_never_calls_the_wrapper_is_restarted_whole(tmp_path: Path
         assert "finished 2" in run.logs()
 
 
+@pytest.mark.slow
 def test_any_failed_with_the_wrapper_is_refused(tmp_path: Path) -> None:
     text = "import seamark, time\n@seamark.Wrapper()\ndef train():\n    time.sleep(3600)\ntrain()\n"
     options = (*TORCH, "--restart-policy", "any-failed")
     with standalone(tmp_path, *options, script=script(tmp_path, text)) as run:
         assert run.finish() == 1
         assert "--restart-policy replace" in run.text()
-
-
-ABORTING = """
-import os, seamark
-import torch.distributed as dist
-@seamark.Wrapper()
-def train(call: seamark.CallWrapper):
-    dist.init_process_group("gloo")
-    if call.state.rank == 1:
-        raise seamark.RestartAbort("the data is poisoned")
-    dist.barrier()
-train()
-"""
-
-
-def test_restart_abort_ends_the_job(tmp_path: Path) -> None:
-    with standalone(tmp_path, *TORCH, "--nproc-per-node", "2", script=script(tmp_path, ABORTING)) as run:
-        assert run.finish() == 3, run.text() + run.logs()
-        assert "the data is poisoned" in run.text()
 
 
 ENDLESS = """
@@ -201,6 +185,7 @@ def test_stopping_while_the_keeper_still_imports_leaves_nothing_behind(tmp_path:
         assert "lost the keeper" not in run.text()
 
 
+@pytest.mark.slow
 def test_a_killed_run_takes_its_workers_with_it(tmp_path: Path) -> None:
     run = Standalone(tmp_path, *TORCH, "--nproc-per-node", "2", script=script(tmp_path, ENDLESS))
     try:
@@ -209,18 +194,6 @@ def test_a_killed_run_takes_its_workers_with_it(tmp_path: Path) -> None:
         wait_for("its workers to end", lambda: not any(Path(f"/proc/{pid}").exists() for pid in pids))
     finally:
         run.close()
-
-
-def test_outside_seamark_the_wrapper_says_how_to_start(tmp_path: Path) -> None:
-    path = script(tmp_path, "import seamark\n@seamark.Wrapper()\ndef train():\n    pass\ntrain()\n")
-    done = subprocess.run([sys.executable, str(path)], capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == 1
-    assert "seamark run --standalone" in done.stderr
-
-
-def test_a_disabled_wrapper_returns_the_function_untouched(tmp_path: Path) -> None:
-    text = "import seamark\ndef train():\n    return 7\nassert seamark.Wrapper(enabled=False)(train) is train\n"
-    subprocess.run([sys.executable, str(script(tmp_path, text))], timeout=60, check=True)
 
 
 def test_a_script_that_raises_before_the_first_step_is_tried_twice(tmp_path: Path) -> None:

@@ -39,6 +39,7 @@ def test_a_nan_that_comes_once_and_a_flipped_bit_each_cost_one_step(tmp_path: Pa
     assert "not known" not in run.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("api", size(["wrapped"], ["track", "wrapped", "live"]))
 def test_a_nan_from_the_data_ends_the_job_and_the_checkpoints_are_finite(tmp_path: Path, api: str) -> None:
     run = train(tmp_path, api, "ddp", BAD_DATA, code=3)
@@ -64,6 +65,7 @@ def test_a_bad_step_is_skipped_if_the_user_asks_for_that(tmp_path: Path, plain: 
     assert "also when it was computed again: its update is skipped" in run.text
 
 
+@pytest.mark.slow
 def test_healthy_trainings_that_look_bad_are_left_alone(tmp_path: Path, plain: Result) -> None:
     run = train(tmp_path, "track", HEALTHY, "none")
     for kind in HEALTHY.split(","):

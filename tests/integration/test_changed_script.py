@@ -83,6 +83,7 @@ def script(tmp_path: Path) -> Path:
     return tmp_path / "train.py"
 
 
+@pytest.mark.slow
 def test_a_replacement_names_the_module_that_has_changed(script: Path, tmp_path: Path) -> None:
     with standalone(tmp_path / "r", "--nproc-per-node", "2", *TORCH, script=script) as run:
         assert run.finish() == 0, run.text() + run.logs()
@@ -113,6 +114,7 @@ def test_a_module_that_is_imported_late_is_named_too(source: str, script: Path, 
         assert re.search(r"note: changed since the job began: \S*model.py\. ", run.text())
 
 
+@pytest.mark.slow
 def test_without_daemons_the_new_process_names_the_module(script: Path, tmp_path: Path) -> None:
     env = os.environ | {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_ports(5)[0])}
     env["XDG_RUNTIME_DIR"] = str(tmp_path / "run")

@@ -14,7 +14,7 @@ from seamark import checkpoints
 from support.proofs import size
 from support.standalone import TORCH, Standalone, standalone, wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 SCRIPT = """
 import json, os, pathlib, time

@@ -74,6 +74,7 @@ def test_a_job_is_the_command_of_a_container(container: Container, data: Path) -
     assert {path.name for path in data.glob("saved-*")} == {"saved-0", "saved-1"}
 
 
+@pytest.mark.slow
 def test_commands_name_the_directory_that_they_need(tmp_path: Path) -> None:
     own = {"XDG_RUNTIME_DIR": "/data/run", "XDG_STATE_HOME": "/data/state"}
     (tmp_path / "data").mkdir()

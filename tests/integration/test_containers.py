@@ -13,6 +13,7 @@ from support.standalone import wait_for
 from support.users import host
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.suite,
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to mount"),
 ]

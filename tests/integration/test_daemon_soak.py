@@ -27,7 +27,7 @@ from support.proofs import SEED, size
 from support.standalone import DEADLINE, Run, standalone, wait_for
 from support.suite import Suite, suite, watches
 
-pytestmark = pytest.mark.suite
+pytestmark = [pytest.mark.suite, pytest.mark.slow]
 
 SECONDS = size(6.0, 120.0)
 PAUSE = (0.3, 2.5)

@@ -21,7 +21,7 @@ from seamark.system_calls import pidfd_open
 from support.standalone import TORCH, Run, wait_for
 from support.suite import Suite, suite
 
-pytestmark = pytest.mark.suite
+pytestmark = [pytest.mark.suite, pytest.mark.slow]
 
 SCRIPT = """
 import json, os, pathlib, signal, sys, time

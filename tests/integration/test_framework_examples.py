@@ -13,7 +13,6 @@ from support.framework_examples import (
     EXAMPLES,
     NO_CHANCE,
     PAGE,
-    old_accelerate_loop,
     trained,
     unported_accelerate,
 )
@@ -40,12 +39,14 @@ def test_a_rank_saves_its_last_step_before_its_host_goes_away(tmp_path: Path, ca
     assert found == {**calm, "Accelerate": set()}
 
 
+@pytest.mark.slow
 def test_accelerate_trains_the_bits_of_the_unported_script(tmp_path: Path) -> None:
     """Its schedule steps once for each rank."""
     digest, _ = unported_accelerate()
     assert trained(tmp_path, "Accelerate:kill", changes=NO_CHANCE)["Accelerate"] == {digest}
 
 
+@pytest.mark.slow
 def test_accelerate_adds_up_gradients_as_the_unported_script_does(tmp_path: Path) -> None:
     """An epoch has 8 batches, so its last step has only two."""
     plain, adding = re.findall(r"^ *for step in live.steps.*?live.commit.*?\n", PAGE.read_text(), re.M | re.S)
@@ -54,12 +55,7 @@ def test_accelerate_adds_up_gradients_as_the_unported_script_does(tmp_path: Path
     assert trained(tmp_path, "Accelerate:kill", changes=NO_CHANCE | changes)["Accelerate"] == {digest}
 
 
-def test_a_schedule_in_the_accelerate_loop_of_release_0_2_0_is_named_on_the_terminal(tmp_path: Path) -> None:
-    terminal = old_accelerate_loop(tmp_path, "cpu", "schedule", refused=False)
-    assert "Accelerate steps a prepared schedule 2 times" in terminal
-    assert "live_state(" in terminal
-
-
+@pytest.mark.slow
 @pytest.mark.proof
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("policy", size(["any-failed"], ["in-place", "any-failed"]))

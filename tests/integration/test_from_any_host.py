@@ -136,6 +136,7 @@ def test_an_agent_that_does_not_answer_is_named_and_the_others_are_shown(one: Su
         assert "no logs of node host-1: " in done.stderr
 
 
+@pytest.mark.slow
 def test_a_job_shows_its_user_and_who_has_the_slots_that_it_waits_for(one: Suite, tmp_path: Path) -> None:
     with running(one, tmp_path / "first", "first"):
         waiting = one.run(tmp_path / "second", *PLAIN, name="second", script=tmp_path / "first/script.py")

@@ -38,6 +38,7 @@ def fill(path: Path) -> None:
                 assert error.errno == errno.ENOSPC
 
 
+@pytest.mark.slow
 def test_a_full_disk_refuses_new_jobs_and_harms_no_running_one(
     tmp_path_factory: pytest.TempPathFactory, undisturbed: str
 ) -> None:
@@ -136,6 +137,7 @@ class Leasing:
         assert len(self.events("completed")) == len(self.completed()) == SHARDS
 
 
+@pytest.mark.slow
 def test_a_full_disk_gives_no_new_lease_and_loses_nothing(tmp_path_factory: pytest.TempPathFactory) -> None:
     home = tmp_path_factory.mktemp("s")
     with small_disk(home / "state", SIZE) as (holder, prefix), suite(home, agents=1, slots=2, prefix=prefix) as cluster:

@@ -19,7 +19,7 @@ import pytest
 from support.proofs import size
 from support.standalone import TORCH, descendants_of, wait_for
 
-pytestmark = pytest.mark.suite
+pytestmark = [pytest.mark.suite, pytest.mark.slow]
 
 SCRIPTS = Path(__file__).parents[2] / "scripts"
 SSH = """#!/usr/bin/env bash

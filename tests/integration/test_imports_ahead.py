@@ -272,6 +272,7 @@ def test_a_restarted_script_gives_the_result_of_plain_python(
         assert f"spares stop before they import a_ID: {CASES[name].reason}" in log
 
 
+@pytest.mark.slow
 def test_each_restart_has_a_new_spare_until_the_rank_or_the_script_changes(directory: Path) -> None:
     async def scenario() -> None:
         async with keeper_with_site(directory) as session:
@@ -450,6 +451,7 @@ WITH_TORCH = {
 }
 
 
+@pytest.mark.slow
 def test_scripts_with_torch_print_the_same_after_a_restart_and_no_spare_starts_cuda(directory: Path) -> None:
     async def scenario() -> None:
         async with keeper_with_site(directory, "numpy.random", "torch") as session:
@@ -481,10 +483,10 @@ assert slow.RANK == os.environ["RANK"]
 """
 
 
+@pytest.mark.slow
 def test_after_a_kill_each_rank_of_a_job_is_replaced_by_its_own_spare(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delenv("SEAMARK_SPARE_MEGABYTES")
     monkeypatch.setenv("PYTHONPATH", site(tmp_path)["PYTHONPATH"])
     (tmp_path / "site-packages/slow.py").write_text("import os; RANK = os.environ['RANK']")
     (script := tmp_path / "restarts.py").write_text(RESTARTS)
@@ -552,7 +554,7 @@ def test_a_trainer_has_the_bits_of_torchrun_after_a_spare_has_imported_transform
     if not proofs.is_long:
         pytest.skip("it imports transformers three times: use --long")
     (script := tmp_path / "kills_when_warm.py").write_text(KILLS_WHEN_WARM)
-    options = ("--auto-resume", *EACH_STEP, "--env", "SEAMARK_SPARE_MEGABYTES=1024")
+    options = ("--auto-resume", *EACH_STEP)
     arguments = (str(WITH_FAULTS), str(tmp_path / "out"), "backward:8", str(WITH_TRANSFORMERS))
     with standalone(tmp_path, *options, script=script, arguments=arguments, quiet=False) as run:
         assert run.finish(600.0) == 0, run.text()

@@ -9,7 +9,7 @@ import pytest
 from support import proofs
 from support.standalone import TORCH, standalone
 
-pytestmark = [pytest.mark.inprocess, pytest.mark.proof]
+pytestmark = [pytest.mark.slow, pytest.mark.inprocess, pytest.mark.proof]
 
 SCRIPT = """
 import os, time

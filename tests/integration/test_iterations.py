@@ -10,7 +10,7 @@ import pytest
 
 from support.standalone import TORCH, standalone
 
-pytestmark = pytest.mark.inprocess
+pytestmark = [pytest.mark.inprocess, pytest.mark.slow]
 
 HEAD = """
 import json, os, pathlib, signal, time

@@ -15,6 +15,7 @@ pytestmark = pytest.mark.integration
 WHERE = "import seamark.passwords; print(seamark.passwords.__file__)"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("env", [{}, FORCE_EXEC], ids=["forked", "by exec"])
 def test_a_copy_that_was_removed_is_there_again_for_the_next_worker(directory: Path, env: dict[str, str]) -> None:
     async def scenario() -> None:

@@ -18,7 +18,11 @@ from support.checkout import ROOT
 from support.pods import Pod, make_keys, manifest
 from support.standalone import TORCH, wait_for
 
-pytestmark = [pytest.mark.suite, pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to make containers")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.suite,
+    pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to make containers"),
+]
 
 NODES = ("seamark-node-0", "seamark-node-1")
 SCRIPT = """

@@ -85,6 +85,7 @@ def closed(home: Path) -> tuple[str, Callable[[], None]]:
     return "&-", lambda: None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", [gone_reader, sleeping_reader, closed_terminal, full_disk, closed])
 def test_a_job_outlives_the_output_of_its_launcher(
     tmp_path: Path, lost: Callable[[Path], tuple[str, Callable[[], None]]]
@@ -119,6 +120,17 @@ def test_sigterm_leaves_the_ranks_time_to_save_and_ends_with_the_last(tmp_path: 
         assert all((tmp_path / f"saved-{rank}").exists() for rank in range(2)), run.text() + run.logs()
         assert time.monotonic() - began < float(SAVING) + 10.0, "it ends with the last rank"
         assert run.text().count("30 s to save") == 1
+
+
+def test_a_rank_that_saves_for_longer_than_the_shutdown_timeout_is_killed(tmp_path: Path) -> None:
+    script = tmp_path / "script.py"
+    script.write_text(SAVES)
+    with standalone(tmp_path, *PLAIN, "--shutdown-timeout", "1", script=script, arguments=("25",)) as run:
+        wait_for("the rank", (tmp_path / "up-0").exists)
+        run.process.send_signal(signal.SIGTERM)
+        assert run.finish() == 143, run.text() + run.logs()
+        assert " 1 s to save" in run.text()
+        assert not (tmp_path / "saved-0").exists()
 
 
 def test_a_script_that_is_a_link_finds_the_files_beside_the_link(tmp_path: Path) -> None:

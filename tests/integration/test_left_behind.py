@@ -82,6 +82,7 @@ class Family:
         return (await session.printed(slot, before + 1))[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["child", "daemon", "stubborn"])
 @pytest.mark.parametrize("start", ["forked", "spare", "execed"])
 def test_the_next_worker_meets_nothing_of_a_killed_one(directory: Path, kind: str, start: str) -> None:
@@ -253,6 +254,7 @@ helper.kill()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rest", "options"),
     [

@@ -9,7 +9,7 @@ import pytest
 
 from support.standalone import TORCH, standalone
 
-pytestmark = pytest.mark.inprocess
+pytestmark = [pytest.mark.inprocess, pytest.mark.slow]
 
 SCRIPT = """
 import json, logging, multiprocessing, sys, threading, time

@@ -113,6 +113,7 @@ def quiet() -> None:
     logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 @pytest.mark.parametrize(("kind", "every"), [("raise", 1), ("term", 100), *size([], [("raise", 3)])])
 @pytest.mark.parametrize(

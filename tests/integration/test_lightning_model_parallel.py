@@ -10,7 +10,7 @@ from support.proofs import size
 from support.standalone import FRAMEWORKS, standalone
 from support.unchanged_scripts import EACH_STEP
 
-pytestmark = pytest.mark.inprocess
+pytestmark = [pytest.mark.inprocess, pytest.mark.slow]
 
 SCRIPT = """
 import os, pathlib, sys, torch, seamark

@@ -72,7 +72,9 @@ class Training:
             trainer = Trainer(
                 accelerator="cpu", devices=1, default_root_dir=self.home, max_epochs=EPOCHS, **quiet | self.options
             )
-            loader = DataLoader(Augmented(), batch_size=2, shuffle=True, num_workers=self.workers)
+            # Unless it is forked, each of the many workers imports Lightning again.
+            workers = {"num_workers": self.workers, "multiprocessing_context": "fork"} if self.workers else {}
+            loader = DataLoader(Augmented(), batch_size=2, shuffle=True, **workers)
             model = Model(self)
             first = {"ckpt_path": self.given, "weights_only": False} if self.given else {}
             fit(trainer, call, model, loader, DataLoader(Augmented()), every=self.every, **first)
@@ -141,6 +143,7 @@ def test_a_host_that_goes_away_changes_no_batch(tmp_path: Path, calm: dict[int, 
     assert training.epochs == list(range(EPOCHS))
 
 
+@pytest.mark.slow
 def test_faults_change_no_batch_of_loader_workers(tmp_path: Path) -> None:
     calm = Training(tmp_path / "calm", workers=1).run()
     assert Training(tmp_path, {5: "raise", 8: "term", 10: "raise"}, workers=1).run() == calm

@@ -441,7 +441,8 @@ def test_what_was_received_before_the_end_can_still_be_taken(place: Place) -> No
 
 
 FORKED = """
-import os, sys, seamark
+import os, sys, warnings, seamark
+warnings.filterwarnings("ignore", "This process .* is multi-threaded")
 listener = seamark.FailureListener(job="j")
 child = os.fork()
 if child == 0:

@@ -44,6 +44,7 @@ def test_no_step_is_lost_and_the_result_is_the_same(tmp_path: Path) -> None:
     assert done == sorted(set(done)), "a committed step was repeated"
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 @pytest.mark.timeout(300 + 20 * FAULTS)
 def test_a_sharded_model_outlives_even_the_loss_of_all_ranks(tmp_path: Path) -> None:
@@ -83,6 +84,7 @@ def test_a_model_continues_with_another_number_of_shards(tmp_path: Path) -> None
     assert len(set(digests)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_lost_hosts_take_their_memory_with_them(tmp_path: Path) -> None:
     """Each part of the model is on one rank alone: first a copy on the other host is left, then only the disk."""

@@ -141,6 +141,7 @@ def test_an_emptied_directory_of_a_part_ends_the_job_and_the_other_parts_stay(tm
     assert len(list(tmp_path.glob("ckpt/shard-0/*.pt"))) == 3
 
 
+@pytest.mark.slow
 def test_a_rank_that_was_a_spare_brings_no_old_state_back(tmp_path: Path) -> None:
     with standalone(tmp_path, "--nproc-per-node", "3", script=script(tmp_path, SPARE)) as run:
         assert run.finish() == 0, run.text() + run.logs()

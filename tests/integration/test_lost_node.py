@@ -15,7 +15,7 @@ import pytest
 from support.standalone import wait_for
 from support.suite import Suite, suite
 
-pytestmark = pytest.mark.suite
+pytestmark = [pytest.mark.suite, pytest.mark.slow]
 
 NODE = "gpu-7"
 

@@ -45,6 +45,7 @@ def one(tmp_path: Path, sick: Path) -> Iterator[Suite]:
         yield made
 
 
+@pytest.mark.slow
 def test_a_node_takes_no_jobs_while_a_check_fails(one: Suite, tmp_path: Path, sick: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(WAITS)
@@ -111,6 +112,7 @@ while os.environ["SEAMARK_NODE"] == (here / "nodes").read_text().split()[0]:
 """
 
 
+@pytest.mark.slow
 def test_a_crash_runs_the_checks_and_the_job_leaves_a_host_that_fails_one(tmp_path: Path) -> None:
     (tmp_path / "fabric").write_text(CHECK)
     (tmp_path / "fabric").chmod(0o700)

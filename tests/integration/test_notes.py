@@ -44,6 +44,7 @@ os._exit(0)
         assert notes(run.text()) == [f"number {number}" for number in range(20)]
 
 
+@pytest.mark.slow
 def test_notes_are_limited_in_number_and_length(tmp_path: Path) -> None:
     source = "from seamark.notices import tell_user\nfor n in range(70): tell_user(f'{n} ' + 'x' * 20_000 * (n == 0))"
     with standalone(tmp_path, *TWO_RANKS, script=written(tmp_path, source)) as run:
@@ -105,6 +106,7 @@ with concurrent.futures.ThreadPoolExecutor(1) as background:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.suite
 def test_failing_saves_are_one_note_and_a_problem_until_one_succeeds(tmp_path: Path) -> None:
     with suite(tmp_path / "s", agents=1, slots=1) as one:
@@ -181,6 +183,7 @@ def test_the_last_line_names_the_step_that_has_all_its_parts_also_that_of_an_ear
         assert (tmp_path / "ckpt/shard-0/step_00000004.pt").exists()
 
 
+@pytest.mark.slow
 def test_a_state_in_memory_is_not_called_saved(tmp_path: Path) -> None:
     terminal, logs = stopped(tmp_path, "")
     assert terminal.splitlines()[-1] == "no step is on the disk"

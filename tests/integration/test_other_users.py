@@ -52,6 +52,7 @@ def test_a_default_suite_serves_its_user_alone(machine: Host, owner: int, run_di
         machine.seamark(owner, "down")
 
 
+@pytest.mark.slow
 def test_each_user_has_a_suite(machine: Host) -> None:
     try:
         for user in (ALICE, BOB):
@@ -74,6 +75,7 @@ def test_a_directory_that_another_user_has_made_is_not_trusted(machine: Host) ->
     assert (said.returncode, f"/tmp/seamark-61003 belongs to user {BOB}" in said.stderr) == (78, True), said
 
 
+@pytest.mark.slow
 def test_explicit_ports_without_keys_are_warned_of(machine: Host) -> None:
     ports = {
         "SEAMARK_LIGHTHOUSE_ADDRESS": "tcp://127.0.0.1:20710",

@@ -17,7 +17,7 @@ from seamark.sharded.result_files import records
 from support.checkout import ROOT
 from support.standalone import TORCH, Standalone, standalone, wait_for
 
-pytestmark = [pytest.mark.integration]
+pytestmark = [pytest.mark.slow, pytest.mark.integration]
 
 EXAMPLE = ROOT / "examples" / "infer_shards.py"
 

@@ -106,6 +106,7 @@ def pids(lines: list[dict[str, Any]]) -> list[int]:
     return [line["pid"] for line in lines]
 
 
+@pytest.mark.slow
 def test_min_healthy_with_restarts_in_process_node_by_node(start: Callable[..., Job]) -> None:
     job = start("nodes", "--nnodes", "1:2", "--nproc-per-node", "2", "--restart-policy", "min-healthy")
     before = job.wait_world(4, 4, iteration=0)
@@ -119,6 +120,7 @@ def test_min_healthy_with_restarts_in_process_node_by_node(start: Callable[..., 
     assert "all 4 ranks completed" in job.finish()
 
 
+@pytest.mark.slow
 def test_min_healthy_with_one_rank_for_each_agent(start: Callable[..., Job]) -> None:
     job = start("wrapped", "--nnodes", "3:4", "--restart-policy", "min-healthy")
     before = job.wait_world(4, 4, iteration=0)
@@ -143,6 +145,7 @@ def test_min_healthy_by_ranks_goes_on_with_a_rank_of_each_node(start: Callable[.
     assert "2 of 4 ranks completed, 2 were lost and had no replacement" in job.finish()
 
 
+@pytest.mark.slow
 def test_min_healthy_succeeds_with_the_minimum_while_others_fail(start: Callable[..., Job]) -> None:
     job = start("plain", "--nnodes", "1:2", "--nproc-per-node", "2", "--restart-policy", "min-healthy")
     before = job.wait_world(4, 4)
@@ -172,6 +175,7 @@ def test_any_failed_restarts_all_for_one_for_a_whole_node_and_with_those_who_had
     assert "all 4 ranks completed" in job.finish()
 
 
+@pytest.mark.slow
 def test_replace_gives_a_whole_node_new_workers_in_their_places(start: Callable[..., Job]) -> None:
     job = start("wrapped", "--nnodes", "2", "--nproc-per-node", "2")
     before = job.wait_world(4, 4, iteration=0)

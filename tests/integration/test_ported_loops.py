@@ -28,7 +28,8 @@ import seamark.inprocess as inprocess
 
 rank, world_size, port = (int(os.environ[name]) for name in ("RANK", "WORLD_SIZE", "MASTER_PORT"))
 
-def train(base_store, call_wrapper: inprocess.CallWrapper):
+# From Python 3.14 on, no annotation is evaluated here. The quotes do the same in older ones.
+def train(base_store, call_wrapper: "inprocess.CallWrapper"):
     store = torch.distributed.PrefixStore(str(call_wrapper.iteration), base_store)
     torch.distributed.init_process_group("gloo", store=store, rank=rank, world_size=world_size)
     if rank == call_wrapper.iteration == 0:
@@ -138,6 +139,7 @@ def test_a_loop_for_torchft_outlives_a_kill(name: str, forks: Forks, tmp_path: P
             assert (tmp_path / output).read_text().splitlines()[-1] == "done"
 
 
+@pytest.mark.slow
 def test_groups_that_seamark_run_starts_meet_at_the_lighthouse_of_torchft(tmp_path: Path) -> None:
     script, last = tmp_path / "ported_ddp.py", tmp_path / "last"
     script.write_text((PROGRAMS / script.name).read_text().replace("from torchft", "from seamark.torchft"))

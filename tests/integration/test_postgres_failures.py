@@ -60,6 +60,7 @@ def store(postgres: PostgresServer, postgres_url: str, proxy: Proxy) -> Iterator
         yield opened
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut", [Cut.BEFORE_REQUEST, Cut.BEFORE_ANSWER])
 def test_a_commit_whose_connection_is_cut_is_repeated(store: PostgresDatabase, proxy: Proxy, cut: Cut) -> None:
     proxy.cut = cut
@@ -69,6 +70,7 @@ def test_a_commit_whose_connection_is_cut_is_repeated(store: PostgresDatabase, p
     assert store.shards("job").datasets[0].done == [(0, 1), (1, 2)]
 
 
+@pytest.mark.slow
 def test_a_commit_that_arrives_late_does_not_replace_a_newer_one(store: PostgresDatabase, proxy: Proxy) -> None:
     proxy.cut = Cut.BEFORE_REQUEST
     store.commit([record(1)])
@@ -77,6 +79,7 @@ def test_a_commit_that_arrives_late_does_not_replace_a_newer_one(store: Postgres
     assert [one.iteration for one in store.jobs()] == [2]
 
 
+@pytest.mark.slow
 def test_a_copy_of_a_job_is_adopted_although_the_answer_to_each_transaction_is_lost(
     store: PostgresDatabase, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -99,6 +102,7 @@ def test_a_copy_of_a_job_is_adopted_although_the_answer_to_each_transaction_is_l
     assert store.shards("job").datasets[0].done == [(0, 1), (1, 2)]
 
 
+@pytest.mark.slow
 def test_a_coordinator_that_does_not_lead_writes_nothing(postgres_url: str) -> None:
     lead(postgres_url, 1)
     with closing(PostgresDatabase(postgres_url, 1)) as old:
@@ -114,6 +118,7 @@ def test_a_coordinator_that_does_not_lead_writes_nothing(postgres_url: str) -> N
         PostgresDatabase(postgres_url, 1)
 
 
+@pytest.mark.slow
 def test_another_head_waits_for_a_commit_and_a_renewal_does_not(postgres_url: str) -> None:
     lead(postgres_url, 1)
     PostgresDatabase(postgres_url, 1).close()
@@ -136,6 +141,7 @@ for number in range(10_000):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 def test_a_frozen_coordinator_does_not_block_the_next(postgres_url: str) -> None:
     """Its last commit is larger than the buffers of a connection, so it is often cut in the middle."""
@@ -160,6 +166,7 @@ def test_a_frozen_coordinator_does_not_block_the_next(postgres_url: str) -> None
                 old.kill()
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 def test_what_was_acknowledged_is_there_after_the_server_is_killed() -> None:
     """Commits go on as soon as the server runs again. ``kill`` leaves what the kernel has, so no fsync is needed."""

@@ -21,10 +21,12 @@ from support.suite import Suite, suite
 pytestmark = pytest.mark.suite
 
 SCRIPT = """
-import os, pathlib, signal, sys, time
+import os, pathlib, signal, subprocess, sys, time
 HERE = pathlib.Path(__file__).parent
+loader = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
 
 def asked(*_):
+    assert loader.communicate(b"a batch")[0] == b"a batch", "the last step needs the rank's other processes"
     (HERE / "asked").write_text("a checkpoint")
     sys.exit(143)
 
@@ -73,6 +75,7 @@ def metadata(notice: Path) -> Iterator[str]:
         thread.join()
 
 
+@pytest.mark.slow
 def test_a_page_that_says_so_is_one_too(start: Callable[[str], Suite], tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(SCRIPT)
     with metadata(tmp_path / "notice") as url:
@@ -112,6 +115,7 @@ def test_a_file_drains_the_node_and_ends_its_agent(start: Callable[[str], Suite]
         run.close()
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 def test_status_shows_a_cloud_that_refuses_and_a_worker_gets_the_time_of_its_notice(
     start: Callable[[str], Suite], tmp_path: Path

@@ -87,6 +87,7 @@ def test_a_lost_host_fires_an_alert(tmp_path: Path) -> None:
             assert server.ask("query", query=query)["resultType"] == "vector"
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 @pytest.mark.alone
 def test_metrics_cost_a_large_suite_no_heartbeat(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ import pytest
 from support.standalone import SEAMARK, wait_for
 from support.suite import Suite, suite
 
-pytestmark = pytest.mark.suite
+pytestmark = [pytest.mark.suite, pytest.mark.slow]
 
 LIMIT = 4 << 20
 FLOOD = """

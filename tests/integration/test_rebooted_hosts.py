@@ -12,7 +12,7 @@ import pytest
 from support.booting_hosts import BootingHosts, booting_hosts
 from support.standalone import descendants_of, wait_for
 
-pytestmark = [pytest.mark.chaos, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = [pytest.mark.slow, pytest.mark.chaos, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
 SCRIPTS = Path(__file__).parents[2] / "scripts"
 NAMES = ("r-01", "r-02", "r-03")

@@ -31,7 +31,7 @@ from support.keyed_peers import Peer, counts, not_allowed
 from support.standalone import EVERY, wait_for
 from support.suite import Suite, suite
 
-pytestmark = pytest.mark.suite
+pytestmark = [pytest.mark.suite, pytest.mark.slow]
 
 SECRET = "an environment's secret 7f3a"
 DAEMONS = ("lighthouse", "coordinator")

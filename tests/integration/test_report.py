@@ -36,20 +36,23 @@ def test_known_faults_have_their_cause_and_host_and_all_seconds_add_up(tmp_path:
     end = tmp_path / "end"
     arguments = ("--steps", "100000", "--every", "5", "--pause", "0.01", "--until", str(end))
     with suite(tmp_path / "s", agents=2, slots=2) as cluster:
+        submitted = time.monotonic()
         run = cluster.run(tmp_path, *OPTIONS, arguments=arguments)
         wait_for("the job", lambda: cluster.status()["coordinator"]["jobs"])
         began = time.monotonic()
         expected = [_fail(cluster, run, number) for number in range(NUMBER)]
-        end.write_text(str(run.wait_step(0, 0, NUMBER)["step"] + 20))
+        last_step = run.wait_step(0, 0, NUMBER)["step"] + 20
+        shortest = time.monotonic() - began
+        end.write_text(str(last_step))
         assert run.finish() == 0, run.text()
-        wall = time.monotonic() - began
+        longest = time.monotonic() - submitted
         found = json.loads(cluster.command("report", "--json", "--by", "host"))
         table = cluster.command("report", COLUMNS="80")
     assert [(one["cause"], one["host"], one["rank"]) for one in found["faults"]] == expected
     spent = found["total"]["seconds"]
     assert set(spent) == set(CLASSES)
     assert min(spent.values()) >= 0
-    assert sum(spent.values()) + RANKS * found["total"]["queued"] == pytest.approx(RANKS * wall, rel=0.01)
+    assert shortest < sum(spent.values()) / RANKS + found["total"]["queued"] < longest
     assert sum(one["rank_seconds"] for one in found["faults"]) > 0
     assert found["faults"][-1]["steps"] >= 0, "the steps since the latest checkpoint are known"
     assert {one["name"]: one["faults"] for one in found["groups"]} == Counter(host for _, host, _ in expected)

@@ -25,6 +25,9 @@ import seamark
 out, size, pause = pathlib.Path(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3])
 with seamark.shards("d", size=size, shard_size=1) as shards:
     for shard in shards:
+        # A run that is to be killed must not complete first.
+        while shard.number == size - 1 and not (out / "last").exists():
+            time.sleep(0.05)
         (out / f"{shard.number}.{shard.lease_id}").write_text(str(shard.number**2))
         if shard.complete():
             with (out / "acknowledged").open("a") as file:
@@ -54,6 +57,7 @@ class Work:
 
     def last(self, host: str = "here", *options: str) -> AbstractContextManager[Standalone]:
         """The same, and nothing is left behind, by the killed ones neither."""
+        (self.out / "last").touch()
         return standalone(self.home / host, *OPTIONS, *options, script=self.script, arguments=self.arguments)
 
     def merged(self) -> dict[str, str]:
@@ -108,7 +112,7 @@ def test_a_run_that_was_killed_goes_on_when_it_is_started_again(tmp_path: Path) 
 
 
 def test_another_host_goes_on_from_the_copy_of_the_books(tmp_path: Path) -> None:
-    work = Work(tmp_path, 40, 0.1)
+    work = Work(tmp_path, 40, 0.01)
     books = tmp_path / "shared"
     books.mkdir()
 

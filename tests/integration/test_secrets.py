@@ -115,6 +115,7 @@ def test_secrets_of_a_job_and_of_the_suite_are_nowhere_else(cluster: Suite, tmp_
         assert "no answer from http://ann:***@proxy.invalid" in told(cluster)
 
 
+@pytest.mark.slow
 def test_a_standalone_job_leaves_no_environment(tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)

@@ -40,6 +40,7 @@ def holds(run: Standalone) -> dict[str, Any]:
     return wait_for("rank 1 to hold a batch", found)
 
 
+@pytest.mark.slow
 def test_a_rank_is_killed_with_a_batch_that_it_has_not_acknowledged(tmp_path: Path) -> None:
     with run_of(tmp_path, "--hold-at", "6") as run:
         held = holds(run)
@@ -54,6 +55,7 @@ def test_a_rank_is_killed_with_a_batch_that_it_has_not_acknowledged(tmp_path: Pa
         assert (incident["closed"], list(incident["started"])) == (True, ["job/1"]), "its own, with what it cost"
 
 
+@pytest.mark.slow
 def test_a_worker_of_the_dataloader_is_killed(tmp_path: Path) -> None:
     with run_of(tmp_path, "--hold-at", "6") as run:
         held = holds(run)
@@ -67,6 +69,7 @@ def test_a_worker_of_the_dataloader_is_killed(tmp_path: Path) -> None:
         assert "DataLoader worker" in run.logs()
 
 
+@pytest.mark.slow
 def test_passes_that_are_broken_off_with_workers_that_stay(tmp_path: Path) -> None:
     with run_of(tmp_path, "--break-every", "5", "--epochs", "2") as run:
         assert run.finish() == 0, run.text() + run.logs()
@@ -85,6 +88,7 @@ def test_an_exception_restarts_all_in_process_and_is_known_by_type_and_batch(tmp
         assert (decision["kind"], decision["action"]) == ("poison_input", "Retry")
 
 
+@pytest.mark.slow
 def test_who_is_told_that_its_host_goes_away_ends_and_does_not_restart_in_process(tmp_path: Path) -> None:
     with run_of(tmp_path, "--wrapped", "--leave-at", "6", options=()) as run:
         assert run.finish() == 0, run.text() + run.logs()
@@ -104,6 +108,7 @@ def test_a_worker_of_a_fork_server_that_dies_is_known_by_its_batch(tmp_path: Pat
     assert first["batch"] >= 0, first
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", ["fork", "forkserver"])
 def test_a_sample_that_can_t_be_read_is_left_out_with_its_batch(tmp_path: Path, start: str) -> None:
     with run_of(tmp_path, "--poison", "57", "--start", start) as run:

@@ -113,6 +113,7 @@ def test_each_job_runs_as_the_user_who_submitted_it(machine: Host) -> None:
             user.seamark("down")
 
 
+@pytest.mark.slow
 def test_the_jobs_of_two_users_get_different_gpus(machine: Host) -> None:
     script = machine.root / "tmp/gpus.py"
     script.write_text("import os, time; print(os.environ.get('CUDA_VISIBLE_DEVICES'), flush=True); time.sleep(600)")

@@ -46,6 +46,7 @@ def timed(what: str) -> Iterator[None]:
     print(f"{what}: {time.perf_counter() - began:.2f} s")
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 def test_many_checkpoints_need_few_open_files(tmp_path: Path) -> None:
     count = 1_000 * TIMES + 100

@@ -29,6 +29,7 @@ def test_a_rank_that_is_half_as_slow_again_is_named_within_20_steps(tmp_path: Pa
         assert (found["rank"], found["node"], found["host_is_suspect"]) == (1, node, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", size(["wrapped"], ["wrapped", "tracked"]))
 def test_a_job_leaves_a_host_that_has_become_slow(tmp_path: Path, kind: str) -> None:
     options = ("--nnodes", "2", "--leave-slow-hosts", "8")

@@ -8,7 +8,7 @@ import pytest
 
 from support.standalone import TORCH, standalone
 
-pytestmark = pytest.mark.inprocess
+pytestmark = [pytest.mark.inprocess, pytest.mark.slow]
 
 SCRIPT = """
 import os, sys, time

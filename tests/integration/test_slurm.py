@@ -120,6 +120,7 @@ def test_under_srun_ranks_find_each_other_and_outlive_an_exception_and_a_kill(sl
         assert [one["world"] for one in step.said(slot)] == [4, 4, 4]
 
 
+@pytest.mark.slow
 def test_sigterm_of_scancel_has_all_ranks_save_and_end_with_143(slurm: Cluster, tmp_path: Path) -> None:
     step = Step(slurm, tmp_path)
     step.wait_entered(0)
@@ -128,6 +129,7 @@ def test_sigterm_of_scancel_has_all_ranks_save_and_end_with_143(slurm: Cluster, 
     assert [(len(step.said(slot)), len(step.said(slot, "saved"))) for slot in range(4)] == [(1, 1)] * 4, step.text()
 
 
+@pytest.mark.slow
 def test_a_cancelled_job_saves_and_leaves_nothing(slurm: Cluster, tmp_path: Path) -> None:
     step = Step(slurm, tmp_path)
     step.wait_entered(0)
@@ -136,6 +138,7 @@ def test_a_cancelled_job_saves_and_leaves_nothing(slurm: Cluster, tmp_path: Path
     assert [len(step.said(slot, "saved")) for slot in range(4)] == [1] * 4, step.text()
 
 
+@pytest.mark.slow
 def test_a_lost_monitor_costs_its_rank_alone(slurm: Cluster, tmp_path: Path) -> None:
     step = Step(slurm, tmp_path)
     step.wait_entered(0)
@@ -146,6 +149,7 @@ def test_a_lost_monitor_costs_its_rank_alone(slurm: Cluster, tmp_path: Path) -> 
     assert [step.said(slot)[-1]["world"] for slot in (0, 1, 3)] == [3] * 3
 
 
+@pytest.mark.slow
 def test_with_kill_on_bad_exit_it_ends_the_step(slurm: Cluster, tmp_path: Path) -> None:
     step = Step(slurm, tmp_path, "--kill-on-bad-exit=1")
     step.wait_entered(0)
@@ -232,6 +236,7 @@ KINDS = pytest.mark.parametrize("kind", size(["slurm"], ["slurm", "slurm_with_cg
 """How Slurm follows the processes of a step, which decides whom it signals."""
 
 
+@pytest.mark.slow
 @KINDS
 def test_the_example_saves_when_it_is_asked_and_begins_anew(
     request: pytest.FixtureRequest, tmp_path: Path, kind: str
@@ -260,6 +265,7 @@ exit 0
 """
 
 
+@pytest.mark.slow
 def test_a_task_of_an_array_begins_anew_alone(slurm: Cluster, tmp_path: Path) -> None:
     (tmp_path / "task.sh").write_text(TASK)
     array = Job(slurm, tmp_path, ("--array=1-2", "--nodes=1", *ALONE), "task.sh", PYTHON="bash")
@@ -300,6 +306,7 @@ def test_what_the_batch_script_is_told_reaches_the_ranks(slurm: Cluster, tmp_pat
     assert job.finish() == ("COMPLETED", "0:0")
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_the_end_of_the_time_has_a_job_begin_anew(slurm: Cluster, tmp_path: Path) -> None:
     """Where its ranks have saved before Slurm kills."""
@@ -396,6 +403,7 @@ def test_a_trainer_continues_at_its_step_in_a_new_allocation(slurm: Cluster, tmp
 CANCELLED = ("CANCELLED", "143:0")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("end", "result"), [("cancelled", CANCELLED), *size([], [("killed", ("FAILED", "0:9"))])])
 @KINDS
 def test_nothing_stays_on_the_nodes(
@@ -417,6 +425,7 @@ def test_nothing_stays_on_the_nodes(
     assert job.finish() == result, job.text()
 
 
+@pytest.mark.slow
 def test_a_failed_start_ends_the_job_and_says_why(slurm: Cluster, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
@@ -437,6 +446,7 @@ while not Path("finish").exists():
 """
 
 
+@pytest.mark.slow
 def test_suites_of_an_array_share_a_node_and_begin_anew_alone(slurm: Cluster, tmp_path: Path) -> None:
     """Each has its signals, sent to all its processes or to the batch script."""
     (tmp_path / "train.py").write_text(HEARING)
@@ -455,6 +465,7 @@ def test_suites_of_an_array_share_a_node_and_begin_anew_alone(slurm: Cluster, tm
     assert array.text(1).count("logs in") == 1
 
 
+@pytest.mark.slow
 def test_a_suite_outlives_a_node(slurm: Cluster, tmp_path: Path) -> None:
     job = suite(slurm, tmp_path, flags=("--nnodes", "1:2"))
     wait_entered(job, 1)
@@ -476,6 +487,7 @@ def test_a_suite_outlives_a_node(slurm: Cluster, tmp_path: Path) -> None:
 PRINTED = re.findall(r"^sbatch .*", (EXAMPLES.parent / "docs/operate/slurm.md").read_text(), re.MULTILINE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", PRINTED, ids=["alone", "suite"])
 def test_what_the_guide_prints(slurm: Cluster, tmp_path: Path, command: str) -> None:
     """Typed as it stands, for one script."""
@@ -493,6 +505,7 @@ def test_what_the_guide_prints(slurm: Cluster, tmp_path: Path, command: str) -> 
 # --- a lost node ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_lost_node_costs_its_ranks_alone(slurm: Cluster, tmp_path: Path) -> None:
     step = Step(slurm, tmp_path, "--no-kill")
     step.wait_entered(0)

@@ -13,6 +13,7 @@ from support.standalone import wait_for
 from support.suite import free_ports
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.inprocess,
     pytest.mark.proof,
     pytest.mark.waits,
@@ -27,9 +28,10 @@ import seamark
 
 out = pathlib.Path(sys.argv[1])
 for shard in seamark.shards("d", size=40, shard_size=1):
+    while shard.number >= 20 and not out.with_name("lost").exists():
+        time.sleep(0.1)
     (out / f"{shard.number}.{shard.lease_id}").touch()
     shard.complete()
-    time.sleep(0.1)
 """
 
 
@@ -64,6 +66,7 @@ def test_another_node_goes_on_with_the_shards_of_a_lost_one(
         slurm.lose_node("n1")
         before = done()
         assert len(before) < SHARDS
+        (tmp_path / "lost").touch()
         job = submit("n2")
         wait_for("its end", lambda: slurm.job(job)["JobState"] not in ("PENDING", "RUNNING", "COMPLETING"))
         text = (tmp_path / "n2.out").read_text()

@@ -17,7 +17,7 @@ import pytest
 from support.proofs import SEED, size
 from support.standalone import DEADLINE, Standalone, standalone, wait_for
 
-pytestmark = pytest.mark.inprocess
+pytestmark = [pytest.mark.inprocess, pytest.mark.slow]
 
 SECONDS = size(5.0, 300.0)
 PAUSE = (1.0, 3.0)

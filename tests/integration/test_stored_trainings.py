@@ -25,5 +25,5 @@ def test_a_stored_training_repeats_no_step_and_ends_with_the_same_weights(
     with training(tmp_path, version, kind) as run:
         assert run.finish() == 0, run.text() + run.logs()
     assert 0 < steps_made(tmp_path) == STEPS - expected["steps_made"], run.text()
-    # The last bits differ between processors and versions of torch. A lost part of the state changes the second digit.
+    # The last bits differ between processors and versions of torch.
     assert weights(tmp_path) == pytest.approx(expected["final_weights"], abs=1e-5)

@@ -139,6 +139,7 @@ def _later_iteration(run: Run, before: int) -> int | None:
     return latest if all(run.latest(rank, "step", iteration=latest) for rank in range(4)) else None
 
 
+@pytest.mark.slow
 def test_a_fault_in_one_job_is_invisible_in_the_other(cluster: Suite, tmp_path: Path) -> None:
     arguments = ("--steps", "1000000", "--every", str(EVERY), "--pause", "0.05")
     runs = {
@@ -192,6 +193,7 @@ def _out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cluster: Suite) -> Non
     cluster.env["OUT"] = str(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 def test_the_coordinator_is_killed_at_random_moments(cluster: Suite, tmp_path: Path) -> None:
     """Every job that was submitted runs, and none runs twice."""
@@ -217,6 +219,7 @@ def test_the_coordinator_is_killed_at_random_moments(cluster: Suite, tmp_path: P
     assert [(tmp_path / f"ran-{run.name}").read_text() for run in runs] == ["x"] * COORDINATOR_KILLS
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 @pytest.mark.parametrize("killed", size([0], [0, 1]))
 def test_agents_killed_while_their_keepers_import_torch(cluster: Suite, tmp_path: Path, killed: int) -> None:
@@ -289,6 +292,7 @@ def test_a_job_with_names_and_variables_that_are_no_utf8(cluster: Suite, tmp_pat
     assert "reason may have 200 characters" in cluster.command("drain", "--reason", 300 * "x", "agent-0", code=None)
 
 
+@pytest.mark.slow
 def test_up_waits_for_all_agents_and_names_those_that_do_not_come(tmp_path: Path) -> None:
     with suite(tmp_path / "s", agents=4) as made:
         assert len(made.status()["coordinator"]["nodes"]) == 4
@@ -359,6 +363,7 @@ def test_a_state_file_that_is_no_database_is_named_and_nothing_is_left_running(t
     assert not (tmp_path / "b" / "run" / "seamark" / "supervisor.sock").exists()
 
 
+@pytest.mark.slow
 def test_an_agents_host_may_be_a_name(tmp_path: Path) -> None:
     """The job's store is told to all by address: the agent looks its own name up."""
     script = tmp_path / "script.py"

@@ -330,6 +330,7 @@ for shard in seamark.shards("inputs", size=40, shard_size=10):
 """
 
 
+@pytest.mark.slow
 def test_shards_are_leased_and_read_with_keys(cluster: Suite, tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(SHARDS)

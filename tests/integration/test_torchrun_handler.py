@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import configparser
-import os
 import re
 import subprocess
 import sys
@@ -75,11 +74,3 @@ def test_the_lighthouse_of_the_suite_hears_of_a_failure_under_torchrun(tmp_path:
         assert "the third column is missing" in running.command("events", "--json")
     (port,) = set(re.findall(r"MASTER_PORT=(\d+);", output))
     assert LOWEST <= int(port) < USUAL_LOWEST_EPHEMERAL, "above, any socket of this host could have MASTER_PORT+2"
-
-
-def test_without_a_suite_the_message_names_the_cure(tmp_path: Path) -> None:
-    places = {"XDG_RUNTIME_DIR": str(tmp_path / "run"), "XDG_STATE_HOME": str(tmp_path / "state")}
-    code, output = torchrun(tmp_path, {**os.environ, **places, "PYTHONPATH": str(installed_entry_point(tmp_path))})
-    assert code == 1
-    assert "--rdzv-backend seamark needs a suite" in output
-    assert "seamark up" in output

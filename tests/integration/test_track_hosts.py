@@ -102,6 +102,8 @@ def wait_protected(start: Start, rank: int) -> int:
     others = [pid for pid in start.pids if pid != start.pids[rank]]
     start.wait_steps(2)
     wait_for("checkpoints", lambda: len(list(start.run.home.glob("ckpt/*/*.done"))) >= 2 * len(start.pids), PATIENCE)
+    # Otherwise the loss of the host during a transfer would leave no copy.
+    wait_for("a new copy beside the last one", lambda: len(whole_steps(*others)) > 1, PATIENCE)
     return wait_for("the copies", lambda: [s for s in whole_steps(*others) if s > start.first_step], PATIENCE)[0]
 
 
@@ -206,6 +208,7 @@ def test_a_drain_repeats_no_step_and_reads_no_checkpoint(history: History) -> No
     assert "no step repeated" in restart.incident, restart.why
 
 
+@pytest.mark.slow
 def test_each_step_on_three_hosts_has_the_bits_of_the_plain_script(history: History, tmp_path: Path) -> None:
     last = history.others["all lost"].after
     (tmp_path / "steps").write_text(str(last.finished()))
@@ -247,6 +250,7 @@ def test_what_the_lost_hosts_have_saved_is_divided_among_fewer_ranks(history: Hi
     assert start.has_state_of(on_three.run)
 
 
+@pytest.mark.slow
 @only_long
 def test_a_pipeline_on_fewer_ranks_is_refused_with_the_name_of_the_object(hosts: Hosts, tmp_path: Path) -> None:
     def is_refused(run: Run) -> None:

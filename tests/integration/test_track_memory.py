@@ -17,7 +17,7 @@ from support.standalone import Standalone, descendants_of, wait_for
 from support.suite import small_disk
 from support.unreplicated_jobs import PRELOAD, SCRIPT, next_start
 
-pytestmark = [pytest.mark.integration, pytest.mark.proof, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.proof, pytest.mark.timeout(600)]
 
 STATE = size(100, 500) * 10**6
 """Bytes of the weights and the optimizer's state."""

@@ -32,8 +32,6 @@ def test_kills_change_no_bit_and_repeat_at_most_one_step(plain: Path, tmp_path: 
 
 @pytest.mark.timeout(2 * TIMEOUT)
 def test_the_same_holds_without_any_option_or_variable(plain: Path, tmp_path: Path, monkeypatch) -> None:
-    """So the spares import the script's packages, which tests/conftest.py turns off for the other tests."""
-    monkeypatch.delenv("SEAMARK_SPARE_MEGABYTES")
     monkeypatch.delenv("OMP_NUM_THREADS")
     faults = ("--faults", str(FAULTS), "--seed", str(SEED))
     check(plain, KINDS[:2], *train_tracked(tmp_path, *KINDS[:2], *LENGTH, *faults, timeout=TIMEOUT, options=()))

@@ -53,6 +53,7 @@ def trained(
     return main()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", [{"max_steps": 5}, {"num_train_epochs": 1.5}, {"num_train_epochs": 2}])
 def test_a_training_that_has_ended_is_only_loaded(tmp_path: Path, end: dict[str, float]) -> None:
     first = trained(tmp_path, **end, save_steps=1)

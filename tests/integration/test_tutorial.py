@@ -85,6 +85,7 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
     wait_for("the tutorial's processes to end", lambda: not descendants_of(str(tmp_path)), 20.0)
 
 
+@pytest.mark.slow
 @pytest.mark.integration
 @pytest.mark.proof
 @pytest.mark.timeout(400)

@@ -94,6 +94,7 @@ def daemons(tmp_path_factory: pytest.TempPathFactory, bugs: Bugs) -> Iterator[Su
         yield made
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "function", [STEPS["the agent's start of a keeper"], STEPS["the roster at the lighthouse"], INTRODUCTION]
 )
@@ -120,6 +121,7 @@ def test_a_job_of_a_suite_ends_with_the_error(tmp_path: Path, bugs: Bugs, daemon
     daemons.wait_healthy()
 
 
+@pytest.mark.slow
 def test_a_running_job_and_the_timers_of_the_daemons_survive_errors(tmp_path: Path, bugs: Bugs, daemons: Suite) -> None:
     endless = ("--steps", "99999", "--pause", "0.01")
     with contextlib.closing(daemons.run(tmp_path, "--nproc-per-node", "2", arguments=endless)) as run:

@@ -170,6 +170,7 @@ def test_tracked_jobs_of_0_3_0_keep_their_release_and_their_step_until_they_move
         assert len(began) <= len(set(began)) + 2, "only the interrupted step and the one before it may be repeated"
 
 
+@pytest.mark.slow
 def test_jobs_keep_their_seamark_through_an_upgrade_unless_they_move_to_a_node_without_it(
     wheel: Path, tmp_path: Path, stack: ExitStack
 ) -> None:
@@ -209,6 +210,7 @@ def test_jobs_keep_their_seamark_through_an_upgrade_unless_they_move_to_a_node_w
     wait_for("the copies to be removed", lambda: not list(made.state.glob("agents/*/jobs/*.code")))
 
 
+@pytest.mark.slow
 def test_ranks_without_daemons_keep_their_seamark_through_an_upgrade(
     wheel: Path, tmp_path: Path, stack: ExitStack
 ) -> None:

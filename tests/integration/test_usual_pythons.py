@@ -68,6 +68,7 @@ def test_a_job_survives_a_kill_on_a_python_without_the_calls(tmp_path: Path) -> 
         assert len(run.incidents()) == len(run.digests()) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("like_conda_forge")
 def test_a_worker_that_can_not_be_forked_starts_on_such_a_python(tmp_path: Path) -> None:
     (tmp_path / "site" / "threaded.py").write_text("import threading\nthreading.Timer(600, print).start()\n")

@@ -10,7 +10,7 @@ from support.proofs import cases
 from support.standalone import FRAMEWORKS
 from support.verifying import check
 
-pytestmark = pytest.mark.inprocess
+pytestmark = [pytest.mark.inprocess, pytest.mark.slow]
 
 OWN = {
     "usual": ("rank 1 killed in step 13: went on with step 10, 3 steps repeated", "saved values", "note: no rank used"),

@@ -74,6 +74,7 @@ def test_data_is_read_and_checkpoints_are_neither_continued_nor_overwritten(tmp_
     assert contents(tmp_path) == before
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.proof
 @pytest.mark.parametrize("training", size(["with_live.py own_seed"], ["with_live.py own_seed", "with_track.py plain"]))
@@ -112,6 +113,7 @@ def test_compiled_code_cannot_write_to_the_files_of_the_user(tmp_path: Path) -> 
     assert contents(tmp_path) == before
 
 
+@pytest.mark.slow
 def test_a_module_gets_its_variables_and_the_options_of_run(tmp_path: Path) -> None:
     first = """
 assert (__name__, __spec__.name, torch.get_num_threads()) == ("__main__", "package.train", 2)
@@ -145,6 +147,7 @@ def test_a_script_that_does_not_train_is_no_success(
     assert (code, sentence in output) == (1, True), output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
 def test_a_signal_ends_the_command_and_its_job(tmp_path: Path, number: int, code: int) -> None:
     (tmp_path / "train.py").write_text("import signal; open('shared/begun', 'w').close(); signal.pause()")

@@ -9,7 +9,7 @@ import pytest
 from support.proofs import cases
 from support.verifying import check
 
-pytestmark = pytest.mark.inprocess
+pytestmark = [pytest.mark.inprocess, pytest.mark.slow]
 
 FROM_MEMORY = "0 steps repeated\nrank 1 killed"
 EQUAL = {

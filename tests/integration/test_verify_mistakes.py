@@ -37,6 +37,7 @@ FROM_MEMORY = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 @pytest.mark.parametrize("name", cases(WITH_CHECKPOINTS))
 def test_with_checkpoints(tmp_path: Path, name: str) -> None:

@@ -99,6 +99,7 @@ def wait_state(two: Suite, node: str, state: str) -> None:
     wait_for(f"{node} to be {state}", has_it)
 
 
+@pytest.mark.slow
 def test_a_rank_works_until_its_next_node_is_ready_also_if_daemons_restart(two: Suite, job: Job) -> None:
     first = job.start(0)
     here, there = first["node"], other_node(two, first["node"])

@@ -210,6 +210,7 @@ def test_a_page_that_is_not_live_says_why(shown: Suite, port: int, chromium: Bro
     chromium.errors.clear()
 
 
+@pytest.mark.slow
 def test_an_open_page_goes_to_the_login_when_its_own_has_ended(shown: Suite, chromium: Browser) -> None:
     port = free_ports(1)[0]
     env = shown.env | {"SEAMARK_WEB_ADDRESS": str(port), "SEAMARK_WEB_TOKEN_FOR_ALL": "true"}
@@ -246,6 +247,7 @@ def test_the_suite_starts_without_its_page(tmp_path: Path, port: int, shown: Sui
         assert f"127.0.0.1:{port} can't be used" in second.logs()
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 @pytest.mark.alone
 def test_the_pages_of_a_large_suite_load_within_a_second(tmp_path: Path, chromium: Browser) -> None:

@@ -72,6 +72,7 @@ def test_exit_codes_are_those_of_python(directory: Path) -> None:
     play(scenario())
 
 
+@pytest.mark.slow
 def test_a_script_that_ends_right_after_a_collective_is_not_aborted(directory: Path) -> None:
     async def scenario() -> None:
         async with keeper(directory) as session:
@@ -170,7 +171,7 @@ def test_workers_do_not_share_a_compressed_file_of_a_preloaded_module(directory:
     async def scenario() -> None:
         (directory / "journal.py").write_text("import gzip; file = gzip.open('journal.gz', 'at')")
         async with keeper(directory, preload=["journal"], env={"PYTHONPATH": str(directory)}) as session:
-            assert "GzipFile" in (session.client.ready.reason or "")
+            assert "a file with gzip" in (session.client.ready.reason or "")
 
     play(scenario())
 
@@ -233,6 +234,7 @@ sys.exit(0 if os.environ["SEAMARK_GENERATION"] == "2" else 4)
 """
 
 
+@pytest.mark.slow
 def test_a_restart_finds_the_port_of_the_failed_worker_free(tmp_path: Path) -> None:
     options = ("--nproc-per-node", "1", "--preload", "none", "--restart-policy", "any-failed")
     with standalone(tmp_path, *options, script=script(tmp_path, ON_A_PORT)) as run:

@@ -80,6 +80,7 @@ train()
 """
 
 
+@pytest.mark.slow
 def test_components_are_called_in_their_order(tmp_path: Path) -> None:
     with standalone(tmp_path, *FOUR, script=script(tmp_path, COMPONENTS)) as run:
         assert run.finish() == 0, run.text() + run.logs()
@@ -115,6 +116,7 @@ except BaseException as error:
 """
 
 
+@pytest.mark.slow
 def test_a_retry_controller_ends_the_job_after_exactly_so_many_entries(tmp_path: Path) -> None:
     with standalone(tmp_path, *FOUR, script=script(tmp_path, RETRIES)) as run:
         assert run.finish() == 3, run.text() + run.logs()
@@ -144,6 +146,7 @@ train()
 """
 
 
+@pytest.mark.slow
 def test_a_rank_that_is_not_fit_leaves_and_is_replaced(tmp_path: Path) -> None:
     with standalone(tmp_path, *FOUR, script=script(tmp_path, UNFIT)) as run:
         assert run.finish() == 0, run.text() + run.logs()
@@ -170,6 +173,7 @@ say(f"returned {train()}", inprocess.State.from_env())
 """
 
 
+@pytest.mark.slow
 def test_spares_wait_and_complete_with_the_others(tmp_path: Path) -> None:
     with standalone(tmp_path, *FOUR, script=script(tmp_path, SPARES)) as run:
         assert run.finish() == 0, run.text() + run.logs()
@@ -261,6 +265,7 @@ SourceFileLoader.exec_module = usual
 """
 
 
+@pytest.mark.slow
 def test_a_worker_of_a_keeper_imports_nothing_before_its_function_and_loses_no_file(tmp_path: Path) -> None:
     """Each replacement would pay for an import anew: the wrapper's own took longer than all the rest of a restart."""
     path = tmp_path / "light.py"

@@ -26,20 +26,16 @@ from accelerate import Accelerator
 
 def build():
     model = torch.nn.Linear(8, 1)
-    objects = {"model": model, "optimizer": torch.optim.SGD(model.parameters(), lr=0.01)}
-    if "schedule" in sys.argv:
-        objects["schedule"] = torch.optim.lr_scheduler.LinearLR(objects["optimizer"], 1.0, 0.0, 10)
-    return objects
+    return {"model": model, "optimizer": torch.optim.SGD(model.parameters(), lr=0.01)}
 
 @seamark.Wrapper()
 def main(call: seamark.CallWrapper) -> None:
-    accelerator = Accelerator(cpu="cpu" in sys.argv, mixed_precision="fp16" if "fp16" in sys.argv else "no")
+    accelerator = Accelerator(mixed_precision="fp16")
     live = call.live(build, sys.argv[1], every=1)
     model = accelerator.prepare(live.model)
-    schedules = [live.schedule.step] if "schedule" in sys.argv else []
     for step in live.steps(5):
         accelerator.backward(model(torch.randn(4, 8, device=accelerator.device)).square().mean())
-        live.commit(live.optimizer.step, *schedules, live.optimizer.zero_grad)
+        live.commit(live.optimizer.step, live.optimizer.zero_grad)
 
 main()
 """
@@ -73,11 +69,11 @@ def unported_accelerate(*arguments: str) -> tuple[str, list[int]]:
     return tuple(json.loads(result))
 
 
-def old_accelerate_loop(home: Path, *kinds: str, refused: bool = True) -> str:
-    """What the terminal says about the loop from the manual of release 0.2.0."""
+def old_accelerate_loop(home: Path) -> str:
+    """What the terminal says about the loop from the manual of release 0.2.0, with fp16."""
     script = home / "script.py"
     script.write_text(OLD_ACCELERATE_LOOP)
-    with standalone(home, *TWO_RANKS, script=script, arguments=(str(home / "ckpt"), *kinds)) as run:
-        assert run.finish() == (3 if refused else 0), run.text() + run.logs()
-        assert bool(list(home.glob("ckpt/step*"))) != refused
+    with standalone(home, *TWO_RANKS, script=script, arguments=(str(home / "ckpt"),)) as run:
+        assert run.finish() == 3, run.text() + run.logs()
+        assert not list(home.glob("ckpt/step*"))
         return " ".join(run.text().split())

@@ -45,5 +45,7 @@ def cases(names: Iterable[str]) -> list[str]:
 
 
 def seeds(short: int, long: int) -> range:
-    """So many seeds, or only the one that ``SEAMARK_SEED`` names."""
-    return range(SEED, SEED + (1 if "SEAMARK_SEED" in os.environ else size(short, long)))
+    """So many seeds, or only the one that ``SEAMARK_SEED`` names. The short form has those of its part."""
+    if "SEAMARK_SEED" in os.environ:
+        return range(SEED, SEED + 1)
+    return range(long) if is_long else range(long)[part() * short % long :][:short]
