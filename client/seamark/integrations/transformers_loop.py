@@ -192,6 +192,9 @@ class Loop(TrainerCallback):  # type: ignore[misc]
             # The script has had these already.
             self._until_loaded.enter_context(replaced(args, eval_on_start=False))
             self._until_loaded.enter_context(replaced(trainer.callback_handler, on_epoch_begin=lambda _, __, c: c))
+            if training.has_ended:
+                # After its last checkpoint the trainer begins no epoch, but it still computes what train() returns.
+                self._load_ended()
 
     def on_step_end(self, *_: Any, **__: Any) -> None:
         """Called after the step of the optimizer, before the trainer logs, evaluates and saves."""
@@ -219,9 +222,7 @@ class Loop(TrainerCallback):  # type: ignore[misc]
         trainer, saved, loader = self._trainer, self._saved, given["train_dataloader"]
         self._has_epoch, self._epoch, self._skipped = True, given["epoch"], 0
         if saved is not None and self._training.has_ended:
-            self._load(is_last=False)
-            # The weights are the final ones already, and a later training may have replaced that checkpoint.
-            trainer.state.best_model_checkpoint, trainer.control.should_training_stop = None, True
+            trainer.control.should_training_stop = True
             return None
         if saved is not None and self._epoch < saved["epoch"]:
             return None
@@ -276,6 +277,13 @@ class Loop(TrainerCallback):  # type: ignore[misc]
         assert self._saved is not None
         self._training.load(is_last=is_last)
         self._history.load(self._saved["history"], self._trainer.state.log_history)
+
+    def _load_ended(self) -> None:
+        self._load(is_last=False)
+        # The weights are the final ones already, and a later training may have replaced that checkpoint.
+        self._trainer.state.best_model_checkpoint = None
+        # The trainer adds the loss since its last log to the total, which has it already.
+        self._trainer._tr_loss = torch.zeros_like(self._trainer._tr_loss)
 
     def _beside(self) -> dict[str, Any]:
         history = self._history.packed(self._trainer.state.log_history)

@@ -235,6 +235,18 @@ def test_a_training_that_has_ended_makes_no_step_after_a_fault_in_the_next_one()
     assert compare(script, ("on_step_begin", 8), ("on_step_begin", 12)) == 0
 
 
+@pytest.mark.parametrize("has_memory", [True, False])
+def test_a_training_that_has_ended_returns_the_same_loss_again(has_memory, monkeypatch):
+    """Its last step is not logged. Without the memory, the script continues from the trainer's last checkpoint."""
+    first = made(AutoResume(), logging_steps=4, save_strategy="epoch")
+    expected = outcome(first, first.train())
+    new_process()
+    if not has_memory:
+        monkeypatch.delenv(MEMORY_FD)
+    again = made(AutoResume(), logging_steps=4, save_strategy="epoch")
+    assert outcome(again, again.train(resume_from_checkpoint=True)) == expected
+
+
 def test_what_a_model_writes_into_its_configuration_outlives_a_fault_after_the_training():
     class Configured(Model):
         def __init__(self):
