@@ -460,7 +460,6 @@ def test_a_job_goes_on_through_the_loss_of_every_part_and_ends_as_asked(tmp_path
         assert job.said(0)[-1]["restarts"] == job.said(1)[-1]["restarts"] == 4
 
 
-@pytest.mark.slow
 def test_the_others_go_on_without_a_rank_that_is_not_started_again_and_rank_0_leaves_them_what_they_need(
     tmp_path: Path,
 ) -> None:
@@ -525,7 +524,6 @@ train()
 """
 
 
-@pytest.mark.slow
 def test_with_keys_the_ranks_lighthouse_hears_them_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     keys = keyring(tmp_path / "keys", client="client", a="node")
     monkeypatch.setenv("SEAMARK_SECURITY_KEYS", str(keys))

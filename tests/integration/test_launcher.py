@@ -85,7 +85,6 @@ def closed(home: Path) -> tuple[str, Callable[[], None]]:
     return "&-", lambda: None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lost", [gone_reader, sleeping_reader, closed_terminal, full_disk, closed])
 def test_a_job_outlives_the_output_of_its_launcher(
     tmp_path: Path, lost: Callable[[Path], tuple[str, Callable[[], None]]]

@@ -8,6 +8,7 @@ import pytest
 
 from support.proofs import size
 from support.standalone import FRAMEWORKS, standalone
+from support.torch_versions import needs_fsdp2_on_cpus
 from support.unchanged_scripts import EACH_STEP
 
 pytestmark = [pytest.mark.inprocess, pytest.mark.slow]
@@ -76,6 +77,7 @@ for how in ("data", "tensor"):
 
 @pytest.mark.proof
 @pytest.mark.parametrize("source", size(["snapshot"], ["snapshot", "checkpoint"]))
+@needs_fsdp2_on_cpus
 def test_shards_and_tensor_parallel_layers_continue_after_a_kill(tmp_path: Path, source: str) -> None:
     (path := tmp_path / "script.py").write_text(SCRIPT)
     options = ("--nproc-per-node", "2", "--max-restarts", "2", *FRAMEWORKS, *EACH_STEP)

@@ -15,6 +15,7 @@ from support.host_memories import destroy_memory, whole_steps
 from support.proofs import size
 from support.standalone import Run, standalone, wait_for
 from support.suite import Suite, suite
+from support.torch_versions import needs_fsdp2_on_cpus
 
 pytestmark = pytest.mark.inprocess
 
@@ -47,6 +48,7 @@ def test_no_step_is_lost_and_the_result_is_the_same(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.proof
 @pytest.mark.timeout(300 + 20 * FAULTS)
+@needs_fsdp2_on_cpus
 def test_a_sharded_model_outlives_even_the_loss_of_all_ranks(tmp_path: Path) -> None:
     loss = STEPS // 2 + 5
     undisturbed, _ = trained(tmp_path / "a", "--shards")
@@ -70,6 +72,7 @@ def test_a_job_that_is_told_to_end_saves_its_last_step(tmp_path: Path) -> None:
     assert max(steps(names_in(tmp_path / "out/ckpt"), ".done")) == last + 2
 
 
+@needs_fsdp2_on_cpus
 def test_a_model_continues_with_another_number_of_shards(tmp_path: Path) -> None:
     digests = []
     for ranks, replicas in ((4, 1), (3, 1), (4, 2)):
@@ -86,6 +89,7 @@ def test_a_model_continues_with_another_number_of_shards(tmp_path: Path) -> None
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@needs_fsdp2_on_cpus
 def test_lost_hosts_take_their_memory_with_them(tmp_path: Path) -> None:
     """Each part of the model is on one rank alone: first a copy on the other host is left, then only the disk."""
     digests = []

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from support.standalone import standalone
+from support.torch_versions import needs_fsdp2_on_cpus
 
 pytestmark = pytest.mark.inprocess
 
@@ -119,6 +120,7 @@ def said(home: Path) -> list[list[object]]:
     return [json.loads(line) for line in (home / "said").read_text().splitlines()]
 
 
+@needs_fsdp2_on_cpus
 def test_a_saved_step_has_the_parts_of_one_attempt(tmp_path: Path) -> None:
     with standalone(tmp_path, "--nproc-per-node", "2", script=script(tmp_path, SHARDS)) as run:
         code, text, logs = run.finish(), run.text(), run.logs()
@@ -134,6 +136,7 @@ def test_a_saved_step_has_the_parts_of_one_attempt(tmp_path: Path) -> None:
     assert "has parts of step 4, but no rank finds shard-1 in it" in text
 
 
+@needs_fsdp2_on_cpus
 def test_an_emptied_directory_of_a_part_ends_the_job_and_the_other_parts_stay(tmp_path: Path) -> None:
     with standalone(tmp_path, "--nproc-per-node", "2", script=script(tmp_path, EMPTIED)) as run:
         assert run.finish() == 3, run.text() + run.logs()

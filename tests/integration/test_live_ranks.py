@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from support.standalone import standalone
+from support.torch_versions import needs_fsdp2_on_cpus
 
 pytestmark = pytest.mark.inprocess
 
@@ -226,6 +227,7 @@ def test_each_rank_gets_its_own_values_back_and_the_bits_are_those_of_the_plain_
     assert "has an older value" not in terminal
 
 
+@needs_fsdp2_on_cpus
 def test_ranks_of_a_split_layer_draw_alike_and_an_optimizer_may_have_its_own_format(tmp_path: Path) -> None:
     said, _ = run_script(tmp_path, PARALLEL)
     assert said["split inputs"][0] == said["split inputs"][1]

@@ -163,7 +163,6 @@ def test_an_agent_started_anew_takes_up_a_worker_without_a_keeper(cluster: Suite
     assert run.finish() == 0, run.text()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_socket", [True, False])
 def test_a_keeper_that_does_not_answer_keeps_no_agent_from_serving(cluster: Suite, run: Run, has_socket: bool) -> None:
     pid = life(run, 0)

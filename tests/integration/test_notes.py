@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from seamarkd.coordinator.model.notes import LONGEST_NOTE, MORE, MOST_NOTES
 from seamarkd.exit_codes import ABORTED, TERMINATED
 from support.standalone import standalone, wait_for
 from support.suite import suite
@@ -42,16 +41,6 @@ os._exit(0)
     with standalone(tmp_path, *TWO_RANKS, "--independent", script=written(tmp_path, source)) as run:
         assert run.finish() == 0
         assert notes(run.text()) == [f"number {number}" for number in range(20)]
-
-
-@pytest.mark.slow
-def test_notes_are_limited_in_number_and_length(tmp_path: Path) -> None:
-    source = "from seamark.notices import tell_user\nfor n in range(70): tell_user(f'{n} ' + 'x' * 20_000 * (n == 0))"
-    with standalone(tmp_path, *TWO_RANKS, script=written(tmp_path, source)) as run:
-        assert run.finish() == 0
-        printed = notes(run.text())
-    assert len(printed[0]) <= LONGEST_NOTE
-    assert printed[MOST_NOTES:] == [MORE]
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,7 @@ from support.keyed_peers import Peer, counts, not_allowed
 from support.standalone import EVERY, wait_for
 from support.suite import Suite, suite
 
-pytestmark = [pytest.mark.suite, pytest.mark.slow]
+pytestmark = pytest.mark.suite
 
 SECRET = "an environment's secret 7f3a"
 DAEMONS = ("lighthouse", "coordinator")
@@ -281,6 +281,7 @@ def by_agents(cluster: Suite) -> int:
     return sum(total(cluster, node, "not_allowed") for node in ("host", "host-1"))
 
 
+@pytest.mark.slow
 def test_a_node_s_key_is_heard_for_its_own_node(cluster: Suite) -> None:
     with Peer(cluster, own(cluster.keys, "node", "spare")) as peer:
         for daemon in DAEMONS:

@@ -10,11 +10,12 @@ import pytest
 
 from support.installations import released_wheel
 from support.stored_trainings import KINDS, STEPS, steps_made, training, weights
+from support.torch_versions import with_skips
 
 pytestmark = pytest.mark.integration
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", with_skips(KINDS))
 @pytest.mark.parametrize("version", ["0.3.0"])
 def test_a_stored_training_repeats_no_step_and_ends_with_the_same_weights(
     tmp_path: Path, version: str, kind: str

@@ -24,13 +24,14 @@ from support.host_memories import holders, kill_at_once, memory_file, whole_step
 from support.proofs import SEED, size
 from support.standalone import Run, standalone, torchrun, wait_for
 from support.suite import Suite, suite
+from support.torch_versions import needs_fsdp2_on_cpus
 from support.unreplicated_jobs import PATIENCE, PRELOAD, SCRIPT, Start, next_start
 
 LOSSES = size(2, 10)
 PAUSE = 0.2
 """Seconds in each step, so that the ranks cost little while the test prepares the next fault."""
 
-pytestmark = [pytest.mark.suite, pytest.mark.proof, pytest.mark.timeout(600 + 120 * LOSSES)]
+pytestmark = [pytest.mark.suite, needs_fsdp2_on_cpus, pytest.mark.proof, pytest.mark.timeout(600 + 120 * LOSSES)]
 only_long = pytest.mark.skipif(size(True, False), reason="needs a job of its own, so only --long runs it")
 
 

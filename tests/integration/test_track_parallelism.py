@@ -7,11 +7,12 @@ from pathlib import Path
 import pytest
 
 from support.proofs import SEED, size
+from support.torch_versions import HAS_FSDP2_ON_CPUS
 from support.tracked_jobs import digests, repeated_steps, steps_for, train_plainly, train_tracked
 
 pytestmark = [pytest.mark.integration, pytest.mark.proof]
 
-KINDS = ("ddp", "fsdp", "hsdp", "tp", "pipeline", "zero", "experts", "powersgd")
+KINDS = ("ddp", *("fsdp", "hsdp", "tp") * HAS_FSDP2_ON_CPUS, "pipeline", "zero", "experts", "powersgd")
 FAULTS = size(3, 50)
 """For each kind. Three are one at any moment, one in a snapshot, and one in a restore."""
 LENGTH = ("--steps", steps_for(FAULTS))

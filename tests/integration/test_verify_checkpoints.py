@@ -8,6 +8,7 @@ import pytest
 
 from support.proofs import cases
 from support.standalone import FRAMEWORKS
+from support.torch_versions import with_skips
 from support.verifying import check
 
 pytestmark = [pytest.mark.inprocess, pytest.mark.slow]
@@ -25,7 +26,7 @@ WITH_FRAMEWORKS = ["trainer", "with_lightning", "lightning_plateau", "lightning_
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("name", cases(OWN))
+@pytest.mark.parametrize("name", with_skips(cases(OWN)))
 def test_own_checkpoints(tmp_path: Path, name: str) -> None:
     options = ("--checkpoint-dir", str(tmp_path / "ckpt"))
     check(tmp_path, "with_checkpoints.py", name, 0, "EQUAL bit by bit", *OWN[name], options=options)

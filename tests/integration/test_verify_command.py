@@ -113,7 +113,6 @@ def test_compiled_code_cannot_write_to_the_files_of_the_user(tmp_path: Path) -> 
     assert contents(tmp_path) == before
 
 
-@pytest.mark.slow
 def test_a_module_gets_its_variables_and_the_options_of_run(tmp_path: Path) -> None:
     first = """
 assert (__name__, __spec__.name, torch.get_num_threads()) == ("__main__", "package.train", 2)

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from support.proofs import cases
+from support.torch_versions import with_skips
 from support.verifying import check
 
 pytestmark = [pytest.mark.inprocess, pytest.mark.slow]
@@ -44,7 +45,7 @@ REFUSED = {
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("name", cases(EQUAL))
+@pytest.mark.parametrize("name", with_skips(cases(EQUAL)))
 def test_equal(tmp_path: Path, name: str) -> None:
     check(tmp_path, "with_live.py", name, 0, "all ranks killed", "EQUAL bit by bit", *EQUAL[name])
 

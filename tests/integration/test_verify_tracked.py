@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from support.proofs import cases
+from support.torch_versions import with_skips
 from support.verifying import check
 
 pytestmark = pytest.mark.inprocess
@@ -20,7 +21,7 @@ EQUAL = {
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("name", cases(EQUAL))
+@pytest.mark.parametrize("name", with_skips(cases(EQUAL)))
 def test_equal(tmp_path: Path, name: str) -> None:
     options, *sentences = EQUAL[name]
     check(tmp_path, "with_track.py", name, 0, "EQUAL bit by bit", *sentences, options=options)

@@ -80,7 +80,6 @@ train()
 """
 
 
-@pytest.mark.slow
 def test_components_are_called_in_their_order(tmp_path: Path) -> None:
     with standalone(tmp_path, *FOUR, script=script(tmp_path, COMPONENTS)) as run:
         assert run.finish() == 0, run.text() + run.logs()

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from seamark._base.torch_threads import wait_for_torch_threads
 from seamark.environment import MEMORY_FD
 from seamark.host_memory import MEMFD_NAME, HostMemory
 from seamark.inprocess.call_wrapper import CallWrapper
@@ -111,4 +112,6 @@ def call(tmp_path: Path) -> Iterator[Any]:
     made = Call()
     yield made
     made.replace_process()
+    # In torch 2.6, a group's destructor holds the interpreter's lock while it waits for threads that need it.
+    wait_for_torch_threads()
     dist.destroy_process_group()

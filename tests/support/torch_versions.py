@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from importlib.metadata import version
+from collections.abc import Iterable
 
 import pytest
-from packaging.version import Version
+import torch
+
+HAS_FSDP2_ON_CPUS = hasattr(torch.cpu.Stream, "record_event")
+needs_fsdp2_on_cpus = pytest.mark.skipif(not HAS_FSDP2_ON_CPUS, reason="this torch lacks FSDP2 on the CPU")
 
 
-def needs_torch(oldest: str, what: str) -> pytest.MarkDecorator:
-    return pytest.mark.skipif(Version(version("torch")) < Version(oldest), reason=f"this torch lacks {what}")
-
-
-needs_fsdp2_on_cpus = needs_torch("2.7", "FSDP2 on the CPU")
+def with_skips(names: Iterable[str]) -> list[object]:
+    """These names as parameters of a test. Those with "fsdp" in them need FSDP2."""
+    return [pytest.param(name, marks=needs_fsdp2_on_cpus if "fsdp" in name else ()) for name in names]

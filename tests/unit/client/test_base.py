@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import time
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from seamark._base import code_copy, torch_threads
 from seamark._base.files import BLOCK, PRIVATE, create, write
 from seamark._base.proc import stat_fields
 from support.file_size_limit import file_size_limit
@@ -82,3 +84,24 @@ def test_the_state_of_a_process_is_read_whatever_its_name_is() -> None:
         assert stat_fields("/proc/thread-self/stat")[:2] == ["R", str(os.getppid())]
     finally:
         name.write_bytes(usual)
+
+
+def test_the_exit_waits_for_a_thread_of_torch_that_runs_but_not_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch_threads, "TIMEOUT", 0.05)
+    name = Path("/proc/thread-self/comm")
+    usual, began = name.read_bytes().rstrip(b"\n"), time.monotonic()
+    name.write_bytes(b"pt_gloo_runloop")  # The thread that looks is running.
+    try:
+        torch_threads.wait_for_torch_threads()
+    finally:
+        name.write_bytes(usual)
+    assert time.monotonic() - began >= 0.05
+
+
+@pytest.mark.parametrize("source", ["SIZE = 1", "SIZE = "])
+def test_a_copy_of_the_code_gets_bytecode_if_the_source_compiles(tmp_path: Path, monkeypatch, source: str) -> None:
+    monkeypatch.setattr("sys.dont_write_bytecode", False)
+    monkeypatch.setattr("sys.pycache_prefix", None)
+    (tmp_path / "module.py").write_text(source)
+    suffixes = [Path(path).suffix for path in code_copy._files_in(str(tmp_path))]
+    assert suffixes == ([".py", ".pyc"] if source == "SIZE = 1" else [".py"])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from seamark.protocol.messages import SaveReport
-from seamarkd.coordinator.model.notes import add_note
+from seamarkd.coordinator.model.notes import LONGEST_NOTE, MORE, MOST_NOTES, add_note
 from seamarkd.coordinator.model.saves import (
     DIRECTORIES_KEPT,
     OUTAGES_NOTED,
@@ -62,3 +62,11 @@ def test_only_a_complete_save_in_the_same_directory_ends_a_failure() -> None:
 def test_a_disk_that_fails_again_and_again_leaves_room_for_other_notes() -> None:
     _, notes = after(*(SaveReport("/d", step, "full" * (step % 2)) for step in range(100)))
     assert len(notes) == 2 * OUTAGES_NOTED
+
+
+def test_notes_are_limited_in_number_and_length() -> None:
+    notes: list[str] = []
+    changed = [add_note(notes, text) for text in ("x" * 20_000, "0", *map(str, range(70)))]
+    assert changed[:4] == [True, True, False, True], "a known note is not added again"
+    assert len(notes[0]) <= LONGEST_NOTE
+    assert notes[MOST_NOTES:] == [MORE]
