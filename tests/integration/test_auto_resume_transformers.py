@@ -9,7 +9,6 @@ import pytest
 from support.proofs import size
 from support.standalone import standalone
 from support.unchanged_scripts import (
-    FAULTS,
     PRELOAD,
     WITH_TRANSFORMERS,
     check_same_training,
@@ -24,7 +23,7 @@ pytestmark = [pytest.mark.inprocess, pytest.mark.timeout(600)]
 @pytest.mark.proof
 @pytest.mark.parametrize("kind", size([""], ["", "peft"]))
 def test_kills_and_a_sigterm_change_no_step_no_log_and_no_checkpoint(tmp_path: Path, kind: str) -> None:
-    command, faults = [WITH_TRANSFORMERS, *kind.split()], f"{FAULTS},term:17"
+    command, faults = [WITH_TRANSFORMERS, *kind.split()], "backward:3,evaluation:5,update:6,save:10,term:12"
     terminal = train_with_faults(tmp_path, faults, command, *PRELOAD, code=143)
     assert terminal.count("note:") == 1, terminal
     assert "auto-resume is attached to Trainer (transformers" in terminal
