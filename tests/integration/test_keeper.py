@@ -1296,7 +1296,8 @@ def test_what_a_script_sets_before_it_imports_torch_has_its_effect(torch_keeper:
                 from torch.utils.data import DataLoader
                 import torch, torch._dynamo, torch._inductor.config, torch.distributed
                 import torch._logging._internal as logs
-                print(torch.get_num_threads(), torch._dynamo.config.disable, torch._inductor.config.triton.cudagraphs)
+                is_disabled = bool(torch._dynamo.config.disable)
+                print(torch.get_num_threads(), is_disabled, torch._inductor.config.triton.cudagraphs)
                 print(torch.distributed.get_debug_level().name, bool(torch.jit._state._enabled))
                 print(logs.log_state.artifact_names, tempfile.gettempdir() == os.getcwd())
                 print(importlib.util.find_spec("torch") is torch.__spec__, torch.ones(2).sum())

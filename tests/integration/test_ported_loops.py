@@ -18,6 +18,7 @@ import pytest
 import seamarkd.lighthouse
 from support.checkout import PROGRAMS
 from support.standalone import TORCH, standalone, wait_for
+from support.torch_versions import needs_init_sync
 
 pytestmark = pytest.mark.replicas
 
@@ -104,7 +105,7 @@ def committed(output: Path) -> dict[int, tuple[int, str]]:
     return {int(line[0]): (int(line[1]), line[2]) for line in lines if len(line) == 3 and line[0].isdecimal()}
 
 
-@pytest.mark.parametrize("name", ["ported_ddp", "ported_diloco"])
+@pytest.mark.parametrize("name", [pytest.param("ported_ddp", marks=needs_init_sync), "ported_diloco"])
 def test_a_loop_for_torchft_outlives_a_kill(name: str, forks: Forks, tmp_path: Path) -> None:
     script, last = tmp_path / f"{name}.py", tmp_path / "last"
     script.write_text((PROGRAMS / script.name).read_text().replace("from torchft", "from seamark.torchft"))
@@ -139,6 +140,7 @@ def test_a_loop_for_torchft_outlives_a_kill(name: str, forks: Forks, tmp_path: P
             assert (tmp_path / output).read_text().splitlines()[-1] == "done"
 
 
+@needs_init_sync
 def test_groups_that_seamark_run_starts_meet_at_the_lighthouse_of_torchft(tmp_path: Path) -> None:
     script, last = tmp_path / "ported_ddp.py", tmp_path / "last"
     script.write_text((PROGRAMS / script.name).read_text().replace("from torchft", "from seamark.torchft"))

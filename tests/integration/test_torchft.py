@@ -24,6 +24,7 @@ from seamark.torchft.checkpointing.http_transport import HTTPTransport
 from seamark.torchft.manager import WorldSizeMode
 from support.standalone import wait_for
 from support.suite import free_ports
+from support.torch_versions import needs_init_sync
 
 pytestmark = pytest.mark.replicas
 
@@ -281,6 +282,7 @@ class Partly(nn.Module):
         return self.layers[layer](x)
 
 
+@needs_init_sync
 def test_gradients_are_averaged_although_each_group_uses_other_parameters(
     manager: Callable[..., torchft.Manager],
 ) -> None:

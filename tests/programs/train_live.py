@@ -182,11 +182,8 @@ def train(call: seamark.CallWrapper) -> str:
     settings = {"max_overhead": None} if options.device == "cuda" else {}
     live = call.live(build, str(options.out / "ckpt"), every=EVERY, **settings)
     report("entered", step=live.step, source=call.state_source)
-    model = (
-        live.model
-        if options.shards
-        else nn.parallel.DistributedDataParallel(live.model, init_sync=False, find_unused_parameters=True)
-    )
+    ddp = {"find_unused_parameters": True} | ({"init_sync": False} if torch.__version__ >= (2, 7) else {})
+    model = live.model if options.shards else nn.parallel.DistributedDataParallel(live.model, **ddp)
     loader = StatefulDataLoader if options.shards else DataLoader
     batches = live.data(loader(SAMPLES, batch_size=8, shuffle=True))
     for step in live.steps(options.steps):

@@ -9,10 +9,12 @@ import sys
 import zipfile
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
 import pytest
+from packaging.version import Version
 
 from support.installations import released_wheel
 from support.standalone import Run, descendants_of, wait_for
@@ -25,6 +27,8 @@ DAEMONS = ("lighthouse", "coordinator", "agent")
 def skip_if_early_releases_cannot_run() -> None:
     if not hasattr(os, "pidfd_open"):
         pytest.skip("releases before 0.3.0 need os.pidfd_open, which this build of Python lacks")
+    if Version(version("torch")) < Version("2.7"):
+        pytest.skip("release 0.1.0 does not run with this torch")
 
 
 def install(place: Path) -> Path:

@@ -9,6 +9,7 @@ import torch
 
 HAS_FSDP2_ON_CPUS = hasattr(torch.cpu.Stream, "record_event")
 needs_fsdp2_on_cpus = pytest.mark.skipif(not HAS_FSDP2_ON_CPUS, reason="this torch lacks FSDP2 on the CPU")
+needs_init_sync = pytest.mark.skipif(torch.__version__ < (2, 7), reason="DDP lacks init_sync in this torch")
 
 
 def with_skips(names: Iterable[str]) -> list[object]:
