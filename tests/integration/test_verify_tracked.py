@@ -21,6 +21,7 @@ EQUAL = {
 
 
 @pytest.mark.proof
+@pytest.mark.timeout(400)  # Without a preload, each new rank imports torch.
 @pytest.mark.parametrize("name", with_skips(cases(EQUAL)))
 def test_equal(tmp_path: Path, name: str) -> None:
     options, *sentences = EQUAL[name]

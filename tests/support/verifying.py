@@ -39,7 +39,7 @@ def verifying(cwd: Path, *words: str | Path) -> Iterator[subprocess.Popen[str]]:
 def verify(cwd: Path, *words: str | Path) -> tuple[int, str]:
     """The exit code and the output."""
     with verifying(cwd, *words) as process:
-        output, _ = process.communicate(timeout=170.0)
+        output, _ = process.communicate(timeout=390.0)
     return process.returncode, output
 
 
