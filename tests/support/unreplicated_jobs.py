@@ -61,9 +61,13 @@ def next_start(run: Run, after: Start | None = None) -> Start:
 
     def begun() -> list[Any] | None:
         has_ended, first = run.process.poll() is not None, run.latest(0, "begins")
-        if first and not (after and first["pid"] in after.pids):
-            reports = [run.latest(rank, "begins", generation=first["generation"]) for rank in range(first["ranks"])]
-            if all(report and not (after and report["pid"] in after.pids) for report in reports):
+        if first:
+            # Only a rank's last report counts, because a second run in the directory counts its generations anew.
+            reports = [run.latest(rank, "begins") for rank in range(first["ranks"])]
+            if all(
+                report and report["generation"] == first["generation"] and not (after and report["pid"] in after.pids)
+                for report in reports
+            ):
                 return reports
         assert not has_ended, run.text() + run.logs()
         return None
