@@ -60,13 +60,15 @@ def sharded(model, kind):
 
 
 def pipelined(model):
-    from torch.distributed.pipelining import PipelineStage, Schedule1F1B
+    from torch.distributed.pipelining import PipelineStage, schedules
 
     rank, ranks = dist.get_rank(), dist.get_world_size()
     # Without these examples, the first step of each process would run an extra forward pass, and draw for its dropout.
     example = torch.empty(4, WIDTH, device=options.device, requires_grad=True)
     stage = PipelineStage(model, rank, ranks, torch.device(options.device), input_args=example, output_args=example)
-    schedule = Schedule1F1B(stage, 4, loss_fn=nn.functional.mse_loss)
+    # An older torch waits only for the last of several transfers, so its 1F1B hangs over Gloo.
+    kind = schedules.Schedule1F1B if hasattr(schedules, "_wait_batch_p2p") else schedules.ScheduleGPipe
+    schedule = kind(stage, 4, loss_fn=nn.functional.mse_loss)
 
     def backward(inputs):
         losses = []
