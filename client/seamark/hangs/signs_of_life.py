@@ -17,6 +17,7 @@ from types import CodeType
 from seamark import gpu
 from seamark.hangs.endless_loops import gets_nowhere
 from seamark.hangs.frames import Places, main_frame, places_in_backward
+from seamark.hangs.thread_times import name_gloo_threads
 from seamark.progress import ProgressPage
 
 _COUNT_ONE = ctypes.cast(ctypes.CDLL(None).sem_post, ctypes.c_void_p).value
@@ -28,7 +29,7 @@ _call_soon.restype = ctypes.c_int
 SIGNS_PER_TIMEOUT = 60
 SHORTEST, LONGEST = 0.25, 1.0
 LOOP_SHARE = 0.25
-"""Part of the idle timeout without a ``ping()`` after which endless loops are looked for."""
+"""Part of the idle timeout without a ``ping()`` after which endless loops and polling threads are looked for."""
 
 
 def interval(soft: float) -> float:
@@ -58,7 +59,9 @@ class Signs:
         self._page.turn(threading.get_native_id(), uses_gpu=uses_gpu)
         signs = self._page.signs
         runs_python = self._signs_before != signs
-        if not (runs_python and self._is_late() and gets_nowhere(_calls())):
+        if is_late := self._is_late():
+            name_gloo_threads()
+        if not (runs_python and is_late and gets_nowhere(_calls())):
             self._page.move()
         if runs_python:
             self._signs_before = signs

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from seamark._base.proc import stat_fields
 from seamark.hangs.frames import Places, places_in_backward
-from seamark.hangs.thread_times import spent, thread_times
+from seamark.hangs.thread_times import name_gloo_threads, spent, thread_times
 
 WORKING_SHARE = 0.005
 """Of a processor. A thread that works in short turns uses more, and all waiting threads together use less."""
@@ -71,6 +71,7 @@ class Stillness:
         """Seconds that the process has been asleep at every look; 0 at the first look and after a sign of life."""
         fields = self._fields()
         asleep, processor_ticks = fields[0] == "S", int(fields[11]) + int(fields[12])
+        name_gloo_threads()
         times, disk = thread_times(os.getpid(), {self._thread_id, threading.get_native_id()})
         now = time.monotonic()
         others_work = disk or spent(self._times, times) > max(LEAST_WORK, WORKING_SHARE * (now - self._since))

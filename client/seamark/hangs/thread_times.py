@@ -7,9 +7,14 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
+import threading
 from collections.abc import Collection, Iterable, Mapping
 
-POLLING = (b"gloo_tcp_loop", b"pt_nccl", b"NCCL", b"cuda")
+GLOO_THREAD = b"gloo_tcp_loop"
+GLOO_WAIT = [b"0x40", b"0xa"]
+"""The last arguments of ``epoll_wait`` in that thread: room for 64 events, and a timeout of 10 ms."""
+POLLING = (GLOO_THREAD, b"pt_nccl", b"NCCL", b"cuda")
 """Beginnings of the names of threads that poll all the time, even if there is no work."""
 TICK = 1.0 / os.sysconf("SC_CLK_TCK")
 
@@ -34,6 +39,24 @@ def thread_times(pid: int, without: Collection[int] = ()) -> tuple[dict[int, flo
         disk = disk or fields[0] == b"D"
         times[thread] = max((int(fields[11]) + int(fields[12])) * TICK, _precise(pid, thread))
     return times, disk
+
+
+def name_gloo_threads() -> None:
+    """Gives Gloo's polling threads in this process their name, which they lack in older versions of torch.
+
+    The agent can't do this, because it may not be allowed to see a worker's system calls. A thread that is awake
+    right now is left for the next call.
+    """
+    if getattr(sys.modules.get("torch.torch_version"), "__version__", (2, 13)) >= (2, 13):
+        return
+    python_threads = {str(thread.native_id) for thread in threading.enumerate()}
+    # A thread may end meanwhile, or the process may have no free descriptor.
+    with contextlib.suppress(OSError):
+        for thread in set(os.listdir("/proc/self/task")) - python_threads:
+            call = _read(f"/proc/self/task/{thread}/syscall").split()
+            if call[3:5] == GLOO_WAIT and os.readlink(f"/proc/self/fd/{int(call[1], 16)}") == "anon_inode:[eventpoll]":
+                with open(f"/proc/self/task/{thread}/comm", "wb") as name:
+                    name.write(GLOO_THREAD)
 
 
 def autograd_threads(pid: int, threads: Iterable[int]) -> set[int]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections.abc import Iterator
@@ -11,6 +12,8 @@ import pytest
 
 from seamark.hangs import stillness
 from seamark.hangs.stillness import Stillness
+from seamark.hangs.thread_times import name_gloo_threads, thread_times
+from support.standalone import wait_for
 
 
 @pytest.fixture
@@ -70,3 +73,13 @@ def test_a_sleeping_thread_does_not_count_as_idle_while_another_thread_computes(
     finally:
         end.set()
         worker.join()
+
+
+def test_of_the_threads_of_a_gloo_group_only_the_polling_one_does_not_count(request) -> None:
+    def not_counted():
+        name_gloo_threads()
+        return set(map(int, os.listdir("/proc/self/task"))) - before - thread_times(os.getpid())[0].keys()
+
+    before = set(map(int, os.listdir("/proc/self/task")))
+    request.getfixturevalue("call")
+    assert len(wait_for("the name of Gloo's thread", not_counted)) == 1
