@@ -31,7 +31,7 @@ def mesh() -> Iterator[Any]:
     try:
         yield init_device_mesh("cpu", (1,), mesh_dim_names=("shard",))
     finally:
-        dist.destroy_process_group()
+        destroy_group()
         os.environ.clear()
         os.environ.update(before)
 
@@ -112,6 +112,12 @@ def call(tmp_path: Path) -> Iterator[Any]:
     made = Call()
     yield made
     made.replace_process()
+    destroy_group()
+
+
+def destroy_group() -> None:
+    import torch.distributed as dist
+
     # In torch 2.6, a group's destructor holds the interpreter's lock while it waits for threads that need it.
     wait_for_torch_threads()
     dist.destroy_process_group()

@@ -16,6 +16,8 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
+from .torch_threads import wait_for_torch_threads
+
 STORE_PATIENCE = 10.0
 """Seconds after which the wait for rank 0's store is left to torch."""
 SHORTEST_PAUSE = 0.004
@@ -42,6 +44,21 @@ def give_each_group_new_keys() -> None:
     vars(with_new_keys)["master_store"] = None
     c10d.rendezvous = with_new_keys
     _connect_without_pause(master_port)
+    _destroy_without_deadlock(c10d)
+
+
+def _destroy_without_deadlock(c10d: Any) -> None:
+    """In torch 2.6, a group's destructor holds the interpreter's lock while it waits for threads that may need it.
+
+    They need it right after a collective, and each tracked loop ends with one.
+    """
+    if shut_down := getattr(c10d, "_shutdown_backend", None):
+
+        def when_threads_are_done(group: Any) -> None:
+            wait_for_torch_threads()
+            shut_down(group)
+
+        c10d._shutdown_backend = when_threads_are_done
 
 
 def _connect_without_pause(master_port: str | None) -> None:

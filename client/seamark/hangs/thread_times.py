@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import contextlib
 import os
-import sys
-import threading
 from collections.abc import Collection, Iterable, Mapping
+
+from seamark._base.torch_threads import unnamed_threads
 
 GLOO_THREAD = b"gloo_tcp_loop"
 GLOO_WAIT = [b"0x40", b"0xa"]
@@ -47,12 +47,8 @@ def name_gloo_threads() -> None:
     The agent can't do this, because it may not be allowed to see a worker's system calls. A thread that is awake
     right now is left for the next call.
     """
-    if getattr(sys.modules.get("torch.torch_version"), "__version__", (2, 13)) >= (2, 13):
-        return
-    python_threads = {str(thread.native_id) for thread in threading.enumerate()}
-    # A thread may end meanwhile, or the process may have no free descriptor.
-    with contextlib.suppress(OSError):
-        for thread in set(os.listdir("/proc/self/task")) - python_threads:
+    for thread in unnamed_threads():
+        with contextlib.suppress(OSError):  # it has ended
             call = _read(f"/proc/self/task/{thread}/syscall").split()
             if call[3:5] == GLOO_WAIT and os.readlink(f"/proc/self/fd/{int(call[1], 16)}") == "anon_inode:[eventpoll]":
                 with open(f"/proc/self/task/{thread}/comm", "wb") as name:
