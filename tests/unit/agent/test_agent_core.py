@@ -123,6 +123,16 @@ def test_a_crash_reports_the_current_batch_before_the_exit() -> None:
     assert isinstance(told[1], WorkerExited), "which is decided on by it"
 
 
+@pytest.mark.parametrize(("status", "ordered"), [(0, False), (-9, True)])
+def test_a_clean_or_ordered_end_blames_no_batch(status: int, ordered: bool) -> None:
+    agent = Bench().agent
+    found = agent.node.find("job", "i0")
+    assert found is not None
+    found[1].end_ordered = ordered
+    effects = agent.workers.exited(NOW, "job", "i0", status, NOW, "/log", [], in_hand=InHand(7, batch=3))
+    assert [type(effect.message) for effect in effects if isinstance(effect, ToCoordinator)] == [WorkerExited]
+
+
 def test_a_death_is_reported_first_and_the_replacement_starts_after_the_acknowledgement() -> None:
     bench = Bench()
     effects = bench.die()

@@ -136,6 +136,8 @@ def test_a_restarted_agent_learns_from_the_progress_page_that_its_worker_is_wrap
 
 def test_a_name_that_was_used_is_refused_with_the_lighthouse_s_sentence() -> None:
     lone = agent()
+    lone.from_lighthouse(0.0, Refused(1, "UNKNOWN_JOB", "no such job", "job"))
+    assert not lone.refused
     lone.from_lighthouse(0.0, Refused(1, "NAME_TAKEN", "it has ended", "job"))
     assert lone.refused == "it has ended"
 

@@ -73,6 +73,7 @@ NOT_WHOLE: dict[str, Callable[[Path], object]] = {
     "Accelerate, killed in between": lambda home: accelerate(home, last=False),
     "torch.distributed.checkpoint, killed in between": lambda home: distributed(home, last=False),
     "a log": lambda home: (home / "train.log").write_text("step 500\n"),
+    "a longer log": lambda home: (home / "train.log").write_text("step 500\n" * 100),
     "a data set": lambda home: np.savez(home / "data.npz", tokens=np.ones(3)),
     "a cache": cache,
     "a link": lambda home: (home / "last.ckpt").symlink_to("/etc/passwd"),

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import signal
+import subprocess
+import sys
+
 import pytest
 
-from seamark.progress import Timeouts
-from seamarkd.agent.actions.effort import Use, works
+from seamark.progress import ProgressPage, Timeouts
+from seamarkd.agent.actions.effort import Effort, Use, works
 from seamarkd.agent.rules.hang import Clocks, judge
 from seamarkd.lighthouse.hang import all_idle
 
@@ -86,3 +91,33 @@ def test_only_enough_activity_within_thirty_seconds_counts_as_work(
     after: Use, spinning: tuple[int, ...], expected: bool
 ) -> None:
     assert works(30.0, START, after, spinning) is expected
+
+
+SPINS = """
+import signal, time
+while True:
+    until = time.process_time() + 0.05
+    while time.process_time() < until:
+        pass
+    signal.raise_signal(signal.SIGSTOP)
+"""
+
+
+@pytest.mark.parametrize(
+    ("turns", "moves", "expected"), [(2, 2, True), (1, 2, False), (2, 1, False)], ids=["works", "locked", "loops"]
+)
+def test_processor_time_is_no_work_under_a_held_lock_or_in_a_loop(turns: int, moves: int, expected: bool) -> None:
+    page = ProgressPage.from_env(environ={})
+    page.turns = page.moves = 1
+    with subprocess.Popen([sys.executable, "-IS", "-c", SPINS]) as worker:
+        try:
+            effort = Effort(worker.pid, page)
+            os.waitpid(worker.pid, os.WUNTRACED)
+            assert effort.has_worked(0.0)
+            page.turns, page.moves = turns, moves
+            worker.send_signal(signal.SIGCONT)
+            os.waitpid(worker.pid, os.WUNTRACED)
+            assert effort.has_worked(1.0) is expected
+        finally:
+            worker.kill()
+    assert effort.has_worked(2.0), "a worker that can't be seen does not count as idle"

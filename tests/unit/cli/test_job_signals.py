@@ -154,3 +154,10 @@ def test_the_shutdown_timeout_is_the_grace_period_of_the_ranks(signum: int, seco
     (stop,) = asked(signals, 10.0)
     assert isinstance(stop, StopJob)
     assert stop.grace == grace
+
+
+def test_sigterm_promises_no_time_to_a_job_that_is_being_stopped() -> None:
+    signals = JobSignals("job", terminal=False)
+    signals.received(1.0, signal.SIGINT)
+    assert asked(signals, 1.0)
+    assert signals.received(2.0, signal.SIGTERM) == ""

@@ -13,6 +13,7 @@ from seamark.protocol.messages import FailurePattern
 from seamark.runtime_config import RuntimeConfig
 from seamarkd.cli.main import cli
 from seamarkd.cli.run.command import _runtime
+from seamarkd.cli.verify.command import verify
 from seamarkd.config.settings import SettingsError
 from seamarkd.errors import StateError
 
@@ -127,3 +128,8 @@ def test_a_name_that_no_directory_or_rank_can_have_is_refused_in_a_sentence(
 def test_options_may_have_underscores_as_with_torchrun() -> None:
     found = CliRunner().invoke(cli, ["run", "--standalone", "--nproc_per_node=2", "--max_restarts", "3", "no_such.py"])
     assert "no_such.py: no such script" in found.output
+
+
+def test_verify_passes_on_the_options_of_run_but_not_the_real_checkpoint_directory(tmp_path: Path) -> None:
+    with verify.make_context("verify", ["--max-restarts", "3", "--checkpoint-dir", str(tmp_path), "x.py"]) as context:
+        assert context.meta["seamarkd.cli.verify.command"] == ["--max-restarts=3"]

@@ -130,3 +130,11 @@ def test_no_spelling_of_loopback_needs_keys_but_other_hosts_do() -> None:
     with pytest.raises(HostfileError, match="^hosts, line 2: gpu-01 can be reached from other machines") as raised:
         steps(parse("hosts", b"10.0.0.1 address=127.0.0.1\ngpu-01\ngpu-02\n"))
     assert sum("add --keys" in problem for problem in raised.value.problems) == 1
+
+
+def test_with_keys_each_node_needs_a_name_that_a_key_can_have() -> None:
+    head, other = steps(parse("hosts", b"gpu-01\ngpu-02 keys=/keys\n"), keys=True)
+    assert "SEAMARK_PEER=gpu-02" in head.up.split()
+    assert {"SEAMARK_AGENT_NODE=gpu-02", "SEAMARK_SECURITY_KEYS=/keys"} <= set(other.up.split())
+    with pytest.raises(HostfileError, match="set another name with node=NAME"):
+        steps(parse("hosts", b"fd00::1\n"), keys=True)

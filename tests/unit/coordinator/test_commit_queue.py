@@ -462,3 +462,18 @@ async def _settling(home: Path) -> None:
         assert shards.status()[0].leased == 1
         bench.shell.core.tick(time.monotonic() + NODE_SILENT)
         assert shards.status()[0].leased == 0
+
+
+def test_a_coordinator_that_leaves_serves_until_its_workers_have_stopped(home: Path) -> None:
+    asyncio.run(_leaving(home))
+
+
+async def _leaving(home: Path) -> None:
+    bench = Bench(home)
+    with bench._context, bench.node, bench.user:
+        await bench.begin()
+        leaving = asyncio.create_task(bench.shell.leave(60.0))
+        order = await bench.hear(bench.node, StopWorkers)
+        bench.node.send_multipart(encode(WorkersStopped(order.request, "job", 0)))
+        await leaving
+    assert bench.shell.core.jobs["job"].state == "PENDING"

@@ -13,6 +13,7 @@ from seamark.protocol.messages import (
     Cause,
     Failure,
     FailureEvent,
+    Incident,
     JobProgress,
     Joined,
     QuorumEvent,
@@ -26,6 +27,7 @@ from seamark.protocol.messages import (
 )
 from seamarkd.common.detectors import NO_RANK_WORKS
 from seamarkd.common.jobs import ENDED, NO_PROGRESS, SESSION_STRIDE
+from seamarkd.coordinator.model.fault_causes import kind_of
 from seamarkd.coordinator.model.job import status
 from seamarkd.coordinator.model.restart_limits import LONG_RUN, OUTAGES, REPORT_TIMEOUT
 from support.coordinator_bench import Bench
@@ -396,3 +398,27 @@ def test_connection_errors_and_timeouts_count_as_outages_and_other_errors_do_not
     wrapped.__cause__ = ConnectionRefusedError(111, "Connection refused")
     errors = (wrapped, TimeoutError(), KeyError("lr"), OSError(28, "No space left"))
     assert [may_pass(error) for error in errors] == [True, True, False, False]
+
+
+def test_faults_of_processes_that_are_being_replaced_do_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    training = Training()
+    with monkeypatch.context() as slow_agent:
+        slow_agent.setattr(training, "_follow_orders", lambda: None)
+        for _ in range(3):
+            training.fail(raised(), steps=3)
+    assert training.job.state == "RESTARTING"
+    training.fail(raised(), steps=3)
+    assert (training.job.state, training.job.generation, len(training.job.progress.faults)) == ("RUNNING", 1, 3)
+
+
+@pytest.mark.parametrize(
+    ("causes", "kind"),
+    [
+        ([Cause("exception", text=raised().text, communication=True)], "outage"),
+        ([Cause("stuck"), raised()], "own"),
+        ([Cause("stuck")], None),
+    ],
+)
+def test_a_lost_peer_or_a_stuck_rank_is_no_fault_of_the_script(causes: list[Cause], kind: str | None) -> None:
+    failures = [Failure("faulted", "job/1", "i", 1, "n0", 0, cause, 0.0, 0.0, 0.0, "agent") for cause in causes]
+    assert kind_of(Incident(1, RANKS, 0, failures, [], 1, 0.0, [], {}, {}, []), shows_progress=True) == kind

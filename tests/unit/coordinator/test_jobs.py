@@ -407,6 +407,33 @@ def test_an_unexpected_error_ends_a_job_without_a_wrapper_only_while_it_is_new(a
     assert bench.job.state == state
 
 
+@pytest.mark.parametrize("sign", ["iteration", "last_step_at"])
+def test_an_unexpected_error_does_not_end_a_new_job_that_trains(sign: str) -> None:
+    bench = Bench()
+    bench.run()
+    setattr(bench.job, sign, 1)
+    bench.send(PrepareFailed(0, "job", "a bug", unexpected=True))
+    assert bench.job.state == "RUNNING"
+
+
+@pytest.mark.parametrize(("job", "generation"), [("other", 0), ("job", 1)])
+def test_an_exit_in_another_job_or_generation_is_only_acknowledged(job: str, generation: int) -> None:
+    bench = Bench()
+    bench.run(wrapped=False)
+    report = WorkerExited(7, job, generation, "job/0", "g0r0", 1, False, False, False, "", "", [], 0)
+    assert (bench.send(report), bench.job.state) == ([Send(b"node", Acknowledged(7))], "RUNNING")
+
+
+def test_ranks_without_a_wrapper_that_end_during_a_suspend_are_started_again() -> None:
+    bench = Bench()
+    bench.run(wrapped=False)
+    bench.core.suspend(bench.now)
+    for rank in range(WORLD):
+        bench.send(WorkerExited(0, "job", 0, f"job/{rank}", f"g0r{rank}", 0, False, False, True, "", "", [], 0))
+    bench.all_stopped()
+    assert bench.job.state == "PENDING"
+
+
 def test_stopping_a_job_that_waits_ends_it_at_once() -> None:
     bench = Bench(min_nodes=2, max_nodes=2)
     bench.send(StopJob(5, "job", "Ctrl-C"), b"operator")

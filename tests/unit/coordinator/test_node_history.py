@@ -25,6 +25,7 @@ from seamarkd.coordinator.model.cluster import NODE_SILENT
 from seamarkd.coordinator.model.node_states import (
     DAY,
     DAYS_COUNTED,
+    DRAIN_FOR_QUARANTINE,
     NodeRecord,
     absent_state,
     begins_fault,
@@ -301,3 +302,8 @@ def test_a_killed_rank_is_one_fault_of_its_node_however_often_it_is_reported() -
         killed = replace(event.failure, cause=Cause(kind="signal", status=9), detector="canary")
         bench.core.from_lighthouse(bench.now, replace(event, sequence=sequence, failure=killed))
     assert [node.faults for node in bench.core.status(bench.now, 1).nodes] == [0, 1]
+
+
+def test_only_the_drain_of_an_operator_is_shown_instead_of_a_quarantine() -> None:
+    assert present_state(DRAIN_FOR_QUARANTINE, "", 8, quarantine="crashes") == ("quarantined", "crashes")
+    assert present_state("new driver", "", 8, quarantine="crashes") == ("draining", "new driver")

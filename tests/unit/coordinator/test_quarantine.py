@@ -395,3 +395,21 @@ def test_status_metrics_and_events_have_the_evidence() -> None:
     crash(cluster, job, times=EVENTS_KEPT)
     assert len(asked(cluster, "n2").events) == EVENTS_KEPT
     assert isinstance(asked(cluster, "n9"), Refused)
+
+
+def test_crashes_of_a_job_with_shards_count_against_a_host_only_if_its_check_fails() -> None:
+    cluster = DrivenCluster(3)
+    job = cluster.submit("j", 2)
+    cluster.core._shards.of(job)
+    crash(cluster, job, times=3)
+    assert (cluster.nodes_of(job), cluster.core.cluster.suspects) == (["n0", "n1"], {})
+    cluster.hello("n1", unhealthy="gpu: Xid 48")
+    assert cluster.quarantined == {"n1"}
+
+
+def test_a_slow_host_is_not_left_without_a_spare_or_by_a_job_that_is_elsewhere() -> None:
+    cluster = DrivenCluster(3)
+    job, _ = cluster.submit("j", 2), cluster.submit("k", 1)
+    for node in ("n1", "n2"):
+        assert cluster.core.quarantine.leave(cluster.now, job, node, "it is 3 times slower") == []
+    assert cluster.quarantined == set()

@@ -1006,3 +1006,10 @@ def test_a_new_generation_waits_for_its_whole_roster_regardless_of_the_last_quor
     assert answered(spread)[-1] == members()
     ids = [event.quorum_id for event in spread.published(QuorumEvent)]
     assert ids == sorted(set(ids))
+
+
+def test_a_lost_node_that_is_back_brings_the_replacement_of_its_worker(spread: Bench) -> None:
+    spread.lose(2)
+    assert spread.group.membership.living == {"job/0", "job/1", "job/2"}
+    assert spread.group.membership.members["job/2"].incarnation == "job/2#1"
+    assert spread.published(FailureEvent) == [], "the loss was published with that of the node"

@@ -263,3 +263,12 @@ def test_silent_agents_on_the_only_host_are_lost_without_suspecting_the_network(
         watched.beat(tenth / 10, "127.0.0.1-0", "i", b"r")
         lost += watched.tick(tenth / 10)[1]
     assert sorted(lost) == [f"127.0.0.1-{port}" for port in range(1, 4)]
+
+
+@pytest.mark.parametrize(("node", "incarnation"), [("gone", "i"), ("a", "earlier"), ("b", "i")])
+def test_a_probe_counts_only_for_an_agent_that_is_still_suspected(node: str, incarnation: str) -> None:
+    watched = watch(*FOUR)
+    beat_all_but(watched, "a", 0.3)
+    watched.tick(0.31)
+    watched.probed(node, incarnation, "refused")
+    assert {one.verdict for one in watched.nodes.values()} == {""}

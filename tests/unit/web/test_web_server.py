@@ -201,6 +201,7 @@ def test_an_open_page_is_told_when_it_is_stale_and_when_it_is_live_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(live, "INTERVAL", 0.01)
+    monkeypatch.setattr(live, "KEEP_ALIVE", 2)
 
     async def good() -> dict[str, str]:
         return {"jobs": "<section>"}
@@ -209,7 +210,7 @@ def test_an_open_page_is_told_when_it_is_stale_and_when_it_is_live_again(
         raise UnreachableError("no answer")
 
     async def run() -> list[str]:
-        draws: list[Callable[[], Awaitable[dict[str, str]]]] = [good, bad, bad, good, good, bad]
+        draws: list[Callable[[], Awaitable[dict[str, str]]]] = [good, bad, bad, good, good, good, bad]
         with zmq.Context() as context:
             suite = SuiteView(context, load(None, {"XDG_RUNTIME_DIR": str(tmp_path)}, {}))
 
@@ -222,4 +223,4 @@ def test_an_open_page_is_told_when_it_is_stale_and_when_it_is_live_again(
 
     problem = f"event: problem\ndata: {json.dumps('no answer')}\n\n"
     shown = f"data: {json.dumps({'jobs': '<section>'})}\n\n"
-    assert asyncio.run(run()) == [shown, problem, "data: {}\n\n", problem]
+    assert asyncio.run(run()) == [shown, problem, "data: {}\n\n", ": nothing has changed\n\n", problem]

@@ -8,6 +8,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -18,10 +19,12 @@ import seamark.progress
 from seamarkd.agent.actions.connect_keeper import KEEPER
 from seamarkd.agent.actions.keeper_answers import ProcessInfo
 from seamarkd.agent.keeper import memory, records, worker
-from seamarkd.agent.keeper.child_process import PROGRAM, add_options, arguments, task_of
+from seamarkd.agent.keeper.child_process import PROGRAM, ChildSpec, add_options, arguments, task_of
 from seamarkd.agent.keeper.huge_pages import restore, with_huge_pages
-from seamarkd.agent.keeper.launch import worker_task
-from seamarkd.agent.keeper.preload import why_environment_needs_exec
+from seamarkd.agent.keeper.import_log import ImportLog, fingerprint
+from seamarkd.agent.keeper.job_code import JobCode
+from seamarkd.agent.keeper.launch import Launcher, worker_task
+from seamarkd.agent.keeper.preload import Preloaded, why_environment_needs_exec
 from seamarkd.agent.keeper.records import Record
 from seamarkd.agent.keeper.requests import (
     MAX_PACKET_BYTES,
@@ -34,6 +37,7 @@ from seamarkd.agent.keeper.requests import (
     seconds,
     text,
 )
+from seamarkd.agent.keeper.spares import Rank
 from seamarkd.agent.keeper.store import Store
 from seamarkd.agent.keeper.worker import Worker
 
@@ -227,3 +231,23 @@ def test_the_command_line_of_an_execed_process_names_its_task(task: Worker | Sto
     assert task_of(options, theirs) == task
     assert options.gate == (4 if held and isinstance(task, Worker) else None)
     assert Path(PROGRAM) == KEEPER
+
+
+def test_a_keeper_passes_on_no_imports_while_its_worker_is_importing() -> None:
+    launcher, log = Launcher({}, Preloaded(), JobCode(""), None), ImportLog()
+    spec = ChildSpec(Worker(["train.py"], False, "/", 1, []), {}, -1, -1, None)
+    launcher.spares._ranks["job/0"] = Rank(os.getpid(), spec, log)
+    assert launcher.imports() == ""
+    log.note_import("numpy")
+    assert launcher.imports() is None
+
+
+def test_a_fingerprint_has_settings_but_not_the_variable_of_a_loop_over_a_set(monkeypatch: pytest.MonkeyPatch) -> None:
+    def of(**names: str) -> str:
+        monkeypatch.setitem(sys.modules, "package", module := ModuleType("package"))
+        vars(module).update(names, KINDS={"a", "b"})
+        return fingerprint("package")
+
+    assert of(kind="a") == of(kind="b")
+    assert of(kind="c") != of(kind="d")
+    assert of(DEFAULT="a") != of(DEFAULT="b")

@@ -37,6 +37,7 @@ UNASKED = Whereabouts(1, ["train.py:7 in load"], seen="it runs native code")
             [rank(0, "all_reduce", a=5), Whereabouts(1, waits_in="all_reduce")], {1: None}, id="one is stopped in it"
         ),
         pytest.param([rank(0, a=5), UNASKED], {1: None}, id="one is stopped, and the others are in backward()"),
+        pytest.param([rank(0, "recv", a=5), UNASKED], {1: None}, id="a message of a stopped one is awaited"),
         pytest.param([UNASKED], {}, id="of one rank"),
         pytest.param(
             [rank(0, "all_reduce", a=9), rank(1, "all_reduce", a=8, b=3), rank(2, b=2)],

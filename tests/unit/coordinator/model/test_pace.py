@@ -47,6 +47,7 @@ def test_a_rank_that_becomes_half_as_slow_again_is_named_in_ten_steps_and_its_ho
     assert began - 2 < found.since < began + 2
     assert found.usually_computes == pytest.approx(1, abs=0.1)
     assert has_changed(found)
+    assert "cause" not in describe_slowness(found)
     assert not any(found.host_is_suspect for found in job.steps(int(LASTING / 2.2) - RECENT, 1, 1, 2, 1))
     later = job.steps(50, 1, 1, 2, 1)[-1]
     assert (later.host_is_suspect, later.since) == (True, found.since)
