@@ -133,6 +133,12 @@ def test_only_the_newest_are_kept(tmp_path: Path, before: list[int], step: int, 
     assert names(tmp_path) == files_of(*after)
 
 
+def test_a_save_removes_the_marker_of_a_deleted_checkpoint(tmp_path: Path) -> None:
+    saved(tmp_path, 1, 2)[1].unlink()
+    saved(tmp_path, 3, keep=2)
+    assert names(tmp_path) == files_of(1, 3)
+
+
 def test_a_truncated_checkpoint_is_not_counted_among_those_to_keep(tmp_path: Path) -> None:
     saved(tmp_path, 1, 2)
     by_disk(cut)(tmp_path / "step_00000002.pt")

@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import itertools
+import json
+import os
+import socket
 import subprocess
 import sys
+import time
 from collections.abc import Mapping
 
 import pytest
 
+from seamark import progress
 from seamark.autorestart import Lives, fork_and_monitor
 from seamark.monitor.launch import MonitorError, Place
+from seamark.monitor.monitor import Monitor, _Child
 from seamark.monitor.patience import MAX_SHORT_LIVES, SHORT_LIFE
 from seamark.monitor.slurm import SPAN, first_host, master_port
+from seamark.system_calls import pidfd_open
 
 TORCHRUN = {
     "RANK": "5",
@@ -236,3 +243,23 @@ def test_a_process_that_must_not_fork_is_refused(before: str, sentence: str) -> 
 def test_the_module_needs_the_standard_library_alone() -> None:
     call = "import seamark.autorestart, sys; print(sorted({'torch', 'zmq', 'msgspec', 'numpy'} & set(sys.modules)))"
     assert subprocess.check_output([sys.executable, "-c", call], text=True).strip() == "[]"
+
+
+@pytest.mark.parametrize(("command", "status"), [("exit 7", 7), ("kill -9 $$", -9), ("exit 0", 0)])
+def test_a_new_companion_hears_how_the_last_short_life_has_ended(capsys, command: str, status: int) -> None:
+    monitor = Monitor(Place.read(TORCHRUN | {"RANK": "0", "LOCAL_RANK": "0"}), 1.0, None, frozenset({0}))
+    monitor._exit, monitor._lives = sys.exit, Lives(MAX_SHORT_LIVES - 1)
+    pid = os.posix_spawnp("sh", ["sh", "-c", command], os.environ, setpgroup=0)
+    monitor._child = _Child("last", pid, pidfd_open(pid), progress.create(), time.monotonic())
+    monitor._watched.add(monitor._child.pidfd, monitor._child_ended)
+    monitor._socket, companion = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with companion:
+        with monitor._socket:
+            monitor._child_ended()
+            monitor._agent_address = "the companion serves"
+            monitor._tell_all()
+        heard = [json.loads(packet) for packet in iter(lambda: companion.recv(4_096), b"")]
+    for fd in (monitor._woken, monitor._wake, monitor._memory):
+        os.close(fd)
+    assert [(one["is"], one.get("status")) for one in heard] == [("last", None), ("ended", status), ("gone", None)]
+    assert ("gives up after 10 short lives" in capsys.readouterr().err) == bool(status)

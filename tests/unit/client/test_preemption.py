@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -139,3 +141,23 @@ def test_a_child_can_be_terminated(page: ProgressPage) -> None:
     os.close(begun)
     os.kill(child, signal.SIGTERM)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGTERM
+
+
+WRAPPED = """
+import signal, sys, torch, seamark
+from seamark.environment import WorkerEnvironment
+from seamark.inprocess.restarter import Restarter
+wrapper, worker = seamark.Wrapper(), WorkerEnvironment(sys.argv[1], "job", "job/0", "i", 1, "node", 0, 1)
+with Restarter(worker, wrapper.components, wrapper.timeouts, wrapper.interrupt_signal) as restarter:
+    seamark.on_preemption(lambda: print("saved"))
+    signal.raise_signal(signal.SIGTERM)
+    print("step")
+    restarter._page.ping()
+"""
+
+
+def test_the_ping_of_a_wrapped_function_saves_after_sigterm(tmp_path_factory: pytest.TempPathFactory) -> None:
+    command = [sys.executable, "-c", WRAPPED, f"ipc://{tmp_path_factory.mktemp('d')}/nobody"]
+    environ = os.environ | {"RANK": "0", "WORLD_SIZE": "1"}
+    done = subprocess.run(command, env=environ, stdout=subprocess.PIPE, text=True, check=False)
+    assert (done.returncode, done.stdout.split()) == (143, ["step", "saved"])

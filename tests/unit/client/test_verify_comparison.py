@@ -16,6 +16,7 @@ from seamark.verifying.comparison import (
     pairs,
     plan_kills,
     tolerance_of,
+    typical_step,
 )
 from seamark.verifying.records import Kind, Step, Stop, Trace, Value
 from seamarkd.cli.verify.report import Verdict, judge, kill_lines
@@ -70,6 +71,11 @@ def test_the_distance_is_zero_only_for_equal_bits() -> None:
     assert distance(tensor(2.0), replace(tensor(2.0), exact="#other")) > 0.0
     assert distance(tensor(2.0), tensor(1.0)) == 0.5
     assert distance(tensor(2.0), None) == distance(Value("setting", "'a'"), Value("setting", "'b'")) == 1.0
+
+
+def test_only_parameters_count_for_the_size_of_a_typical_step() -> None:
+    moved = Step(0, 0, {"weight": tensor(2.0)}, {"weight": tensor(1.0), "mean": tensor(9.0, "buffer")})
+    assert typical_step(Trace({0: [moved]})) == 0.5
 
 
 def test_a_state_is_located_by_its_parameters() -> None:

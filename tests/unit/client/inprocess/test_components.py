@@ -247,11 +247,14 @@ def test_a_call_with_missing_arguments_raises_type_error_before_it_connects() ->
         seamark.Wrapper()(annotated)(steps=3)  # type: ignore[call-arg]
 
 
-def test_after_an_abort_no_store_client_is_taken() -> None:
+def test_after_an_abort_no_store_client_or_group_is_taken() -> None:
     groups = ProcessGroups()
     groups.cut()
     with pytest.raises(IterationAborted, match="no new process group or store client"):
         groups.adopt(object(), None)
+    with pytest.raises(IterationAborted):
+        groups._begins(None)
+    assert not groups.is_creating
 
 
 def test_outside_of_a_job_the_wrapper_says_how_to_start() -> None:

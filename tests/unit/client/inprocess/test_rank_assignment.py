@@ -102,6 +102,10 @@ def test_the_snippet_of_the_launchers_documentation_works_as_pasted():
     assert not ranks.discarded
 
 
+def test_a_plain_function_can_be_part_of_an_assignment():
+    assert new_ranks(Compose(ShiftRanks(), lambda ranks: ranks), (0, 2))[0] == {0: 0, 2: 1}
+
+
 def test_each_member_computes_its_own_group_key():
     assignment = FilterGroupedByKey(lambda rank, world_size: (rank * 2) // world_size, condition=bool)
     assert keys_of(assignment, 5, 8)[assignment.key] == "1"

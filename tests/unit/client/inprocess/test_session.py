@@ -18,6 +18,7 @@ from seamark.inprocess.error_report import OWN_DIRECTORY, TEXT_LIMIT, describe
 from seamark.inprocess.exceptions import AgentConnectionError, RestartError, RestartInterrupt
 from seamark.inprocess.interrupt import REPEAT_INTERVAL, Interrupter
 from seamark.inprocess.session import EVERY_ITERATION, Session
+from seamark.notices import abort_job
 from seamark.protocol.codec import decode, encode
 from seamark.protocol.messages import RANKS, AbortJob, Cause, Failure, FailureEvent
 from seamark.protocol.sockets import bind, make_socket
@@ -173,3 +174,14 @@ def test_a_traceback_begins_with_the_script() -> None:
     lines = describe(found.value).text.splitlines()
     assert "in train" in lines[2]
     assert sum("wrapper.py" in line for line in lines) == 1, "further down it may be the script's own use"
+
+
+def test_without_a_wrapper_the_agent_gets_the_reason_of_an_abort(agent: zmq.Socket[bytes], monkeypatch, caplog) -> None:
+    who = worker(agent)
+    monkeypatch.setattr(WorkerEnvironment, "read", lambda: who)
+    monkeypatch.setattr("seamark.notices.ANSWER_TIMEOUT_MS", 30_000)
+    (aborting := threading.Thread(target=abort_job, args=("diverged",))).start()
+    message, hello = agent.recv_multipart(), agent.recv_multipart()
+    agent.send_multipart(hello)
+    aborting.join()
+    assert (decode(message[1:]).reason, caplog.text) == ("diverged", "")

@@ -546,6 +546,19 @@ def test_fit_repeats_at_most_one_step(setup, every, monkeypatch):
     assert compare(lambda faults, *resume: main(faults, bool(resume)), *SOME) <= 2
 
 
+def test_fit_validates_after_a_checkpoint_of_the_last_step(monkeypatch):
+    monkeypatch.delenv(seamark.environment.MEMORY_FD)
+
+    @seamark.unwrapped
+    def main(faults, call: seamark.CallWrapper):
+        lightning.seed_everything(0, verbose=False)
+        fit(trainer := made(faults, max_steps=4), call, Model(), *shuffled(), every=4)
+        new_process()
+        return trainer.global_step, trainer.callback_metrics["val"].item()
+
+    assert compare(lambda faults, *_: main(faults), ("on_validation_batch_end", 4)) == 0
+
+
 def train_with_nan(times, *callbacks, skips=False):
     """The loss of the third step is NaN so many times. With ``skips``, the script leaves that update out itself."""
     left = [times]

@@ -283,6 +283,8 @@ def loop_with(body: str, tmp_path: Path) -> Loop:
         ("if f() < self.best: self.best = f()", ["self.best"]),
         ("losses.append(f()); counts['a'] += 1; kept['a'] = losses[0]", ["losses", "counts"]),
         ("x = next(batches); log.write('')", ["batches"]),
+        ("print(x, end='', file=log)", []),
+        ("print(x, file=sys.stderr)", []),
         ("meter.update(1); meter('a')", ["meter.sum", "meter.files"]),
         ("evaluate(meter, rows=losses)", ["meter.sum", "BEST"]),
         ("live.commit(meter.update)", ["meter.sum"]),
@@ -297,7 +299,7 @@ def test_variables_that_carry_something_from_step_to_step_are_found(body, carrie
     variables = {"total": 0, "x": 1, "self": trainer, "losses": [], "counts": {}, "batches": iter(()), "kept": kept}
     variables |= {"log": io.StringIO(), "meter": Meter(), "evaluate": evaluate}
     effects = loop_with(body, tmp_path).effects(variables, lambda value: value is kept)
-    assert (effects.carried, effects.writes_files) == (carried, "log.write" in body)
+    assert (effects.carried, effects.writes_files) == (carried, "log" in body)
 
 
 def test_weights_that_change_after_a_break_are_not_taken_for_trained_ones(call) -> None:

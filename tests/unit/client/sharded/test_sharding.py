@@ -130,6 +130,7 @@ def test_a_forked_child_is_told_to_open_its_own_shards(tmp_path: Path) -> None:
         try:
             line.ask(LeaseShard)
         except ShardError as error:
+            line.close()
             os.write(writing, str(error).encode())
         finally:
             os._exit(0)

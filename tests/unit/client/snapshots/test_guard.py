@@ -77,6 +77,12 @@ def test_gradients_that_wait_for_their_update_are_not_kept_with_a_nan(right, mem
     assert train(once=[5], every=4) == (right["added up"], [*range(8), *range(5, 16)])
 
 
+def test_bad_gradients_that_wait_are_left_to_a_scaler(memory):
+    """This script does not use its scaler, so the NaN is first seen in the update."""
+    with pytest.raises(RestartAbort, match="step 7 has put NaN"):
+        train(once=[5], every=4, scaler=torch.amp.GradScaler("cpu"))
+
+
 def test_a_script_may_drop_bad_gradients_itself(memory):
     assert train(always=[5], every=4, drops=True)[1] == list(range(16))
 
