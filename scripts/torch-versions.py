@@ -38,9 +38,9 @@ class Pair(NamedTuple):
 
 
 PAIRS = (
-    Pair("3.11", "2.6", ("test.sh",)),  # The simulated GPUs need a torch for CUDA 13.
-    Pair("3.11", "2.14", ("test-gpu.sh",)),  # It has ProcessGroupNCCL, which the newest torch lacks.
     Pair("3.15", "2.16"),
+    Pair("3.11", "2.14", ("test-gpu.sh",)),  # It has ProcessGroupNCCL, which the newest torch lacks.
+    Pair("3.11", "2.6", ("test.sh",)),  # The simulated GPUs need a torch for CUDA 13.
 )
 
 
