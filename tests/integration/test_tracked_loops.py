@@ -12,6 +12,7 @@ import pytest
 
 from support.checkout import PROGRAMS
 from support.standalone import SEAMARK, TORCH, Standalone, standalone
+from support.torch_versions import NAMES_GLOO_COLLECTIVES
 
 pytestmark = pytest.mark.integration
 
@@ -49,9 +50,10 @@ def test_more_faults_than_max_restarts_are_survived_without_pauses_and_are_expla
 def test_hangs_are_found_and_explained_without_the_wrapper(tmp_path: Path) -> None:
     with job(tmp_path, ["hang", "section", "stop", "hang"], "--env", "SEAMARK_IDLE_TIMEOUT=2") as run:
         hang, section, stop, again = (incident["failures"][0] for incident in run.incidents())
+        missed = "all_reduce" if NAMES_GLOO_COLLECTIVES else "the collective number"
         for failure in (hang, section, again):
             assert failure["rank"] == 1
-            assert "rank 1 is waited for: it has not joined all_reduce" in failure["cause"]["text"]
+            assert f"rank 1 is waited for: it has not joined {missed}" in failure["cause"]["text"]
             assert "in load_batch" in failure["cause"]["text"]
         assert "no rank makes progress" in hang["cause"]["text"]
         assert "has been in section 'load'" in section["cause"]["text"]

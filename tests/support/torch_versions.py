@@ -8,6 +8,7 @@ import pytest
 import torch
 
 HAS_FSDP2_ON_CPUS = hasattr(torch.cpu.Stream, "record_event")
+NAMES_GLOO_COLLECTIVES = hasattr(torch._C._distributed_c10d, "_dump_fr_trace_json")
 needs_fsdp2_on_cpus = pytest.mark.skipif(not HAS_FSDP2_ON_CPUS, reason="this torch lacks FSDP2 on the CPU")
 needs_init_sync = pytest.mark.skipif(torch.__version__ < (2, 7), reason="DDP lacks init_sync in this torch")
 
