@@ -5,9 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 from seamark.protocol.messages import Dataset, StoreAddress
+from seamarkd.cli.run.command import run
 from seamarkd.cli.run.unfinished_run import unfinished_run
+from seamarkd.config.directories import standalone_directory
 from seamarkd.coordinator.model.effects import Persist
 from seamarkd.coordinator.model.job import JobRecord
 from seamarkd.coordinator.shards.records import ShardChanges
@@ -17,10 +20,12 @@ from support.job_specs import job_spec
 ARGV = ["/infer.py", "--out", "/out"]
 
 
-def leave(home: Path, name: str, state: str, *, shards: bool = True) -> None:
+def leave(
+    home: Path, name: str, state: str, *, shards: bool = True, argv: list[str] = ARGV, cwd: str = "/here"
+) -> None:
     """What a run of this command leaves."""
     (home / name).mkdir()
-    spec = job_spec(name, argv=ARGV, cwd="/here")
+    spec = job_spec(name, argv=argv, cwd=cwd)
     record = JobRecord(spec, state, 0, 0, 0, 0, "", [], StoreAddress(), "", 0, [])  # type: ignore[arg-type]
     datasets = {7: Dataset("d", 4, 1)} if shards else {}
     with Database(home / name / "manifest.db", standalone=True) as manifest:
@@ -45,3 +50,19 @@ def test_runs_of_other_commands_and_unreadable_files_are_skipped(tmp_path: Path)
     assert unfinished_run(tmp_path, "infer", ARGV, "/elsewhere") == ""
     assert unfinished_run(tmp_path, "train", ARGV, "/here") == ""
     assert unfinished_run(tmp_path, "infer", ARGV, "/here") == "infer-12ab"
+
+
+@pytest.mark.parametrize(
+    ("options", "name"),
+    [("", ".infer-ffff"), ("--resume", ".infer-12ab"), ("--resume --books copies", ".infer")],
+)
+def test_a_job_is_named_after_its_last_run_or_with_copies_after_its_script(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: str, name: str
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("secrets.token_hex", lambda size: "ff" * size)
+    # A name with a leading dot is refused, which shows the name and starts no job.
+    (script := tmp_path / ".infer.py").touch()
+    leave(standalone_directory(), ".infer-12ab", "FAILED", argv=[str(script)], cwd=str(tmp_path))
+    assert f"--name {name}: " in CliRunner().invoke(run, ["--standalone", *options.split(), str(script)]).output

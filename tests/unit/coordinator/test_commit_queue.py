@@ -477,3 +477,20 @@ async def _leaving(home: Path) -> None:
         bench.node.send_multipart(encode(WorkersStopped(order.request, "job", 0)))
         await leaving
     assert bench.shell.core.jobs["job"].state == "PENDING"
+
+
+def test_an_exception_that_names_no_job_ends_only_first_starts(home: Path) -> None:
+    asyncio.run(_failing(home))
+
+
+async def _failing(home: Path) -> None:
+    async with served(home) as bench:
+        core, now = bench.shell.core, time.monotonic()
+        core.handle(now, b"n", NodeHello("n", "i", "ipc:///a", 2))
+        for name in ("first", "restarted", "waiting"):
+            core.begin(now, b"user", SubmitJob(1, job_spec(name), name), None)
+        core.jobs["restarted"].generation = 1
+        bench.shell.failed("", "a bug")
+        assert [job.state for job in core.jobs.values()] == ["STOPPING", "STARTING", "PENDING"]
+        bench.shell.failed("restarted", "another bug")
+        assert [job.state for job in core.jobs.values()] == ["STOPPING", "RESTARTING", "PENDING"]

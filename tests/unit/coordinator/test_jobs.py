@@ -1266,6 +1266,17 @@ def test_after_a_restart_the_lighthouse_learns_of_moved_ranks_before_their_new_n
     assert [slot.node for slot in told.slots] == ["n0", "n0", "n2", "n2"]
 
 
+@pytest.mark.parametrize("stops", [False, True])
+def test_after_a_restart_moved_ranks_are_announced_only_if_their_job_runs(stops: bool) -> None:
+    bench = wide(2)
+    bench.hello("n2")
+    lose_node(bench, "n1")
+    if stops:
+        bench.send(StopJob(2, "job", "enough"))
+    assert bench.job.placement
+    assert len(rosters(restarted(bench).core.tick(bench.now))) == (0 if stops else 1)
+
+
 def test_a_node_with_only_the_store_gets_its_roster_also_if_it_comes_before_the_lighthouse() -> None:
     bench = wide(2)
     bench.hello("n2")

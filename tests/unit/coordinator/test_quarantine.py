@@ -19,6 +19,7 @@ from seamark.protocol.messages import (
     Refused,
     SharedState,
     StopJob,
+    WorkerExited,
 )
 from seamark.snapshots.verdicts import BadStep
 from seamarkd.common.effects import Send
@@ -81,6 +82,26 @@ def test_the_restarts_on_a_bad_host_do_not_end_the_job(wrapped: bool, restarts: 
     assert (job.state, cluster.nodes_of(job)) == ("RUNNING", ["n0", "n2"])
     assert job.budget.remaining == restarts - 1
     assert len(job.progress.faults) <= 1
+
+
+@pytest.mark.parametrize(("status", "is_left"), [(SEGV, True), (1, False)])
+def test_a_bad_host_excuses_the_last_restart_also_if_a_peer_exits_first(status: int, is_left: bool) -> None:
+    cluster = DrivenCluster(3)
+    job = cluster.submit("j", 2, wrapped=False, max_restarts=2, checkpoint_dir="/checkpoints")
+    cluster.save(job)
+    for _ in range(2):
+        cluster.die(job, 1, SEGV)
+        cluster.wait(100.0)
+    # The orders to stop are held back, so that both exits arrive before the nodes have stopped.
+    effects = []
+    for rank, code in enumerate((1, status)):
+        process = job.processes[f"j/{rank}"].incarnation
+        report = WorkerExited(0, "j", job.generation, f"j/{rank}", process, code, False, False, False, "", "", [], 0)
+        effects += cluster.core.handle(cluster.now, b"n%d" % rank, report)
+        assert job.state == "RESTARTING"
+    cluster.perform(effects)
+    assert (job.state, cluster.quarantined) == (("RUNNING", {"n1"}) if is_left else ("FAILED", set()))
+    assert job.budget.remaining == (2 if is_left else 0)
 
 
 def test_a_gpu_that_fails_each_start_is_no_mistake_of_the_script() -> None:

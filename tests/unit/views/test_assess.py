@@ -199,3 +199,8 @@ def test_a_node_that_drains_or_has_left_is_neither_good_nor_bad() -> None:
     drains = replace(coordinator(), nodes=[NodeStatus("n", 8, 2, "new driver")])
     answers = (coordinator(), drains, absent("left", "new driver"), absent("lost", "sends no heartbeat"))
     assert [assess(answer, lighthouse()).nodes[-1].health for answer in answers] == ["good", "warn", "warn", "bad"]
+
+
+@pytest.mark.parametrize(("state", "problems"), [("RUNNING", ["job j: saves fail"]), ("SUCCEEDED", [])])
+def test_failing_saves_are_a_problem_until_the_job_ends(state: str, problems: list[str]) -> None:
+    assert assess(coordinator(replace(job(state=state), unsaved="saves fail")), lighthouse()).problems == problems

@@ -5,13 +5,17 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import os
+import socket
 import subprocess
 import sys
+from contextlib import suppress
+from importlib.machinery import PathFinder
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 import pytest
+import torch
 
 import seamark.environment
 import seamark.host_memory
@@ -20,8 +24,10 @@ from seamarkd.agent.actions.connect_keeper import KEEPER
 from seamarkd.agent.actions.keeper_answers import ProcessInfo
 from seamarkd.agent.keeper import memory, records, worker
 from seamarkd.agent.keeper.child_process import PROGRAM, ChildSpec, add_options, arguments, task_of
+from seamarkd.agent.keeper.endings import _has_fixed_port
 from seamarkd.agent.keeper.huge_pages import restore, with_huge_pages
-from seamarkd.agent.keeper.import_log import ImportLog, fingerprint
+from seamarkd.agent.keeper.import_ahead import Bindings
+from seamarkd.agent.keeper.import_log import ImportLog, fingerprint, users_files
 from seamarkd.agent.keeper.job_code import JobCode
 from seamarkd.agent.keeper.launch import Launcher, worker_task
 from seamarkd.agent.keeper.preload import Preloaded, why_environment_needs_exec
@@ -243,7 +249,7 @@ def test_a_keeper_passes_on_no_imports_while_its_worker_is_importing() -> None:
 
 
 def test_a_fingerprint_has_settings_but_not_the_variable_of_a_loop_over_a_set(monkeypatch: pytest.MonkeyPatch) -> None:
-    def of(**names: str) -> str:
+    def of(**names: object) -> str:
         monkeypatch.setitem(sys.modules, "package", module := ModuleType("package"))
         vars(module).update(names, KINDS={"a", "b"})
         return fingerprint("package")
@@ -251,3 +257,52 @@ def test_a_fingerprint_has_settings_but_not_the_variable_of_a_loop_over_a_set(mo
     assert of(kind="a") == of(kind="b")
     assert of(kind="c") != of(kind="d")
     assert of(DEFAULT="a") != of(DEFAULT="b")
+    assert of(table=torch.zeros(1)) == of(table=torch.ones(1)) != of(table=torch.ones(1).half())
+    assert of(table=[0]) == of(table=[1]) != of(table=(1,))
+
+
+@pytest.mark.parametrize(("folder", "is_users"), [("project", True), ("site-packages", False)])
+def test_a_namespace_package_is_judged_by_its_directory(tmp_path: Path, folder: str, is_users: bool) -> None:
+    (package := tmp_path / folder / "models").mkdir(parents=True)
+    (module := tmp_path / folder / "data.py").touch()
+    for path in (package, module):
+        spec = PathFinder.find_spec(path.stem, [str(path.parent)])
+        assert spec is not None
+        assert users_files(spec) == ([str(path)] if is_users else [])
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "new", "is_patch"),
+    [("limit", 1, 2, True), ("limit", 0.5, float("0.5"), False), ("_count", 1, 2, False), ("_pick", min, max, True)],
+)
+def test_another_function_or_public_setting_is_a_patch(
+    monkeypatch: pytest.MonkeyPatch, name: str, old: object, new: object, is_patch: bool
+) -> None:
+    bindings = Bindings()
+    # Threads of other tests may change the other modules.
+    bindings._seen.update(sys.modules)
+    monkeypatch.setitem(sys.modules, "package", module := ModuleType("package"))
+    setattr(module, name, old)
+    bindings.add_new_modules()
+    setattr(module, name, new)
+    assert bindings.first_change() == (f"package.{name}" if is_patch else None)
+
+
+@pytest.mark.parametrize(
+    ("address", "by_number", "is_fixed"), [("127.0.0.1", False, False), ("127.0.0.1", True, True), ("", False, True)]
+)
+def test_a_port_is_fixed_unless_the_kernel_chose_it_for_one_address(
+    address: str, by_number: bool, is_fixed: bool
+) -> None:
+    with socket.socket() as server:
+        server.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
+        lowest_chosen = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
+        for port in range(lowest_chosen - 1, 0, -1) if by_number else [0]:
+            with suppress(OSError):
+                server.bind((address, port))
+                break
+        else:
+            pytest.skip("no such port is free")
+        server.listen()
+        with subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[server.fileno()]) as process:
+            assert _has_fixed_port(process.pid) is is_fixed
