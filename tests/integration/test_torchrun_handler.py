@@ -54,6 +54,7 @@ def torchrun(home: Path, env: dict[str, str]) -> tuple[int, str]:
     """Its exit code and its output."""
     (home / "train.py").write_text(SCRIPT)
     options = ["--rdzv-backend", "seamark", "--rdzv-endpoint", "localhost:0", "--rdzv-id", "mine"]
+    options += ["--log-dir", str(home / "logs")]
     command = [sys.executable, "-m", "torch.distributed.run", *options, "--nproc-per-node", "2", str(home / "train.py")]
     with (home / "output").open("w") as output:
         process = subprocess.Popen(command, env=env, stdout=output, stderr=subprocess.STDOUT)
