@@ -141,3 +141,10 @@ def test_a_script_that_is_a_link_finds_the_files_beside_the_link(tmp_path: Path)
     with standalone(tmp_path, *PLAIN, script=tmp_path / "link.py") as run:
         assert run.finish() == 0, run.logs()
     assert (tmp_path / "link.py.ran").exists()
+
+
+def test_a_hidden_script_needs_no_name_for_its_job(tmp_path: Path) -> None:
+    (script := tmp_path / ".train.py").touch()
+    with standalone(tmp_path, *PLAIN, name="", script=script) as run:
+        assert run.finish() == 0, run.text()
+        assert "job train-" in run.text()

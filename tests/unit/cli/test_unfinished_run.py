@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
 from seamark.protocol.messages import Dataset, StoreAddress
-from seamarkd.cli.run.command import run
+from seamarkd.cli.run.command import default_name
 from seamarkd.cli.run.unfinished_run import unfinished_run
-from seamarkd.config.directories import standalone_directory
 from seamarkd.coordinator.model.effects import Persist
 from seamarkd.coordinator.model.job import JobRecord
 from seamarkd.coordinator.shards.records import ShardChanges
@@ -20,12 +19,10 @@ from support.job_specs import job_spec
 ARGV = ["/infer.py", "--out", "/out"]
 
 
-def leave(
-    home: Path, name: str, state: str, *, shards: bool = True, argv: list[str] = ARGV, cwd: str = "/here"
-) -> None:
+def leave(home: Path, name: str, state: str, *, shards: bool = True) -> None:
     """What a run of this command leaves."""
     (home / name).mkdir()
-    spec = job_spec(name, argv=argv, cwd=cwd)
+    spec = job_spec(name, argv=ARGV, cwd="/here")
     record = JobRecord(spec, state, 0, 0, 0, 0, "", [], StoreAddress(), "", 0, [])  # type: ignore[arg-type]
     datasets = {7: Dataset("d", 4, 1)} if shards else {}
     with Database(home / name / "manifest.db", standalone=True) as manifest:
@@ -53,16 +50,7 @@ def test_runs_of_other_commands_and_unreadable_files_are_skipped(tmp_path: Path)
 
 
 @pytest.mark.parametrize(
-    ("options", "name"),
-    [("", ".infer-ffff"), ("--resume", ".infer-12ab"), ("--resume --books copies", ".infer")],
+    ("continues", "has_copies", "name"), [(False, False, "infer-...."), (True, False, "last"), (True, True, "infer")]
 )
-def test_a_job_is_named_after_its_last_run_or_with_copies_after_its_script(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: str, name: str
-) -> None:
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("secrets.token_hex", lambda size: "ff" * size)
-    # A name with a leading dot is refused, which shows the name and starts no job.
-    (script := tmp_path / ".infer.py").touch()
-    leave(standalone_directory(), ".infer-12ab", "FAILED", argv=[str(script)], cwd=str(tmp_path))
-    assert f"--name {name}: " in CliRunner().invoke(run, ["--standalone", *options.split(), str(script)]).output
+def test_a_job_is_named_after_its_last_run_or_with_copies_after_its_script(continues, has_copies, name) -> None:
+    assert re.fullmatch(name, default_name("infer", "last", continues=continues, has_copies=has_copies))

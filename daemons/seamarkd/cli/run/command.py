@@ -319,7 +319,7 @@ def run(
         raise click.UsageError("--no-python and --module contradict each other: remove one of them")
     if not module and not Path(script).is_file() and not (given.no_python and shutil.which(script)):
         raise click.UsageError(f"{script}: no such script (current directory: {Path.cwd()}); use -m for a module")
-    stem = script.rpartition(".")[2] if module else Path(script).stem
+    stem = script.rpartition(".")[2] if module else Path(script).stem.lstrip(".")
     # Symbolic links are not resolved, because Python also gives a script its path as it was written.
     argv = [script if module else str(Path(script).absolute()), *arguments]
     if given.no_python:
@@ -334,9 +334,7 @@ def run(
     continues = resume if resume is not None else independent
     common = "" if standalone else common_name(given, nnodes[1], stem, master_port)
     last_run = _unfinished_run(stem, argv) if standalone and not (name or copies) else ""
-    job = (
-        name or common or (stem if copies else last_run if last_run and continues else f"{stem}-{secrets.token_hex(2)}")
-    )
+    job = name or common or default_name(stem, last_run, continues=continues, has_copies=bool(copies))
     if "/" in job or job.startswith("."):
         raise click.UsageError(f"--name {job}: a name can't contain a slash or begin with a dot")
     if len(os.fsencode(job)) > MAX_JOB_NAME:
@@ -415,6 +413,13 @@ def run(
         signal.signal(signum, signal.SIG_IGN)
     with Standalone(home, workers) as embedded, DaemonClient(embedded.coordinator) as coordinator:
         return follow(coordinator)
+
+
+def default_name(stem: str, last_run: str, *, continues: bool, has_copies: bool) -> str:
+    """The name of a job without ``--name``. Copies of the database are found by it, so with them it never changes."""
+    if has_copies:
+        return stem
+    return last_run if last_run and continues else f"{stem}-{secrets.token_hex(2)}"
 
 
 def _unfinished_run(stem: str, argv: list[str]) -> str:
