@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-import threading
 import time
 
 TORCH_THREADS = (b"pt_gloo", b"pt_autograd")
@@ -33,6 +32,8 @@ def unnamed_threads() -> set[int]:
     """The native threads that may be Gloo's, if this torch is so old that it may give them no names."""
     if getattr(sys.modules.get("torch.torch_version"), "__version__", NAMED_SINCE) >= NAMED_SINCE:
         return set()
+    import threading  # A keeper without torch must not load it.
+
     names = {thread: name for thread, name, _ in _threads()}
     # The main thread is left out by its pid, because after a fork Python may still know its former id.
     inherited = names.pop(os.getpid(), None)
