@@ -465,10 +465,10 @@ async def _settling(home: Path) -> None:
 
 
 def test_a_coordinator_that_leaves_serves_until_its_workers_have_stopped(home: Path) -> None:
-    asyncio.run(_leaving(home))
+    asyncio.run(_leaving_with_workers(home))
 
 
-async def _leaving(home: Path) -> None:
+async def _leaving_with_workers(home: Path) -> None:
     bench = Bench(home)
     with bench._context, bench.node, bench.user:
         await bench.begin()

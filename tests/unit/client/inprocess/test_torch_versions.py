@@ -19,8 +19,8 @@ def test_the_manual_names_the_versions_that_are_tested_and_the_oldest_is_that_of
     assert [(python, torch, tuple(re.findall(r"scripts/([\w.-]+)", tests))) for python, torch, tests in table] == [
         *pairs
     ]
-    assert f"torch>={pairs[0].torch}" in (ROOT / "setup.cfg").read_text().split()
-    assert pairs[0].torch == ".".join(map(str, PACKAGES["torch"]))
+    assert f"torch>={pairs[-1].torch}" in (ROOT / "setup.cfg").read_text().split()
+    assert pairs[-1].torch == ".".join(map(str, PACKAGES["torch"]))
 
 
 def test_a_torch_without_a_required_function_is_refused_by_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
