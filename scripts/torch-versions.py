@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs the tests with each pair of Python and torch that docs/start/install.md names. Do this before a release.
 
-Each pair gets a temporary clone of the last commit, with an environment of its own: 7 GB, and half an hour on 2 cores.
+Each pair gets a temporary clone of the last commit, with an environment of its own: 7 GB, 20 to 35 minutes on 2 cores.
 A Python that is not in the PATH comes from conda-forge, with micromamba.
 """
 
@@ -22,8 +22,9 @@ EXAMPLES = """\
 examples:
   scripts/torch-versions.py                          all pairs
   scripts/torch-versions.py 2.8.0 2.10               these versions of torch
+  scripts/torch-versions.py --gpus 2.15              also on GPUs; simulated ones need a torch for CUDA 13
   python3.12 scripts/torch-versions.py 2.7.1         with another Python
-  scripts/torch-versions.py --python env/bin/python  the versions that this environment has
+  scripts/torch-versions.py --python env/bin/python  this Python, and a new installation of its torch
   TMPDIR=/scratch scripts/torch-versions.py          with the temporary clones on another disk
 
 The exit code is 0 if all pairs pass, 1 if one does not, and 2 for wrong arguments.
@@ -50,14 +51,16 @@ def main() -> int:
     )
     parser.add_argument("versions", nargs="*", metavar="VERSION", help="of torch")
     parser.add_argument("--python", action="append", default=[], metavar="PATH", help="use this environment's versions")
+    parser.add_argument("--gpus", action="store_true", help="with named versions, also run the tests on GPUs")
     options = parser.parse_args()
-    pairs = [Pair(sys.executable, version) for version in options.versions]
+    scripts = ("test.sh", "test-gpu.sh") if options.gpus else ("test.sh",)
+    pairs = [Pair(sys.executable, version, scripts) for version in options.versions]
     for python in options.python:
         if not os.access(python, os.X_OK):
             parser.error(f"--python {python}: there is no such program")
         if not (version := output_of(python, "import torch; print(torch.__version__.partition('+')[0])")):
             parser.error(f"--python {python}: it can't import torch")
-        pairs.append(Pair(os.path.abspath(python), version))
+        pairs.append(Pair(os.path.abspath(python), version, scripts))
     # An exception ends the script, so that its processes and directories are removed.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, _: sys.exit(128 + number))
