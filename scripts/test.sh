@@ -12,6 +12,8 @@ Usage: scripts/test.sh [--quick | --long] [--repeat N] [ARGUMENTS OF PYTEST]
   scripts/test.sh -m slow    the slow tests: after a change to what they test
   scripts/test.sh --long     the slow tests, and the proofs at their long sizes, also those on GPUs: many hours
 
+Without --quick and --long, arguments of pytest choose among all tests, also the slow ones, and one runs at a time.
+
 Examples:
   scripts/test.sh tests/unit/cli -k status              some tests, also slow ones
   scripts/test.sh -m suite                              one marker: integration, inprocess, suite, replicas, chaos
