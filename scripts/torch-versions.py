@@ -96,7 +96,7 @@ def find_python(wanted: str, place: Path) -> str | None:
         return wanted
     # pyenv has a program for each version, which fails unless that version is chosen.
     if shutil.which(f"python{wanted}") and (found := output_of(f"python{wanted}", "import sys; print(sys.executable)")):
-        return found
+        return os.path.realpath(found)  # The containers of some tests would lack a link in another directory.
     create = ("micromamba", "create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge")
     if shutil.which("micromamba") and succeeds(*create, "--prefix", place / "python", f"python={wanted}"):
         return str(place / "python/bin/python")
