@@ -50,8 +50,8 @@ def wrapped(call: "seamark.CallWrapper"):
 
 stages()
 # Without Seamark, torch 2.6 hangs at about one of a hundred such ends.
-for _ in range(300):
-    dist.init_process_group("gloo", timeout=timedelta(seconds=30))
+for number in range(300):
+    dist.init_process_group("gloo", init_method=f"file://{__file__}.{number}", rank=rank, world_size=2)
     dist.all_reduce(torch.ones(1))
     dist.barrier()
     dist.destroy_process_group()
