@@ -43,7 +43,7 @@ from harness.summary import Summary, duration
 from harness.systems import MAX_RESTARTS, TRAINING
 from lighthouses import servers
 from lighthouses.children import Child
-from seamark.system_calls import pidfd_open
+from seamark._base.system_calls import pidfd_open
 
 SUBSCRIBERS, PROCESSES = 32, 4
 SIZES = {"10M": 10 << 20, "1G": 1 << 30, "4G": 4 << 30}

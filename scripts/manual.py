@@ -80,7 +80,7 @@ def api() -> Iterator[str]:
     yield "## The package `seamark`"
     for name in sorted(seamark.__all__, key=str.lower):
         if name in MEMBERS:
-            yield f"::: seamark.{name}\n    options: {{members: [{MEMBERS[name]}]}}"
+            yield f"::: seamark.{name}\n    options: {{inherited_members: true, members: [{MEMBERS[name]}]}}"
         elif name not in MODULES:
             yield f"::: seamark.{name}"
     yield "## Modules"

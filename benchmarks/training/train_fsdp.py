@@ -52,8 +52,8 @@ def train_with_track() -> None:
 def measure_snapshots() -> None:
     """Reports processor times of all threads. The ranks share the processors, so a clock would count their waiting."""
     import seamark
-    from seamark.host_memory import host_memory
-    from seamark.snapshots.copying import Copy
+    from seamark._storage.memory.copying import Copy
+    from seamark._worker.host_memory import host_memory
 
     copies: list[float] = []
     begin_copy, memory = Copy.__init__, host_memory()

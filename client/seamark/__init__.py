@@ -42,9 +42,9 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from seamark import checkpoints as checkpoints
+    from seamark._base.exceptions import RestartAbort as RestartAbort
+    from seamark._base.exceptions import RestartError as RestartError
     from seamark.failures.exceptions import map_failure as map_failure
-    from seamark.inprocess.exceptions import RestartAbort as RestartAbort
-    from seamark.inprocess.exceptions import RestartError as RestartError
     from seamark.inprocess.state import State as State
     from seamark.inprocess.unwrapped import unwrapped as unwrapped
     from seamark.inprocess.wrapper import CallWrapper as CallWrapper
@@ -75,8 +75,8 @@ _HOMES = {
     "Manager": "seamark.manager",
     "EventsLost": "seamark.listening",
     "FailureListener": "seamark.listener",
-    "RestartAbort": "seamark.inprocess.exceptions",
-    "RestartError": "seamark.inprocess.exceptions",
+    "RestartAbort": "seamark._base.exceptions",
+    "RestartError": "seamark._base.exceptions",
     "ResultBatch": "seamark.sharded.collecting",
     "Results": "seamark.sharded.results",
     "ResultsError": "seamark.sharded.result_files",

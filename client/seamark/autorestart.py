@@ -14,12 +14,12 @@ import os
 import sys
 from collections.abc import Collection
 
-from seamark import environment as names
-from seamark.container_init import fork_below_init
-from seamark.monitor.launch import MonitorError, Place
+from seamark._base import environment as names
+from seamark._base.container_init import fork_below_init
+from seamark._base.system_calls import why_unsupported
+from seamark.monitor.launch import LaunchedRank, MonitorError
 from seamark.monitor.monitor import Monitor
 from seamark.monitor.patience import Lives
-from seamark.system_calls import why_unsupported
 
 __all__ = ["Lives", "fork_and_monitor"]
 
@@ -77,7 +77,7 @@ def fork_and_monitor(
         raise MonitorError(why)
     _check_can_fork()
     fork_below_init()
-    place = Place.read(os.environ, insecure=insecure or os.environ.get("SEAMARK_INSECURE") == "1")
+    place = LaunchedRank.read(os.environ, insecure=insecure or os.environ.get("SEAMARK_INSECURE") == "1")
     Monitor(place, restart_delay, max_restarts, frozenset(clean_exit_codes) | {0}).run()
 
 

@@ -33,5 +33,5 @@ from seamark.checkpointing.tidying import clean, prepare
 __all__ = ["Checkpoint", "CheckpointError", "clean", "latest", "list_valid", "load", "prepare", "save", "verify"]
 
 # In help(), tracebacks, and pickles that ranks of different releases exchange.
-for _public in (Checkpoint, CheckpointError, clean, latest, list_valid, load, prepare, save, verify):
+for _public in (Checkpoint, clean, latest, list_valid, load, prepare, save, verify):
     _public.__module__ = __name__

@@ -14,7 +14,10 @@ import time
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from seamark.calculated_timeouts import (
+from seamark._base.environment import WorkerEnvironment
+from seamark._base.exceptions import MissingEnvironmentError
+from seamark._base.ignored_arguments import ignore
+from seamark._worker.calculated_timeouts import (
     FIRST,
     NEXT,
     Durations,
@@ -27,12 +30,9 @@ from seamark.calculated_timeouts import (
     timeouts_for,
     to_checkpoint,
 )
-from seamark.canaries import worker_page
-from seamark.environment import WorkerEnvironment
-from seamark.ignored_arguments import ignore
-from seamark.inprocess.exceptions import MissingEnvironmentError
-from seamark.notices import tell_user
-from seamark.progress import Phase, ProgressPage, Timeouts
+from seamark._worker.canaries import worker_page
+from seamark._worker.notices import tell_user
+from seamark._worker.progress import Phase, ProgressPage, Timeouts
 from seamark.sections import section
 
 FIRST_HEARTBEAT = 3_600.0

@@ -13,11 +13,11 @@ import os
 from collections.abc import Callable
 from typing import Self
 
-from seamark.default_addresses import own_lighthouse
-from seamark.environment import LIGHTHOUSE_ADDRESS, LIGHTHOUSE_EVENTS
+from seamark._base.environment import LIGHTHOUSE_ADDRESS, LIGHTHOUSE_EVENTS
 from seamark.listening.connection import Subscription
 from seamark.listening.inbox import Inbox, ListenerClosedError
 from seamark.listening.tracker import Delivery, FailureTracker
+from seamark.protocol.default_addresses import own_lighthouse
 from seamark.protocol.sockets import check_address
 
 

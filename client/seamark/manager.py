@@ -33,8 +33,8 @@ import torch.distributed as dist
 import zmq
 from msgspec import Struct
 
-from seamark.environment import ADDRESS, INCARNATION
-from seamark.interfaces import interface_towards, is_loopback, own_address, torch_sockets
+from seamark._base.environment import ADDRESS, INCARNATION
+from seamark.protocol.interfaces import interface_towards, is_loopback, own_address, torch_sockets
 from seamark.protocol.keys import client_key
 from seamark.protocol.messages import (
     CommitDecision,
@@ -51,9 +51,9 @@ from seamark.replicas.collectives import Collectives
 from seamark.replicas.gpu import finish_kernels
 from seamark.replicas.group_store import GroupStore, lighthouse_address, own_address_towards
 from seamark.replicas.healing import HealingError, StateServer
-from seamark.replicas.manager_rules import Settings
+from seamark.replicas.manager_rules import ManagerSettings
 from seamark.replicas.manager_thread import LOCAL, ManagerThread
-from seamark.replicas.plan import Mode, Plan, compute_plan, next_commit, participation
+from seamark.replicas.plan import HealingPlan, Mode, compute_plan, next_commit, participation
 from seamark.replicas.process_group import ReconfigurableGroup
 from seamark.replicas.rank import CLOSED, ManagerError, QuorumTimeout, RankSession
 from seamark.replicas.sharded_state import with_meshes, without_meshes
@@ -194,7 +194,7 @@ class Manager:
         self._batches_committed = 0
         self._commit_failures = 0
         self._quorum: Quorum | None = None
-        self._plan: Plan | None = None
+        self._plan: HealingPlan | None = None
         self._participation: tuple[int | None, int] = (None, 0)
         self._step_min_replicas = min_replica_size
         self._healing = False
@@ -232,7 +232,7 @@ class Manager:
             # The agent reports this process's death by the worker's name. A process may have several Managers in turn.
             worker = os.environ.get(INCARNATION)
             incarnation = f"{worker}#{secrets.token_hex(8)}" if worker else secrets.token_hex(8)
-            settings = Settings(
+            settings = ManagerSettings(
                 job=job,
                 replica_id=self.replica_id,
                 incarnation=incarnation,
@@ -409,7 +409,7 @@ class Manager:
 
     # --- healing -------------------------------------------------------------------------------------------
 
-    def _heal(self, plan: Plan, quorum: Quorum) -> None:
+    def _heal(self, plan: HealingPlan, quorum: Quorum) -> None:
         """Fetch the state of another replica group. It is applied later, on the main thread."""
         self._healing = True
         source = next(one.incarnation for one in quorum.participants if one.address == plan.recover_src_manager_address)

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import force_setattr
 
-from seamark.value_checks import range_problem, shown, suggest
+from seamark._base.value_checks import range_problem, shown, suggest
 
 SCHEMA_VERSION = 1
 """Of ``RuntimeConfig.to_dict``. It rises when a field is added or renamed, or changes its meaning."""

@@ -11,9 +11,9 @@ import os
 from collections import deque
 from typing import Self
 
-from seamark.canaries import worker_page
-from seamark.environment import INCARNATION
-from seamark.progress import MAX_SECTIONS, ProgressPage, name_words
+from seamark._base.environment import INCARNATION
+from seamark._worker.canaries import worker_page
+from seamark._worker.progress import MAX_SECTIONS, ProgressPage, name_words
 
 _numbers = itertools.count(1)
 _free: deque[int] = deque(range(MAX_SECTIONS))

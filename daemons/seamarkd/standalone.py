@@ -19,8 +19,8 @@ from typing import Any, Self
 
 import zmq
 
+from seamark._base.system_calls import why_unsupported
 from seamark.protocol.sockets import IPC_PATH_LIMIT
-from seamark.system_calls import why_unsupported
 from seamarkd.agent.host.leftovers import Leftovers, keepers
 from seamarkd.agent.host.log_limits import LogLimits
 from seamarkd.agent.host.state_directory import JobRecords

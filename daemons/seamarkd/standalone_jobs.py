@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from seamark.default_addresses import listens
+from seamark.protocol.default_addresses import listens
 
 ADDRESS_FILE = "coordinator.address"
 """The file with the coordinator's address, in the job's directory. It is removed when the job ends."""

@@ -68,7 +68,7 @@ def lighthouse_variables() -> dict[str, str]:
     Raises:
         RuntimeError: it does not answer.
     """
-    from seamark.environment import LIGHTHOUSE_ADDRESS, LIGHTHOUSE_EVENTS, SECURITY_KEYS
+    from seamark._base.environment import LIGHTHOUSE_ADDRESS, LIGHTHOUSE_EVENTS, SECURITY_KEYS
     from seamark.protocol.messages import LighthouseStatus
     from seamarkd.config.addresses import connectable
     from seamarkd.config.loading import load

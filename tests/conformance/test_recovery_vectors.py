@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from seamark.protocol.messages import Replica
 from seamark.replicas import plan as module
-from seamark.replicas.plan import Mode, Plan, compute_plan, participation
+from seamark.replicas.plan import HealingPlan, Mode, compute_plan, participation
 
 VECTORS = json.loads((Path(__file__).parent / "recovery_vectors.json").read_text())
 
@@ -90,7 +90,7 @@ def test_who_is_not_in_the_quorum_has_no_plan(quorum: list[Replica]) -> None:
         compute_plan(9, quorum, replica_id="c", group_rank=0, init_sync=True)
 
 
-def plan_of(name: str) -> Plan:
+def plan_of(name: str) -> HealingPlan:
     """Of one among a, b, c, d; b is behind."""
     quorum = [replica("a", 4), replica("b", 3), replica("c", 4), replica("d", 4)]
     return compute_plan(1, quorum, replica_id=name, group_rank=0, init_sync=True)

@@ -134,7 +134,7 @@ def test_torch_finds_no_mismatch_of_collectives_and_all_ranks_save_the_same_file
 
 SECOND_FAULT = """
 from seamark.live import live as live_module
-from seamark.training.group import gather
+from seamark._torch.group import gather
 
 def build():
     model = torch.nn.Linear(2, 1, bias=False).to(GPU)

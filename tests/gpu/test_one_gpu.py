@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from gpu_jobs import printed, run_job
 
-from seamark.inprocess import nccl
+from seamark._torch import nccl
 from support.checkout import PROGRAMS
 from support.standalone import standalone
 

@@ -15,11 +15,12 @@ import pytest
 import torch
 from gpu_jobs import run_job
 
-from seamark.host_memory import HostMemory
-from seamark.snapshots import checksums, copying
-from seamark.snapshots.checksums import bytes_of, content_of, dense, matches, row_sums
-from seamark.snapshots.copying import ChangedDuringCopy, Copy, Item
-from seamark.snapshots.slots import Slot, Slots
+from seamark._state import checksums
+from seamark._state.checksums import bytes_of, content_of, dense, matches, row_sums
+from seamark._storage.memory import copying
+from seamark._storage.memory.copying import ChangedDuringCopy, Copy, Item
+from seamark._storage.memory.slots import Slots, SnapshotSlot
+from seamark._worker.host_memory import HostMemory
 from support.proofs import SEED, size
 from support.standalone import TORCH
 from support.tracked_jobs import RANKS, digests, repeated_steps, reports, steps_for, train_plainly, train_tracked
@@ -74,7 +75,7 @@ def awkward_tensors(device: str) -> list[torch.Tensor]:
     return [*tensors, noise[1:], noise[:999] > 99, noise.view(torch.int16)[:6000].view(60, 100).t(), noise[5::7]]
 
 
-def slot_for(tensors: list[torch.Tensor], *, is_stable: bool = True) -> tuple[Slot, list[Item]]:
+def slot_for(tensors: list[torch.Tensor], *, is_stable: bool = True) -> tuple[SnapshotSlot, list[Item]]:
     items, end = [], 0
     for tensor in tensors:
         items.append(Item(tensor, end, is_stable))
@@ -197,11 +198,11 @@ def test_a_refusal_to_pin_is_named_and_fails_no_kernel_of_the_script(caplog: pyt
 
 ON_THE_SECOND_GPU = """
 import torch
-from seamark import gpu
-from seamark.host_memory import HostMemory
-from seamark.snapshots.checksums import matches
-from seamark.snapshots.copying import Copy, Item
-from seamark.snapshots.slots import Slots
+from seamark._torch import gpu
+from seamark._worker.host_memory import HostMemory
+from seamark._state.checksums import matches
+from seamark._storage.memory.copying import Copy, Item
+from seamark._storage.memory.slots import Slots
 
 slot = Slots(HostMemory.private(), 0).take(20_000, (), 1)
 copy = Copy([Item(torch.ones(5000, device="cuda:1"), 0, is_stable=True)], slot, is_checked=True)
@@ -222,7 +223,7 @@ def test_a_copy_makes_no_context_on_another_gpu() -> None:
 
 CHANGES_A_WEIGHT = """
 import ctypes
-from seamark.snapshots.copying import _side_stream
+from seamark._storage.memory.copying import _side_stream
 
 # The script never calls set_device, so its GPU is not the current one.
 GPU = torch.device("cuda", torch.cuda.device_count() - 1)
@@ -279,7 +280,7 @@ def test_a_script_that_writes_to_a_weight_during_the_copy_gets_its_state_back_on
 
 TIMES_OUT = """
 from datetime import timedelta
-from seamark.snapshots.slots import Slot
+from seamark._storage.memory.slots import Slot
 
 # With this setting, the watchdog aborts the collective and lets the process live.
 os.environ |= {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "2", "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "10"}
@@ -309,7 +310,7 @@ try:
         if not is_first or step < 2 or (step, RANK) == (2, 0):
             dist.all_reduce(ones)
         totals["sum"] += ones if sys.argv[1] == "tensor" else ones[0].item()
-except seamark.inprocess.fence.SpoiledError as error:
+except seamark._worker.fence.InvalidStateError as error:
     say("refused", [str(error), [path.name for path in OUT.glob("saved/**/*.pt")]])
     (OUT / f"refused_{RANK}").touch()
     wait_until(lambda: len(list(OUT.glob("refused_*"))) == 2)

@@ -17,7 +17,7 @@ import psutil
 import pytest
 import zmq
 
-from seamark.environment import STORE_OFFSET
+from seamark._base.environment import STORE_OFFSET
 from seamark.monitor.launch import LIGHTHOUSE_OFFSET
 from seamark.protocol.codec import decode, encode
 from seamark.protocol.keys import own
@@ -300,13 +300,13 @@ def test_the_end_of_a_child(tmp_path: Path, text: str, code: int, lives: int) ->
 
 
 KEEPS_NOTES = """
-from seamark.host_memory import host_memory
+from seamark._worker.host_memory import host_memory
 area = host_memory().area("lives")
-area.write_note(area.read_note() + RANK.encode())
+area.write_header(area.read_header() + RANK.encode())
 if LIFE < 3:
     os.kill(os.getpid(), signal.SIGKILL)
 given = os.system("test -e /proc/self/fd/$SEAMARK_MEMORY_FD") == 0
-print("note", area.read_note(), "given to a program", given)
+print("note", area.read_header(), "given to a program", given)
 """
 
 

@@ -31,12 +31,12 @@ def say(what, **more):
     with open(HERE / f"said-{RANK}", "a") as file:
         file.write(json.dumps({"what": what, "pid": os.getpid(), **more}) + "\\n")
 
-write = saving.Content.write
+write = saving.HashedFile.write
 def slow(content, data):
     while (HERE / "slow").exists():
         time.sleep(0.01)
     return write(content, data)
-saving.Content.write = slow
+saving.HashedFile.write = slow
 
 @seamark.Wrapper()
 def train(call: seamark.CallWrapper):

@@ -17,7 +17,7 @@ from typing import Any
 import psutil
 import pytest
 
-from seamark.system_calls import pidfd_open
+from seamark._base.system_calls import pidfd_open
 from support.standalone import TORCH, Run, wait_for
 from support.suite import Suite, suite
 

@@ -14,7 +14,7 @@ from typing import Any
 import psutil
 import pytest
 
-from seamark.environment import MEMORY_FD
+from seamark._base.environment import MEMORY_FD
 from support.host_memories import holders
 from support.standalone import Run, standalone, wait_for
 from support.suite import Suite, suite

@@ -27,9 +27,9 @@ from typing import Any
 
 import pytest
 
-from seamark.canaries import Canaries
-from seamark.progress import ProgressPage, create, incarnation_hash
-from seamark.system_calls import pidfd_send_signal
+from seamark._base.system_calls import pidfd_send_signal
+from seamark._worker.canaries import Canaries
+from seamark._worker.progress import ProgressPage, create, incarnation_hash
 from seamarkd.agent.actions import connect_keeper, keeper_client
 from seamarkd.agent.actions import death_watch as watch
 from seamarkd.agent.actions.connect_keeper import start_keeper
@@ -322,7 +322,7 @@ def test_a_worker_that_ends_while_no_agent_lives_is_reported_with_its_status(dir
 def test_a_worker_that_was_dropped_is_told_from_others_also_when_its_page_is_gone(directory: Path) -> None:
     async def scenario() -> None:
         async with keeper(directory) as first:
-            text = "import sys\nfrom seamark.canaries import worker_page\nworker_page('').discarded = True\nsys.exit(1)"
+            text = "from seamark._worker.canaries import worker_page\nworker_page('').discarded = True\nexit(1)"
             held = await first.start("worker", first.script(text))
             exited = await first.next_exit()
             assert (exited.pid, exited.discarded) == (held.process.pid, True)
@@ -1396,8 +1396,8 @@ def test_a_port_in_use_is_said(directory: Path) -> None:
 
 WATCHED = """
     import mmap, os, signal, sys
-    from seamark.canaries import Canaries
-    from seamark.progress import ProgressPage
+    from seamark._worker.canaries import Canaries
+    from seamark._worker.progress import ProgressPage
     page = ProgressPage.from_env("incarnation")
     canaries = Canaries(page)
     # In small pages, which take longest to free.
@@ -1573,7 +1573,7 @@ def test_a_page_carries_what_its_worker_writes_and_outlives_it(directory: Path) 
             path = session.script(
                 """
                 import os, sys
-                from seamark.progress import ProgressPage
+                from seamark._worker.progress import ProgressPage
                 page = ProgressPage.from_env("incarnation")
                 for _ in range(41):
                     page.ping()

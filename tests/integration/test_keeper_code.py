@@ -12,7 +12,7 @@ from support.standalone import until
 
 pytestmark = pytest.mark.integration
 
-WHERE = "import seamark.passwords; print(seamark.passwords.__file__)"
+WHERE = "import seamark._base.passwords; print(seamark._base.passwords.__file__)"
 
 
 @pytest.mark.slow
@@ -23,7 +23,7 @@ def test_a_copy_that_was_removed_is_there_again_for_the_next_worker(directory: P
             assert session.client.ready.copied
             remove_in_use(directory / "code")
             exited, printed = await session.run("worker", session.script(WHERE), env=env)
-            assert (exited.status, printed) == (0, f"{directory}/code/copy/site-packages/seamark/passwords.py\n")
+            assert (exited.status, printed) == (0, f"{directory}/code/copy/site-packages/seamark/_base/passwords.py\n")
 
     play(scenario())
 
@@ -70,6 +70,6 @@ def test_without_room_for_a_copy_workers_use_the_installation_and_the_agent_hear
             assert not session.client.ready.copied
             assert "Not a directory" in session.client.ready.not_copied
             exited, printed = await session.run("worker", session.script(WHERE))
-            assert (exited.status, printed) == (0, f"{CLIENT}/seamark/passwords.py\n")
+            assert (exited.status, printed) == (0, f"{CLIENT}/seamark/_base/passwords.py\n")
 
     play(scenario())

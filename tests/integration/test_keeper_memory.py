@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from seamark.environment import MEMORY_FD
+from seamark._base.environment import MEMORY_FD
 from support.keepers import FORCE_EXEC, environment, keeper, play, running
 from support.standalone import until
 

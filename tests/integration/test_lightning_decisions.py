@@ -20,8 +20,8 @@ from torchmetrics import MeanMetric
 
 import seamark
 from seamark import preemption
+from seamark._worker.notices import tell_user
 from seamark.integrations.lightning import fit
-from seamark.notices import tell_user
 from support.proofs import size
 
 pytestmark = pytest.mark.inprocess

@@ -12,12 +12,12 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from seamark._state.state_dicts import copied
+from seamark._state.tracked_state import TrackedState
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.integrations import deepspeed_engine
 from seamark.integrations.attached import Unsupported
-from seamark.integrations.held import Holder
-from seamark.tracking.objects import TrackedObjects
-from seamark.training.saved import copied
+from seamark.integrations.attributes import Holder
 
 ON_GPU = torch.cuda.is_available()
 BF16 = {"bf16": {"enabled": True}}
@@ -57,7 +57,7 @@ def make(stage, settings=None, zero=None):
 
 def tracked(engine, holders=None):
     state = deepspeed_engine.state_of(engine, None, holders or {}, [engine.module[0].weight])
-    return TrackedObjects(state.objects, state.left_out)
+    return TrackedState(state.objects, state.left_out)
 
 
 def train(engine, steps):

@@ -27,8 +27,8 @@ from torch.utils.data import DataLoader
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import seamark
-from seamark.host_memory import host_memory
-from seamark.training import transfer
+from seamark._state import transfer
+from seamark._worker.host_memory import host_memory
 
 parser = argparse.ArgumentParser()
 parser.add_argument("out", type=Path)

@@ -211,11 +211,11 @@ if __name__ == "__main__":
     torch.set_num_threads(1)
     if not options.plain:
         import seamark
-        from seamark.snapshots.finding import Survey
-        from seamark.snapshots.slots import Slot
+        from seamark._storage.memory.index import SnapshotIndex
+        from seamark._storage.memory.slots import SnapshotSlot
 
-        kill_within(Slot, "publish", "snapshot")
-        kill_within(Survey, "go_on_from", "restore")
+        kill_within(SnapshotSlot, "publish", "snapshot")
+        kill_within(SnapshotIndex, "go_on_from", "restore")
         if options.device == "cuda":
-            note_overlap(Slot)
+            note_overlap(SnapshotSlot)
     (seamark.Wrapper()(main) if options.wrapped else main)()

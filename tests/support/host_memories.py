@@ -10,9 +10,9 @@ from pathlib import Path
 
 import psutil
 
-from seamark.host_memory import MEMFD_NAME, HostMemory
-from seamark.snapshots.retention import Held, restorable
-from seamark.snapshots.slots import slots_in
+from seamark._storage.memory.retention import StoredSnapshot, restorable
+from seamark._storage.memory.slots import slots_in
+from seamark._worker.host_memory import MEMFD_NAME, HostMemory
 from support.standalone import wait_for
 
 
@@ -29,7 +29,7 @@ def whole_steps(*pids: int) -> list[int]:
     for pid in pids:
         with memory_file(pid).open("r+b") as file:
             slots = slots_in(HostMemory(file.fileno()).within("0"))
-            held += [Held(slot.version, rank, "") for rank in slots for slot in slots[rank] if slot.version]
+            held += [StoredSnapshot(slot.version, rank, "") for rank in slots for slot in slots[rank] if slot.version]
     return [version.step for version in restorable(held)]
 
 

@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
+from seamark._base.environment import MEMORY_FD
+from seamark._base.system_calls import memfd_create
 from seamark._base.torch_threads import wait_for_torch_threads
-from seamark.environment import MEMORY_FD
-from seamark.host_memory import MEMFD_NAME, HostMemory
+from seamark._worker.host_memory import MEMFD_NAME, HostMemory
 from seamark.inprocess.call_wrapper import CallWrapper
-from seamark.system_calls import memfd_create
 
 
 @pytest.fixture
@@ -43,7 +43,7 @@ class Call:
     is_given_up = False
     _trainings = (-1, 0)
     next_place = CallWrapper.next_place
-    state = SimpleNamespace(restarts=0)
+    restarts = 0
     atomic = saving = nullcontext
     fence = SimpleNamespace(atomic=nullcontext)
 
@@ -59,28 +59,27 @@ class Call:
 
     def replace_process(self) -> None:
         """Forgets all that a new process, or a new run of the script, would not know."""
-        from seamark import notices
+        from seamark._engine import trainings
+        from seamark._worker import notices
         from seamark.checkpointing import job_lock
-        from seamark.training import trainings
 
         self.kept_live = None
         job_lock.unlock_all()
-        trainings._process = trainings._Process()
+        trainings._process = trainings._Registry()
         notices.tell_user.cache_clear()
 
 
 def new_process() -> None:
     """Forgets what a process knows of its trainings."""
-    from seamark import notices
+    from seamark._engine import trainings
+    from seamark._storage.disk import disk_storage as saves
+    from seamark._worker import call, notices, running_calls
     from seamark.checkpointing import job_lock
-    from seamark.inprocess import call_wrapper, tracked_loops
-    from seamark.tracking import saves
-    from seamark.training import trainings
 
-    tracked_loops._process.whole = None
-    call_wrapper._calls = itertools.count()
+    running_calls._process.whole = None
+    call._calls = itertools.count()
     job_lock.unlock_all()
-    trainings._process = trainings._Process()
+    trainings._process = trainings._Registry()
     notices.tell_user.cache_clear()
     saves._writer(os.getpid()).result()
 
@@ -89,7 +88,7 @@ def new_process() -> None:
 def _no_training_is_left() -> Iterator[None]:
     """A process numbers its trainings, so those of one test would change the numbers in the next."""
     yield
-    trainings = sys.modules.get("seamark.training.trainings")
+    trainings = sys.modules.get("seamark._engine.trainings")
     if trainings and trainings.has_trainings():
         new_process()
 

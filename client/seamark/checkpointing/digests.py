@@ -13,8 +13,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from seamark._base.environment import CHECKPOINT_DIGESTS
 from seamark.checkpointing.files import PAUSE, lock
-from seamark.environment import CHECKPOINT_DIGESTS
 
 REMEMBERED = 64
 FILE_BYTES = 1 << 16

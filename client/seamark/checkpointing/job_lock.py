@@ -10,10 +10,10 @@ import socket
 from pathlib import Path
 from typing import BinaryIO
 
+from seamark._base.environment import JOB
+from seamark._base.exceptions import RestartAbort
 from seamark.checkpointing.files import lock, make_directory
 from seamark.checkpointing.places import place_for_saving
-from seamark.environment import JOB
-from seamark.inprocess.exceptions import RestartAbort
 
 NAME = "job"
 

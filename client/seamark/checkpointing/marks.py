@@ -19,6 +19,8 @@ MARKED_WITHIN_NS = 2_000_000_000
 class CheckpointError(Exception):
     """A checkpoint can't be written, trusted or read. The message says which file, why, and what to do."""
 
+    __module__ = "seamark.checkpoints"
+
 
 class Marker(NamedTuple):
     """What Seamark has recorded about a ``.pt`` file.

@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from seamark._worker.notices import report_found, tell_user
 from seamark.checkpointing.digests import digest_of
 from seamark.checkpointing.files import marker_of, names_in, path_of, step_of, steps
 from seamark.checkpointing.marks import MARKER_LIMIT, CheckpointError, Marker, parse
-from seamark.notices import report_found, tell_user
 
 _log = logging.getLogger("seamark.checkpoints")
 

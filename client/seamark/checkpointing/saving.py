@@ -15,6 +15,10 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Literal, Protocol
 
+from seamark._base.environment import INCARNATION
+from seamark._worker import fence
+from seamark._worker.fence import InvalidStateError
+from seamark._worker.notices import report_save
 from seamark.checkpointing.digests import digest_of, identity, remember
 from seamark.checkpointing.files import (
     PAUSE,
@@ -33,13 +37,9 @@ from seamark.checkpointing.marks import CheckpointError, Marker
 from seamark.checkpointing.places import place_for_saving
 from seamark.checkpointing.reading import find_marker
 from seamark.checkpointing.tidying import remove_lone_marker
-from seamark.environment import INCARNATION
-from seamark.inprocess import fence
-from seamark.inprocess.fence import SpoiledError
-from seamark.notices import report_save
 
 if TYPE_CHECKING:
-    from seamark.progress import ProgressPage
+    from seamark._worker.progress import ProgressPage
 
 REMOVED_TOGETHER = 100
 WRITER_PATIENCE = 5.0
@@ -52,11 +52,11 @@ _is_saving = ContextVar("_is_saving", default=False)
 _log = logging.getLogger("seamark.checkpoints")
 
 
-class Guard(Protocol):
+class SaveGuard(Protocol):
     """Knows whether what was written may have wrong values."""
 
     def check(self, refusal: str) -> None:
-        """Raise a SpoiledError that begins with this text, if it may."""
+        """Raise a InvalidStateError that begins with this text, if it may."""
 
 
 def save(directory: str | os.PathLike[str], step: int, payload: object, *, keep: int = 2) -> Path:
@@ -84,14 +84,16 @@ def save(directory: str | os.PathLike[str], step: int, payload: object, *, keep:
         path = save_behind(fence.current, directory, step, payload, keep=keep)
     except CheckpointError as error:
         # A script may catch the error, or save in a thread. A save that a fault has spoiled comes again by itself.
-        if not isinstance(error.__context__, SpoiledError):
+        if not isinstance(error.__context__, InvalidStateError):
             report_save(Path(directory), step, str(error))
         raise
     report_save(Path(directory), step)
     return path
 
 
-def save_behind(guard: Guard | None, directory: str | os.PathLike[str], step: int, payload: object, keep: int) -> Path:
+def save_behind(
+    guard: SaveGuard | None, directory: str | os.PathLike[str], step: int, payload: object, keep: int
+) -> Path:
     """Do what `save` promises, unless the guard refuses. None is for a state that can't be wrong."""
     if step < 0 or keep < 1:
         raise ValueError(f"step must be 0 or more and keep 1 or more, not step={step} and keep={keep}")
@@ -133,7 +135,7 @@ def remove(folder: Path, step: int) -> None:
         _remove(folder, [path])
 
 
-def _save(folder: Path, path: Path, payload: object, guard: Guard | None) -> None:
+def _save(folder: Path, path: Path, payload: object, guard: SaveGuard | None) -> None:
     try:
         make_directory(folder)
         unfinished = place_for_saving(folder) / f"{path.name}.tmp"
@@ -143,7 +145,7 @@ def _save(folder: Path, path: Path, payload: object, guard: Guard | None) -> Non
                 guard.check(f"{path} is not saved")
             _publish(path, content, marker)
         remember(identity(os.stat(path)), content.sha256)
-    except SpoiledError as error:
+    except InvalidStateError as error:
         raise CheckpointError(str(error)) from None
     except OSError as error:
         raise CheckpointError(
@@ -164,7 +166,7 @@ def _page() -> ProgressPage | None:
 @functools.cache
 def _page_of(incarnation: str, pid: int) -> ProgressPage | None:
     """Tries it once in a process, because each failure may leave an open file."""
-    from seamark.canaries import worker_page
+    from seamark._worker.canaries import worker_page
 
     try:
         return worker_page(incarnation)
@@ -173,7 +175,7 @@ def _page_of(incarnation: str, pid: int) -> ProgressPage | None:
         return None
 
 
-class Content:
+class HashedFile:
     """A file that is being written; counts and hashes what is written."""
 
     def __init__(self, file: BinaryIO) -> None:
@@ -207,11 +209,11 @@ class Content:
 
 
 @contextmanager
-def _new_file(path: Path) -> Iterator[Content]:
+def _new_file(path: Path) -> Iterator[HashedFile]:
     """Create a file that is locked within the block. If it still has this name at the end, it is removed."""
     file = _create_alone(path)
     try:
-        yield Content(file)
+        yield HashedFile(file)
     finally:
         with suppress(OSError):  # `clean` removes it later
             if is_called(file.fileno(), path):
@@ -251,7 +253,7 @@ def _wait(path: Path, until: float) -> None:
     time.sleep(PAUSE)
 
 
-def _torch_save(payload: object, content: Content) -> None:
+def _torch_save(payload: object, content: HashedFile) -> None:
     import torch
 
     _leave_out_gpu_numbers()
@@ -289,7 +291,7 @@ def _leave_out_gpu_numbers() -> None:
     torch.serialization.register_package(-70, tag, lambda storage, location: None)
 
 
-def _publish(path: Path, content: Content, marker: Content) -> None:
+def _publish(path: Path, content: HashedFile, marker: HashedFile) -> None:
     """Give both files their names. The marker comes first, so that no ``.pt`` of Seamark's is ever without one."""
     mark = marker_of(path)
     mtime_ns = content.sync()
@@ -311,14 +313,14 @@ def _publish(path: Path, content: Content, marker: Content) -> None:
     fsync(path.parent)
 
 
-def _name(file: Content, path: Path) -> None:
+def _name(file: HashedFile, path: Path) -> None:
     try:
         move(file.path, path)
     except FileExistsError:  # created after `_make_way` has checked
         raise _in_the_way(path) from None
 
 
-def _make_way(path: Path, content: Content) -> Occupant:
+def _make_way(path: Path, content: HashedFile) -> Occupant:
     """Make the names of a new checkpoint free, while no other process cleans there."""
     until = time.monotonic() + WRITER_PATIENCE
     while True:
@@ -328,7 +330,7 @@ def _make_way(path: Path, content: Content) -> Occupant:
         _wait(path, until)
 
 
-def _remove_spare_files(path: Path, content: Content) -> Occupant:
+def _remove_spare_files(path: Path, content: HashedFile) -> Occupant:
     """Remove Seamark's damaged checkpoint of this step or a lone marker; returns what has the ``.pt``'s name now.
 
     Raises:

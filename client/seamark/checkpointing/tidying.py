@@ -10,12 +10,12 @@ import os
 import time
 from pathlib import Path
 
+from seamark._worker.notices import tell_user
 from seamark.checkpointing.digests import OutOfTimeError, identity, said_before, turn
 from seamark.checkpointing.files import claimed, fsync, marker_of, move, names_in, path_of, steps
 from seamark.checkpointing.marks import CheckpointError
 from seamark.checkpointing.places import places
 from seamark.checkpointing.reading import DamagedError, OverwrittenError, examine, find_marker
-from seamark.notices import tell_user
 
 QUARANTINED_KEPT = 2
 

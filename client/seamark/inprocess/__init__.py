@@ -3,8 +3,8 @@
 A script for ``nvidia_resiliency_ext.inprocess`` only needs another import: ``import seamark.inprocess as inprocess``.
 Importing this package imports nothing else; each part is loaded when it is first used.
 
-Inside, ``restarter`` runs the function again and again, and ``session`` talks to the agent. After a fault ``abort``
-and ``interrupt`` free a blocked thread, and ``fence`` says what may not be saved once NCCL was aborted.
+``restarter`` runs the function again and again. It talks to the agent and interrupts the function through ``_worker``,
+and frees a blocked collective through ``_torch``.
 """
 
 from __future__ import annotations

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, fields
 from typing import TypeAlias
 
+from seamark._base.exceptions import HealthCheckError
 from seamark.inprocess.compose import component
-from seamark.inprocess.exceptions import HealthCheckError
 from seamark.inprocess.rank_assignment import DEFAULT, Assignment
 from seamark.inprocess.state import Mode, State
 

@@ -9,9 +9,9 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any
 
+from seamark._worker.timeouts import call_within, seconds
 from seamark.inprocess.base import Component
 from seamark.inprocess.state import State
-from seamark.inprocess.timeouts import call_within, seconds
 
 
 class Finalize(Component):

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from datetime import timedelta
 
+from seamark._base.exceptions import HealthCheckError
+from seamark._worker.timeouts import call_within, seconds
 from seamark.inprocess.base import Component
-from seamark.inprocess.exceptions import HealthCheckError
 from seamark.inprocess.state import State
-from seamark.inprocess.timeouts import call_within, seconds
 
 
 class HealthCheck(Component):

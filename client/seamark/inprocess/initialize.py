@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from seamark._base.exceptions import RestartAbort
 from seamark.inprocess.base import Component
 from seamark.inprocess.compose import parts_of
-from seamark.inprocess.exceptions import RestartAbort
 from seamark.inprocess.state import State
 
 

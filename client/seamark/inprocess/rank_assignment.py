@@ -15,9 +15,9 @@ from dataclasses import dataclass, fields, is_dataclass, replace
 from types import CodeType, FunctionType
 from typing import Any
 
-from seamark.ignored_arguments import ignore
+from seamark._base.exceptions import RankDiscarded, RestartAbort
+from seamark._base.ignored_arguments import ignore
 from seamark.inprocess.compose import parts_of
-from seamark.inprocess.exceptions import RankDiscarded, RestartAbort
 from seamark.inprocess.ranks import Assignment, Place, RankAssignment, RankFilter, Ranks, state_at_start
 from seamark.inprocess.topology import Layer, LayerFlag, Tree
 

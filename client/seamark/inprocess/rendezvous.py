@@ -13,8 +13,8 @@ import os
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from seamark._base.environment import STORE
 from seamark._base.init_again import give_each_group_new_keys
-from seamark.environment import STORE
 from seamark.inprocess.state import State
 
 

@@ -20,43 +20,44 @@ from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Any, NoReturn, TypeVar
 
-from seamark import gpu, preemption
-from seamark.canaries import worker_page
-from seamark.environment import RESTART_ALL_EXIT_CODE, STORE, WorkerEnvironment
-from seamark.failures.backoff import SHORT_LIFE, pause
-from seamark.failures.cuda import loses_context
-from seamark.failures.progress_signs import signs_of
-from seamark.failures.repeats import may_pass
-from seamark.hangs.frames import main_frame
-from seamark.hangs.signs_of_life import Signs, interval
-from seamark.hangs.stacks import StacksOnSignal, explain, in_collective, log_crashes
-from seamark.hangs.stillness import GPU_STUCK_AFTER, STUCK_AFTER, Stillness
-from seamark.inprocess import async_saves, communicators, fence, nccl, returned, same_files
-from seamark.inprocess.abort import ProcessGroups
-from seamark.inprocess.call_wrapper import CallWrapper
-from seamark.inprocess.components import ABORT_TIMEOUT, Components
-from seamark.inprocess.error_report import clear_frames, describe, forget_recorded_error, is_communication_error
-from seamark.inprocess.exceptions import (
+from seamark._base.environment import RESTART_ALL_EXIT_CODE, STORE, WorkerEnvironment
+from seamark._base.exceptions import (
     RankDiscarded,
     RestartAbort,
     RestartError,
     RestartInterrupt,
     StoreUnreachableError,
 )
-from seamark.inprocess.fence import Fence
-from seamark.inprocess.frameworks import forget_process_group
+from seamark._torch import async_saves, communicators, gpu, nccl
+from seamark._torch.aborts import ProcessGroups
+from seamark._worker import fence, preemption
+from seamark._worker.canaries import worker_page
+from seamark._worker.error_report import clear_frames, describe, forget_recorded_error, is_communication_error
+from seamark._worker.fence import Fence
+from seamark._worker.frameworks import forget_process_group
+from seamark._worker.hangs.frames import main_frame
+from seamark._worker.hangs.signs_of_life import Signs, interval
+from seamark._worker.hangs.stacks import StacksOnSignal, explain, in_collective, log_crashes
+from seamark._worker.hangs.stillness import GPU_STUCK_AFTER, STUCK_AFTER, Stillness
+from seamark._worker.interrupt import REPEAT_INTERVAL, Interrupter
+from seamark._worker.notices import tell_user
+from seamark._worker.progress import Phase, Timeouts
+from seamark._worker.progress_signs import signs_of
+from seamark._worker.running_calls import running
+from seamark._worker.session import Session
+from seamark.failures.backoff import SHORT_LIFE, pause
+from seamark.failures.cuda import loses_context
+from seamark.failures.repeats import may_pass
+from seamark.inprocess import returned, same_files
+from seamark.inprocess.call_wrapper import CallWrapper
+from seamark.inprocess.components import ABORT_TIMEOUT, Components
 from seamark.inprocess.initialize import limits_itself
-from seamark.inprocess.interrupt import REPEAT_INTERVAL, Interrupter
 from seamark.inprocess.left_open import LeftOpen
 from seamark.inprocess.placement import place
 from seamark.inprocess.rank_assignment import keys_of
 from seamark.inprocess.rendezvous import EnvRendezvous
-from seamark.inprocess.session import Session
 from seamark.inprocess.spare_store import SpareStore
 from seamark.inprocess.state import NODE_KEY, Mode, State, export
-from seamark.inprocess.tracked_loops import running
-from seamark.notices import tell_user
-from seamark.progress import Phase, Timeouts
 from seamark.protocol.messages import QuorumAnswer, Stamps, StoreAddress
 from seamark.sections import forget_open_sections
 from seamark.store import counters
@@ -314,7 +315,7 @@ class Restarter:
         self._fn_exception = None
         signs_of(self._page).begin(self._session.call)
         self._page.iteration = self.call.iteration = quorum.iteration
-        self.call.state = self._state
+        self.call.state, self.call.restarts = self._state, self._state.restarts
         self.call.repeated_steps, self.call.state_source = -1, ""
         fence.current = self.call.fence = Fence(self._interrupter, quorum.iteration)
         if dropped:

@@ -9,7 +9,7 @@ import ast
 import os
 from typing import Any
 
-from seamark.environment import WorkerEnvironment
+from seamark._base.environment import WorkerEnvironment
 from seamark.inprocess.state import EXPORTED
 
 MOST_CHARACTERS = 65_536

@@ -6,9 +6,9 @@ import contextlib
 import json
 from typing import Any
 
+from seamark._base.shortening import listed
 from seamark._base.source_files import SOURCE_FILES
-from seamark.notices import tell_user
-from seamark.shortening import listed
+from seamark._worker.notices import tell_user
 
 _compared: set[str] = set()
 

@@ -14,7 +14,7 @@ import os
 import sys
 from typing import Any
 
-from seamark import environment
+from seamark._base import environment
 
 _distances: set[int] = set()
 """How far below the port of the job's store a script may ask for its own, and gets the job's."""

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from seamark.inprocess.exceptions import StoreUnreachableError
-from seamark.inprocess.gloo_sockets import Socket
-from seamark.inprocess.store_client import StoreConnection
+from seamark._base.exceptions import StoreUnreachableError
+from seamark._torch.gloo_sockets import Socket
+from seamark._torch.store_client import StoreConnection
 from seamark.protocol.messages import StoreAddress
 
 

@@ -12,11 +12,11 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from seamark.ignored_arguments import ignore
-from seamark.inprocess.exceptions import RestartAbort
+from seamark._base.exceptions import RestartAbort
+from seamark._base.ignored_arguments import ignore
+from seamark._base.shortening import listed
 from seamark.inprocess.ranks import Place, RankAssignment, Ranks, state_at_start
 from seamark.inprocess.state import State
-from seamark.shortening import listed
 
 
 class LayerFlag(enum.Flag):

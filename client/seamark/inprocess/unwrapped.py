@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import functools
+import os
 import typing
 from collections.abc import Callable
 from contextlib import nullcontext
+from dataclasses import replace
 from typing import ParamSpec, TypeVar
 
-from seamark import preemption
+from seamark._worker import preemption
+from seamark._worker.running_calls import UnwrappedCall, running
 from seamark.inprocess.arguments import call_parameter, with_call
-from seamark.inprocess.tracked_loops import PlainCall, running
+from seamark.inprocess.call_wrapper import CallWrapper
+from seamark.inprocess.state import Mode, State
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -29,7 +33,7 @@ def unwrapped(function: Callable[P, T]) -> Callable[P, T]:
 
     @functools.wraps(function)
     def called(*args: P.args, **kwargs: P.kwargs) -> T:
-        call = PlainCall()
+        call = _FunctionCall()
         call.handle_preemption()
         try:
             with running(call):
@@ -39,3 +43,19 @@ def unwrapped(function: Callable[P, T]) -> Callable[P, T]:
             preemption.attach(None, nullcontext)
 
     return called
+
+
+class _FunctionCall(UnwrappedCall, CallWrapper):
+    """What such a function receives."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        started = State.from_env({"RANK": "0", "WORLD_SIZE": "1", **os.environ})
+        self.state = replace(
+            started,
+            iteration=0,
+            restarts=self.restarts,
+            active_rank=started.rank,
+            active_world_size=started.world_size,
+            mode=Mode.ACTIVE,
+        )

@@ -11,22 +11,22 @@ from datetime import timedelta
 from types import EllipsisType
 from typing import ParamSpec, TypeVar
 
-from seamark.environment import WorkerEnvironment
-from seamark.ignored_arguments import ignore
+from seamark._base.environment import WorkerEnvironment
+from seamark._base.exceptions import RestartError
+from seamark._base.ignored_arguments import ignore
+from seamark._base.value_checks import suggest
+from seamark._torch.torch_support import check_torch
+from seamark._worker.frameworks import who_made_a_group
+from seamark._worker.interrupt import DEFAULT_SIGNAL
+from seamark._worker.timeouts import GRACE, HARD, IDLE, STEP, timeouts
 from seamark.inprocess.arguments import call_parameter, check_arguments, with_call
 from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.inprocess.components import Component, Components
 from seamark.inprocess.compose import Compose, component
-from seamark.inprocess.exceptions import RestartError
-from seamark.inprocess.frameworks import who_made_a_group
 from seamark.inprocess.initialize import check_minimum
-from seamark.inprocess.interrupt import DEFAULT_SIGNAL
 from seamark.inprocess.rank_assignment import DEFAULT, Assignment
 from seamark.inprocess.restarter import Restarter
 from seamark.inprocess.script_stores import share_job_store
-from seamark.inprocess.timeouts import GRACE, HARD, IDLE, STEP, timeouts
-from seamark.inprocess.torch_support import check_torch
-from seamark.value_checks import suggest
 
 __all__ = ["CallWrapper", "Wrapper"]
 

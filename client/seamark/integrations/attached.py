@@ -34,28 +34,27 @@ import torch
 from torch.utils.data import DataLoader
 from torch.utils.data._utils.fetch import _MapDatasetFetcher
 
-from seamark.environment import MAX_OVERHEAD
-from seamark.inprocess.tracked_loops import current_call
+from seamark._base.environment import MAX_OVERHEAD
+from seamark._engine.training_run import Stepping, explained
+from seamark._engine.trainings import OpenTraining
+from seamark._state.loaders.batches import Batch, Epoch
+from seamark._state.schema import entries, metadata
+from seamark._state.tracked_state import TrackedState
+from seamark._storage.memory.index import SnapshotIndex
+from seamark._storage.memory.packing import Packed
+from seamark._torch.group import gather, on_all_ranks, own_rank
+from seamark._worker.notices import tell_user
+from seamark._worker.running_calls import current_call
 from seamark.integrations import auto_resume
-from seamark.integrations.frozen import FROZEN, FrozenWeights
-from seamark.integrations.held import HeldState, Holder
-from seamark.notices import tell_user
-from seamark.snapshots.finding import Survey
-from seamark.snapshots.packing import Packed
-from seamark.tracking.objects import TrackedObjects
-from seamark.tracking.resuming import IN_EPOCH, Resumption, packed_position
-from seamark.tracking.stepping import Stepping, explained
-from seamark.training.data import Batch, Epoch
-from seamark.training.group import gather, on_all_ranks, own_rank
-from seamark.training.trainings import OpenTraining
+from seamark.integrations.attributes import AttributeState, Holder
+from seamark.integrations.frozen import FrozenWeights
+from seamark.tracking.pending_state import PendingState, packed_position
 
 DIRECTORY = "_seamark"
 """Its name in the framework's output directory. transformers does not upload what begins with an underscore."""
 SAVE_EVERY = 300.0
 HELD = "attributes"
-"""The name of the `HeldState` among the objects."""
-LOOP = " loop"
-"""In a packed state: whether the training has ended, and what the framework has added."""
+"""The name of the `AttributeState` among the objects."""
 
 _has_ended: dict[str, bool] = {}
 """By their directories, whether the trainings of this process have ended."""
@@ -87,15 +86,15 @@ class AttachedTraining:
         directory = gather("" if output is None else os.path.join(output, name))[0]
         with explained():
             self._training = training = OpenTraining(
-                call.next_place(), directory, after_restart=call.state.restarts > 0, call="the trainer"
+                call.next_place(), directory, after_restart=call.restarts > 0, call="the trainer"
             )
         self.snapshot_step: int | None = None
         if on_all_ranks(training.memory is not None) and training.memory:
-            newest = Survey(training.memory, outlives=True).newest(sys.maxsize)
+            newest = SnapshotIndex(training.memory, outlives=True).newest(sys.maxsize)
             self.snapshot_step = newest and newest.step
         self.saved: dict[str, Any] | None = None
         self.has_ended = False
-        self._pending: Resumption | None = None
+        self._pending: PendingState | None = None
         self._epoch: Epoch[Any] | None = None
         self._running = contextlib.ExitStack()
         self._stepping: Stepping | None = None
@@ -162,7 +161,7 @@ class AttachedTraining:
             Unsupported: an object can't be saved. The other methods then do nothing.
         """
         self._beside, self._frozen = beside, FrozenWeights(frozen)
-        self._held = HeldState(holders, [*objects.values(), *managed])
+        self._held = AttributeState(holders, [*objects.values(), *managed])
         self._objects = self._tracked(objects, {*self._frozen.ids, *left_out})
         if shard:
             self._objects.state.shard, self._objects.state.is_sharded = shard, True
@@ -172,9 +171,9 @@ class AttachedTraining:
             )
             found, stepping.found = stepping.found, None
             if found and found.step >= step:
-                self._frozen.check(found.state.get(FROZEN), found.step, self._training.directory)
-                self._pending = Resumption(found, self._objects, self._training)
-                self.has_ended, self.saved = found.state[LOOP]
+                self._frozen.check(metadata(found.state).get("frozen_weights"), found.step, self._training.directory)
+                self._pending = PendingState(found, self._objects, self._training)
+                self.has_ended, self.saved = metadata(found.state)["loop"]
                 if found.source == "disk" and self._training.first_step is None and own_rank() == 0:
                     tell_user(f"an earlier run has left that state: to start again, remove {self._training.directory}")
             else:
@@ -185,10 +184,10 @@ class AttachedTraining:
         if name and own_rank() == 0:
             tell_user(f"auto-resume is attached to {name}")
 
-    def _tracked(self, objects: Mapping[str, Any], left_out: set[int]) -> TrackedObjects:
+    def _tracked(self, objects: Mapping[str, Any], left_out: set[int]) -> TrackedState:
         tracked, problem = None, ""
         try:
-            tracked = TrackedObjects({**objects, **self._held.objects, HELD: self._held}, left_out)
+            tracked = TrackedState({**objects, **self._held.objects, HELD: self._held}, left_out)
             problem = tracked.unsavable()
         except TypeError as error:
             problem = str(error)
@@ -278,11 +277,11 @@ class AttachedTraining:
         self._note_end(has_ended=True)
 
     def _packed_loop(self) -> dict[str, Any]:
-        return {
-            LOOP: (self.has_ended, self._beside()),
-            IN_EPOCH: self._epoch and packed_position(self._epoch),
-            FROZEN: self._frozen.packed(),
-        }
+        return entries(
+            loop=(self.has_ended, self._beside()),
+            position_in_the_epoch=self._epoch and packed_position(self._epoch),
+            frozen_weights=self._frozen.packed(),
+        )
 
     def _unsavable_of_loop(self) -> str:
         """A loader's own state may have any objects."""

@@ -15,8 +15,8 @@ import sys
 import zlib
 
 from seamark._base.after_import import AfterImport
-from seamark.environment import AUTO_RESUME
-from seamark.notices import tell_user
+from seamark._base.environment import AUTO_RESUME
+from seamark._worker.notices import tell_user
 
 FRAMEWORKS = {
     "transformers.trainer": "seamark.integrations.transformers_loop",
@@ -89,6 +89,6 @@ def _tell_if_nothing_is_found(pid: int) -> None:
     if _has_found or os.getpid() != pid or hasattr(sys, "last_value"):
         return
     note_found()
-    trainings = sys.modules.get("seamark.training.trainings")
+    trainings = sys.modules.get("seamark._engine.trainings")
     if not (trainings and trainings.has_trainings()):
         tell_user(NOTHING)

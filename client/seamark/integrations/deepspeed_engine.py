@@ -17,10 +17,10 @@ import torch
 import torch.distributed as dist
 from torch.optim import Optimizer
 
+from seamark._state.state_dicts import on_gpu, to_gpu
+from seamark._state.stateful import Value
 from seamark.integrations.attached import Unsupported
-from seamark.integrations.held import HeldState, Holder
-from seamark.training.plain import on_gpu, to_gpu
-from seamark.training.stateful import Value
+from seamark.integrations.attributes import AttributeState, Holder
 
 OLDEST, NEWEST = (0, 20), (0, 20)
 """The releases between which this module is tested."""
@@ -89,7 +89,7 @@ def state_of(
         "engine": _counters(engine),
     }
     left_out = set(map(id, (*engine.module.parameters(), *frozen)))
-    for name, thing in HeldState(holders, objects.values()).objects.items():
+    for name, thing in AttributeState(holders, objects.values()).objects.items():
         weights = thing.parameters() if isinstance(thing, torch.nn.Module) else ()
         is_divided = any(hasattr(weight, "ds_tensor") and id(weight) not in left_out for weight in weights)
         if is_divided or getattr(thing, "param_groups", None) is engine.optimizer.param_groups:

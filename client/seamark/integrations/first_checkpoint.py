@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from seamark.environment import GENERATION
+from seamark._base.environment import GENERATION
 from seamark.inprocess.call_wrapper import CallWrapper
 
 NOTE = "began-with.txt"

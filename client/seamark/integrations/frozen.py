@@ -11,13 +11,11 @@ from typing import Any
 
 import torch
 
-from seamark.inprocess.exceptions import RestartAbort
-from seamark.training.group import on_all_ranks, world_size
-from seamark.training.plain import is_sharded, local
-from seamark.training.transfer import checksum
+from seamark._base.exceptions import RestartAbort
+from seamark._state.checksums import checksum
+from seamark._state.state_dicts import is_sharded, local
+from seamark._torch.group import on_all_ranks, world_size
 
-FROZEN = " frozen weights"
-"""In a packed state: what `FrozenWeights.packed` returns."""
 SAMPLE_BYTES = 64
 
 

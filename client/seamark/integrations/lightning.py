@@ -28,12 +28,21 @@ try:
 except ModuleNotFoundError:
     from pytorch_lightning import Callback, LightningModule, Trainer
 
-from seamark import gpu
+from seamark._base.patching import wrapped
+from seamark._checks.callbacks import name_unsaved
+from seamark._state.own_state import to_bytes
+from seamark._state.random_numbers import get_random_numbers, set_random_numbers
+from seamark._torch import gpu
+from seamark._torch.group import on_all_ranks
+from seamark._worker.host_memory import host_memory
+from seamark._worker.notices import report_save, tell_user
+from seamark._worker.preemption import take_sigterm_back
 from seamark.checkpointing.saving import writing
-from seamark.host_memory import host_memory
 from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.integrations.attached import AttachedTraining
+from seamark.integrations.directories import directory_of, next_training, tell_of_continuing
 from seamark.integrations.first_checkpoint import check_first_checkpoint, has_restarted
+from seamark.integrations.framework_checkpoints import newest_of_lightning, outdated_of_lightning
 from seamark.integrations.lightning_data import go_to, has_random_order, set_order, states_of_loaders
 from seamark.integrations.lightning_loop import (
     fetcher_of,
@@ -45,15 +54,6 @@ from seamark.integrations.lightning_loop import (
 )
 from seamark.integrations.lightning_snapshots import WithSeeds, attach, why_not, with_own_loading
 from seamark.integrations.preemption import a_rank_has_to_end, end_if_told, sigterm_asks_to_save
-from seamark.integrations.replacing import wrapped
-from seamark.integrations.saved_steps import newest_of_lightning, outdated_of_lightning
-from seamark.integrations.trainings import directory_of, next_training, tell_of_continuing
-from seamark.integrations.unsaved import name_unsaved
-from seamark.live.own_state import to_bytes
-from seamark.notices import report_save, tell_user
-from seamark.preemption import take_sigterm_back
-from seamark.training.group import on_all_ranks
-from seamark.training.random_numbers import get_random_numbers, set_random_numbers
 
 KEEP = 2
 """The newest checkpoints that are kept."""

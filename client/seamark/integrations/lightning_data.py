@@ -15,6 +15,8 @@ from typing import Any
 
 import torch
 
+from seamark._base.patching import replaced, wrapped
+from seamark._state.random_numbers import get_random_numbers, mixed_seed, put_back_random_numbers
 from seamark.integrations.lightning_loop import (
     combined_loader_of,
     fetcher_of,
@@ -24,8 +26,6 @@ from seamark.integrations.lightning_loop import (
     package_of,
     sampler_inside,
 )
-from seamark.integrations.replacing import replaced, wrapped
-from seamark.training.random_numbers import get_random_numbers, mixed_seed, put_back_random_numbers
 
 
 class Loaders:

@@ -15,10 +15,10 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from seamark._base.patching import replaced, wrapped
+from seamark._torch.group import gather, own_rank
+from seamark._worker.notices import tell_user
 from seamark.integrations.lightning_loop import open_without_deleting, package_of, set_version, trained_batches
-from seamark.integrations.replacing import replaced, wrapped
-from seamark.notices import tell_user
-from seamark.training.group import gather, own_rank
 
 log = logging.getLogger("seamark")
 

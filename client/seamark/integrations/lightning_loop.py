@@ -22,8 +22,8 @@ import torch
 from lightning_utilities.core.apply_func import apply_to_collection
 from torchmetrics import Metric
 
-from seamark.integrations.held import Holder
-from seamark.integrations.replacing import replaced, wrapped
+from seamark._base.patching import replaced, wrapped
+from seamark.integrations.attributes import Holder
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 VALUES = (

@@ -19,19 +19,19 @@ from typing import Any, Protocol
 
 from torch.utils.data import DataLoader, Dataset
 
-from seamark.inprocess.exceptions import RestartAbort
+from seamark._base.exceptions import RestartAbort
+from seamark._base.patching import replaced, wrapped
+from seamark._engine.training_run import explained
+from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
+from seamark._state.stateful import Value
+from seamark._torch.group import own_rank, world_size
+from seamark._worker.notices import some, tell_user
 from seamark.integrations import auto_resume
 from seamark.integrations import lightning_loop as inside
 from seamark.integrations.attached import DIRECTORY, AttachedTraining, Unsupported
-from seamark.integrations.held import SCALARS, Holder
+from seamark.integrations.attributes import SCALARS, Holder
 from seamark.integrations.lightning_data import Loaders
 from seamark.integrations.lightning_files import Files
-from seamark.integrations.replacing import replaced, wrapped
-from seamark.notices import some, tell_user
-from seamark.tracking.stepping import explained
-from seamark.training.group import own_rank, world_size
-from seamark.training.random_numbers import get_random_numbers, put_back_random_numbers
-from seamark.training.stateful import Value
 
 OLDEST, NEWEST = (2, 5), (2, 6)
 """The releases between which this module is tested."""
@@ -133,7 +133,7 @@ def _has_hook(thing: object, hook: str, *, inherited: bool = True) -> bool:
     return inherited and owner not in ("Callback", "ModelHooks", "CheckpointHooks", "LightningDataModule")
 
 
-class Snapshots:
+class FitLoop:
     """Connects one call of ``trainer.fit`` with its snapshots. A subclass finds the position in the data.
 
     Args:
@@ -355,7 +355,7 @@ class _Fetcher:
         return self._next_batch(), 0, 0
 
 
-class AsWithoutSeamark(Snapshots):
+class AsWithoutSeamark(FitLoop):
     """For an unchanged script: the batches, the random numbers and the files are those of an undisturbed run."""
 
     def __init__(self, trainer: Any, training: AttachedTraining) -> None:
@@ -447,7 +447,7 @@ class Seeded(Protocol):
         """Whether a new process that loads no checkpoint would have the same seed."""
 
 
-class WithSeeds(Snapshots):
+class WithSeeds(FitLoop):
     """For ``fit``."""
 
     def __init__(self, trainer: Any, training: AttachedTraining, seeded: Seeded, left_out: Any) -> None:

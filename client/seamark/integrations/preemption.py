@@ -9,9 +9,9 @@ from contextlib import contextmanager
 
 import torch.distributed as dist
 
-from seamark.notices import report_save
-from seamark.preemption import EXIT_CODE, end_at_sigterm, preempted
-from seamark.training.group import total
+from seamark._torch.group import total
+from seamark._worker.notices import report_save
+from seamark._worker.preemption import EXIT_CODE, end_at_sigterm, preempted
 
 log = logging.getLogger("seamark")
 

@@ -18,12 +18,12 @@ import torch
 import torchtitan
 from torchtitan.trainer import Trainer
 
+from seamark._state.stateful import Value
+from seamark._torch.group import own_rank
+from seamark._worker.notices import tell_user
 from seamark.integrations import auto_resume
 from seamark.integrations.attached import AttachedTraining, Unsupported
-from seamark.integrations.held import Holder
-from seamark.notices import tell_user
-from seamark.training.group import own_rank
-from seamark.training.stateful import Value
+from seamark.integrations.attributes import Holder
 
 TESTED = "0.3.0"
 NAMES = (
@@ -54,16 +54,16 @@ TO_SOURCES = ("dataset", "_datasets", "_data", "_ex_iterable", "ex_iterable", "e
 @functools.cache
 def attach() -> None:
     """From now on, ``Trainer.train`` takes snapshots."""
-    plain_train = Trainer.train
+    original_train = Trainer.train
 
-    @functools.wraps(plain_train)
+    @functools.wraps(original_train)
     def train(trainer: Trainer, *arguments: Any, **named: Any) -> Any:
         if reason := why_not(trainer):
             auto_resume.leave_alone(reason)
-            return plain_train(trainer, *arguments, **named)
+            return original_train(trainer, *arguments, **named)
         with AttachedTraining(trainer.config.dump_folder) as training:
-            with Loop(trainer, training).attached(), _streams_keeping_their_position():
-                result = plain_train(trainer, *arguments, **named)
+            with TitanLoop(trainer, training).attached(), _streams_keeping_their_position():
+                result = original_train(trainer, *arguments, **named)
             training.end()
         return result
 
@@ -85,7 +85,7 @@ def why_not(trainer: Trainer) -> str:
     return next((reason for reason, holds in reasons.items() if holds), "")
 
 
-class Loop:
+class TitanLoop:
     """Connects one call of ``trainer.train`` with its snapshots."""
 
     def __init__(self, trainer: Trainer, training: AttachedTraining) -> None:

@@ -18,16 +18,16 @@ import torch.distributed as dist
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_utils import TrainOutput
 
+from seamark._checks.callbacks import name_unsaved
+from seamark._worker.notices import report_save, tell_user
 from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.integrations.attached import AttachedTraining
+from seamark.integrations.directories import directory_of, next_training, tell_of_continuing
 from seamark.integrations.first_checkpoint import check_first_checkpoint, has_restarted
+from seamark.integrations.framework_checkpoints import is_torn, newest_of_trainer, remove_torn_random_state
 from seamark.integrations.preemption import a_rank_has_to_end, end_if_told, sigterm_asks_to_save
-from seamark.integrations.saved_steps import is_torn, newest_of_trainer, remove_torn_random_state
-from seamark.integrations.trainings import directory_of, next_training, tell_of_continuing
 from seamark.integrations.transformers_loop import AutoResume as AutoResume
-from seamark.integrations.transformers_loop import Loop, load_weights, why_not
-from seamark.integrations.unsaved import name_unsaved
-from seamark.notices import report_save, tell_user
+from seamark.integrations.transformers_loop import TrainerLoop, load_weights, why_not
 
 ENDED = "ended.txt"
 """Names the checkpoint of the last step, until the next job begins: a callback may have stopped the training early."""
@@ -67,7 +67,7 @@ def train(trainer: Trainer, call: CallWrapper, **options: Any) -> Any:
             snapshot_step = None
             if not why_not(trainer, is_trial=options.get("trial") is not None):
                 attached = stack.enter_context(AttachedTraining(None))
-                stack.enter_context(Loop(trainer, attached, is_named=False).attached())
+                stack.enter_context(TrainerLoop(trainer, attached, is_named=False).attached())
                 snapshot_step = attached.snapshot_step
             return _train(trainer, call, directory, options, snapshot_step)
     finally:

@@ -22,13 +22,13 @@ import transformers
 import transformers.trainer
 from transformers import Trainer, TrainerCallback
 
+from seamark._base.patching import replaced, wrapped
+from seamark._torch.group import gather
+from seamark._worker.notices import tell_user
 from seamark.integrations import auto_resume, deepspeed_engine
 from seamark.integrations.attached import AttachedTraining, Unsupported
-from seamark.integrations.held import Holder
-from seamark.integrations.replacing import replaced, wrapped
-from seamark.integrations.saved_steps import is_torn, newest_of_trainer
-from seamark.notices import tell_user
-from seamark.training.group import gather
+from seamark.integrations.attributes import Holder
+from seamark.integrations.framework_checkpoints import is_torn, newest_of_trainer
 
 OLDEST, NEWEST = (5, 3), (5, 27)
 """The releases between which this module is tested."""
@@ -75,21 +75,24 @@ class AutoResume(TrainerCallback):  # type: ignore[misc] # transformers has no t
 @functools.cache
 def attach() -> None:
     """From now on, ``Trainer.train`` takes snapshots if the job or a callback asks for them."""
-    plain_train = Trainer.train
+    original_train = Trainer.train
 
-    @functools.wraps(plain_train)
+    @functools.wraps(original_train)
     def train(trainer: Trainer, resume_from_checkpoint: Any = None, trial: Any = None, *more: Any, **named: Any) -> Any:
         def run(checkpoint: Any) -> Any:
-            return plain_train(trainer, checkpoint, trial, *more, **named)
+            return original_train(trainer, checkpoint, trial, *more, **named)
 
         callbacks = trainer.callback_handler.callbacks
         is_wanted = auto_resume.is_on() or any(isinstance(callback, AutoResume) for callback in callbacks)
-        if not is_wanted or any(isinstance(callback, Loop) for callback in callbacks):
+        if not is_wanted or any(isinstance(callback, TrainerLoop) for callback in callbacks):
             return run(resume_from_checkpoint)
         if reason := why_not(trainer, is_trial=trial is not None):
             auto_resume.leave_alone(reason)
             return run(resume_from_checkpoint)
-        with AttachedTraining(trainer.args.output_dir) as training, Loop(trainer, training, is_named=True).attached():
+        with (
+            AttachedTraining(trainer.args.output_dir) as training,
+            TrainerLoop(trainer, training, is_named=True).attached(),
+        ):
             return run(_usable(resume_from_checkpoint, trainer) if training.snapshot_step is None else None)
 
     Trainer.train = train
@@ -129,7 +132,7 @@ def _text(version: tuple[int, int]) -> str:
     return ".".join(map(str, version))
 
 
-class Loop(TrainerCallback):  # type: ignore[misc]
+class TrainerLoop(TrainerCallback):  # type: ignore[misc]
     """Connects one call of ``trainer.train`` with its snapshots.
 
     Args:

@@ -14,12 +14,12 @@ from typing import Any, Protocol
 
 import zmq
 
+from seamark._base.scheduling import be_prompt, prompt
 from seamark.protocol.codec import ProtocolError, decode, encode
 from seamark.protocol.keys import Key, client_key
 from seamark.protocol.messages import Event, EventBeat, Snapshot, SnapshotRequest
 from seamark.protocol.sockets import connect, encrypted, make_socket, receive
 from seamark.protocol.topics import topics
-from seamark.scheduling import be_prompt, prompt
 
 log = logging.getLogger(__name__)
 

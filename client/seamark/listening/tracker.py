@@ -54,14 +54,14 @@ Delivery: TypeAlias = FailureEvent | RecoveredEvent | EventsLost
 Identity: TypeAlias = tuple[Literal["lost"], str, str] | tuple[Literal["faulted"], str, int]
 
 
-class Outcome(NamedTuple):
+class Reaction(NamedTuple):
     """What to do after a message: deliveries in their order, and the jobs to request a snapshot for."""
 
     deliver: list[Delivery]
     ask: list[str]
 
 
-class Place(NamedTuple):
+class MemberPlace(NamedTuple):
     """The last known place of a member."""
 
     node: str = ""
@@ -94,7 +94,7 @@ class _Job:
     """Incarnations of living members, by group and member."""
     before: dict[tuple[str, str, str], None] = field(default_factory=dict)
     """Members of an earlier epoch that were not compared with the present lighthouse's yet."""
-    places: dict[tuple[str, str], Place] = field(default_factory=dict)
+    places: dict[tuple[str, str], MemberPlace] = field(default_factory=dict)
     iterations: dict[str, int] = field(default_factory=dict)
     seen: dict[Identity, None] = field(default_factory=dict)
 
@@ -128,9 +128,9 @@ class FailureTracker:
         """An idle beat has listed all jobs, so a job that appears later is read from its first event."""
         self._jobs: dict[str, _Job] = {}
 
-    def take(self, message: Event | Snapshot | EventBeat) -> Outcome:
+    def take(self, message: Event | Snapshot | EventBeat) -> Reaction:
         """Process a message. Those of a replaced lighthouse are ignored."""
-        outcome = Outcome([], [])
+        outcome = Reaction([], [])
         foreign = not isinstance(message, EventBeat) and self._job not in (None, message.job)
         if foreign or message.epoch < self._epoch:
             return outcome
@@ -157,7 +157,7 @@ class FailureTracker:
 
     # --- messages ------------------------------------------------------------------------------------------
 
-    def _beat(self, beat: EventBeat, outcome: Outcome) -> None:
+    def _beat(self, beat: EventBeat, outcome: Reaction) -> None:
         self._beats += 1
         for name, latest in beat.latest.items():
             if self._job in (None, name):
@@ -174,7 +174,7 @@ class FailureTracker:
                 self._compare(job, {}, outcome.deliver)
         self._begun = True
 
-    def _event(self, event: Event, outcome: Outcome) -> None:
+    def _event(self, event: Event, outcome: Reaction) -> None:
         job = self._get_job(event.job, event.sequence - 1)
         job.heard = True
         if event.sequence <= job.position:
@@ -186,7 +186,7 @@ class FailureTracker:
         self._advance(job, outcome.deliver)
         self._ask(job, outcome)
 
-    def _snapshot(self, snapshot: Snapshot, outcome: Outcome) -> None:
+    def _snapshot(self, snapshot: Snapshot, outcome: Reaction) -> None:
         job = self._get_job(snapshot.job, snapshot.sequence)
         job.heard = True
         job.latest = max(job.latest, snapshot.sequence)
@@ -218,7 +218,7 @@ class FailureTracker:
             job = self._jobs[name] = _Job(name, position, needs_current=self._include_current and position > 0)
         return job
 
-    def _ask(self, job: _Job, outcome: Outcome) -> None:
+    def _ask(self, job: _Job, outcome: Reaction) -> None:
         """Request a snapshot once. Without a complete answer the job stays in ``wanted``."""
         if (job.is_behind and not job.asked_events) or (job.unsettled and not job.asked_members):
             job.asked_members = True
@@ -262,7 +262,7 @@ class FailureTracker:
                 job.iterations[event.group] = event.iteration
                 _forget_later_faults(job, event.group, event.iteration)
                 for rank, member in enumerate(event.members):
-                    self._alive(job, event.group, member.member, member.incarnation, Place(member.node, rank))
+                    self._alive(job, event.group, member.member, member.incarnation, MemberPlace(member.node, rank))
             case ReplicaQuorumEvent():
                 for replica in event.participants:
                     self._alive(job, event.group, replica.replica_id, replica.incarnation)
@@ -285,7 +285,7 @@ class FailureTracker:
         if self._group in (None, event.group):
             deliver.append(event)
 
-    def _alive(self, job: _Job, group: str, member: str, incarnation: str, place: Place | None = None) -> None:
+    def _alive(self, job: _Job, group: str, member: str, incarnation: str, place: MemberPlace | None = None) -> None:
         job.members[group, member] = incarnation
         if place is not None:
             job.places[group, member] = place
@@ -297,8 +297,8 @@ class FailureTracker:
         for group, status in statuses.items():
             for member in status.members:
                 if member.incarnation:
-                    known = job.places.get((group, member.member), Place())
-                    place = Place(member.node or known.node, known.rank)
+                    known = job.places.get((group, member.member), MemberPlace())
+                    place = MemberPlace(member.node or known.node, known.rank)
                     self._alive(job, group, member.member, member.incarnation, place)
             if status.settled:
                 names = {member.member for member in status.members}
@@ -356,7 +356,7 @@ class FailureTracker:
                 job.places.pop((group, member), None)
 
     def _missing(self, job: _Job, group: str, member: str, incarnation: str, *, replaced: bool) -> FailureEvent:
-        place = job.places.get((group, member), Place())
+        place = job.places.get((group, member), MemberPlace())
         what = "another process is in its place" if replaced else "it is not there any more"
         failure = Failure(
             kind="lost",

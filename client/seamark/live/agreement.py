@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from seamark.live.plan import Phase, Plan, Report, decide, parts_of
-from seamark.training.plain import Shard
+from seamark._state.schema import Shard
+from seamark.live.plan import PeerPlan, PeerReport, StatePhase, decide, parts_of
 
 
 class InMemory(NamedTuple):
     """The state that a process has kept through a fault."""
 
-    phase: Phase = Phase.EMPTY
+    phase: StatePhase = StatePhase.EMPTY
     step: int = 0
     part: Shard = ()
     parts: Sequence[Shard] = ()
@@ -38,7 +38,7 @@ class Introduction(NamedTuple):
 class Agreement(NamedTuple):
     """How the ranks go on. The lists have an entry for each rank."""
 
-    plan: Plan
+    plan: PeerPlan
     parts: list[Shard]
     """The part that each rank needs; empty if the ranks have to find it out from their new objects."""
     hosts: list[str]
@@ -58,12 +58,12 @@ def agree(ranks: Sequence[Introduction]) -> Agreement:
     differing = next((one.differing for one in memories if one.differing), ())
     wanted = None if differing and len(before) != len(ranks) else parts_of(before, len(ranks))
     if wanted is None:
-        plan = Plan(None, why="the number of ranks has changed" if before else "no rank has a state in memory")
+        plan = PeerPlan(None, why="the number of ranks has changed" if before else "no rank has a state in memory")
     else:
         known = dict.fromkeys([*sorted(wanted), *(one.part for one in memories)])
         numbers = {part: number for number, part in enumerate(known)}
         reports = [
-            Report(one.phase, one.step, numbers[one.part], numbers[part])
+            PeerReport(one.phase, one.step, numbers[one.part], numbers[part])
             for one, part in zip(memories, wanted, strict=True)
         ]
         # Only rank 0 of the interrupted step knows whether it has sent all buffers that it has changed. A host's note
@@ -73,7 +73,7 @@ def agree(ranks: Sequence[Introduction]) -> Agreement:
         plan = decide(reports, gradients_are_certain=certain)
         if plan.step == 0:
             # The script may have begun to change the first weights, as DDP does.
-            plan = Plan(None, why="no step was committed")
+            plan = PeerPlan(None, why="no step was committed")
     return Agreement(
         plan=plan,
         parts=wanted or [],

@@ -15,10 +15,9 @@ import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
 
-from seamark.training.plain import local
-from seamark.training.state import TrainingState
+from seamark._state.state_dicts import local, tensors_in
+from seamark._state.training_state import TrainingState
 
 log = logging.getLogger("seamark.live")
 
@@ -100,11 +99,6 @@ class _ReadsOfMemory(TorchFunctionMode):  # type: ignore[misc] # torch has no ty
         if name in self.NAMES and any(map(self._missing.has, tensors_in(args))):
             raise _ValueNeeded(f"{name} reads a random value")
         return func(*args, **(kwargs or {}))
-
-
-def tensors_in(values: Any) -> list[torch.Tensor]:
-    """All tensors in nested lists, tuples and dicts."""
-    return [one for one in tree_leaves(values) if isinstance(one, torch.Tensor)]
 
 
 def _storage(tensor: torch.Tensor) -> torch.UntypedStorage:

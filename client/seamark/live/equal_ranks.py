@@ -13,12 +13,14 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils._pytree import tree_leaves
 
-from seamark.notices import tell_user
-from seamark.training.ddp import wrappers_of
-from seamark.training.group import gather
-from seamark.training.plain import Shard, is_sharded, local
-from seamark.training.state import TrainingState
-from seamark.training.transfer import Arrival, checksum, fingerprint, send_state
+from seamark._state.checksums import checksum, hash_of
+from seamark._state.schema import Shard
+from seamark._state.state_dicts import is_sharded, local
+from seamark._state.training_state import TrainingState
+from seamark._state.transfer import Receiver, send_state
+from seamark._torch.ddp import wrappers_of
+from seamark._torch.group import gather
+from seamark._worker.notices import tell_user
 
 TOLERANCE = 1e-4
 """Different processors may round an update differently. Relative to the norm of a parameter, that is far less."""
@@ -85,7 +87,7 @@ def _take_from_first(
     is_seeded: bool,
 ) -> Difference | None:
     rank, parameters = dist.get_rank(), state.named_parameters()
-    replicated = {id(one) for ddp in wrappers_of(state) for one in _reduced_by(ddp)}
+    replicated = {id(one) for ddp in wrappers_of(state.all_parameters()) for one in _reduced_by(ddp)}
     replicated |= {id(one) for one in parameters.values() if is_sharded(one) and one.device_mesh.size() == len(parts)}
     replicated |= {id(one) for one in parameters.values() if one.requires_grad and not is_seeded}
     # A copy of such a parameter, as in an average of the weights, is the same on all ranks too.
@@ -97,7 +99,7 @@ def _take_from_first(
         if rank == first_of(parts, other):
             send_state(memory, other)
         elif rank == other:
-            state.load_models(*Arrival(first_of(parts, other)).state())
+            state.load_models(*Receiver(first_of(parts, other)).state())
     return None
 
 
@@ -135,11 +137,6 @@ def compare_values(
     for name in (name for name in odd if name in others):
         tell_user(f"{name} differs by rank and is too large to be kept for each: a new process gets another rank's")
     return None
-
-
-def hash_of(state: object) -> str:
-    """Equal for equal states, also in other processes."""
-    return repr(fingerprint(local(state) if isinstance(state, torch.Tensor) else state))
 
 
 def _differences(told: Sequence[Mapping[str, object]], parts: Sequence[Shard], rank: int) -> list[str]:

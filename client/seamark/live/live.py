@@ -8,33 +8,30 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import EllipsisType, FrameType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch.distributed as dist
 
-from seamark import gpu
-from seamark.checkpoints import CheckpointError
-from seamark.inprocess import nccl
-from seamark.inprocess.exceptions import RestartAbort, RestartInterrupt
+from seamark._base.exceptions import RestartAbort, RestartInterrupt
+from seamark._checks.between_loops import IdleParameters, Resumption
+from seamark._checks.commits import StepChecks, Updates
+from seamark._checks.loop_source import ForStatement
+from seamark._checks.reachable import variables_of
+from seamark._state.encoding import pack
+from seamark._state.loaders.batches import Batch, Batches
+from seamark._state.own_state import Moment
+from seamark._state.schema import entries
+from seamark._storage.memory.retention import Vote
+from seamark._torch import gpu, nccl
+from seamark._torch.ddp import before_each_new_ddp
+from seamark._torch.group import connect_ahead, total
+from seamark._worker.call import Call
+from seamark._worker.notices import tell_user
+from seamark._worker.preemption import EXIT_CODE, end_at_sigterm, preempted
+from seamark.checkpointing.marks import CheckpointError
 from seamark.live import equal_ranks
-from seamark.live.between_loops import IdleParameters, Resumption
-from seamark.live.misuse import StepChecks, Updates
-from seamark.live.own_state import Moment
-from seamark.live.plan import Phase
-from seamark.live.recovery import Build, KeptTraining
-from seamark.notices import tell_user
-from seamark.preemption import EXIT_CODE, end_at_sigterm, preempted
-from seamark.replicas.state_format import pack
-from seamark.snapshots.retention import Vote
-from seamark.training.data import Batch, Batches
-from seamark.training.ddp import before_each_new_ddp
-from seamark.training.group import connect_ahead, total
-from seamark.training.loop_source import Loop
-from seamark.training.positions import POSITIONS
-from seamark.training.reach import variables_of
-
-if TYPE_CHECKING:
-    from seamark.inprocess.call_wrapper import CallWrapper
+from seamark.live.live_state import Build, LiveState
+from seamark.live.plan import StatePhase
 
 log = logging.getLogger("seamark.live")
 
@@ -42,7 +39,7 @@ VOTE_BITS = 20
 """For each count in the vote. They are all in one number, because Gloo sends messages for each element."""
 
 
-class Live(KeptTraining):
+class Live(LiveState):
     """The state of a training, made by `CallWrapper.live`. The objects of ``build`` are attributes: ``live.model``.
 
     After a fault, the ranks that live keep their objects, and a new process gets the state from another rank. No
@@ -51,7 +48,7 @@ class Live(KeptTraining):
 
     def __init__(
         self,
-        call: CallWrapper,
+        call: Call,
         build: Build,
         directory: str,
         *,
@@ -121,10 +118,10 @@ class Live(KeptTraining):
         try:
             while self.step < until:
                 step = self._open_step = self.step
-                is_thorough = self._is_thorough()
-                self._seeding.before_step(step, is_tensor_parallel=self._is_tensor_parallel, is_watched=is_thorough)
+                is_full_check = self._is_full_check()
+                self._seeding.before_step(step, is_tensor_parallel=self._is_tensor_parallel, is_watched=is_full_check)
                 self._guard.before_step(step)
-                self._checks.begin_step(is_thorough=is_thorough)
+                self._checks.begin_step(is_full_check=is_full_check)
                 yield step
                 if self.step == step:
                     skipped += 1
@@ -145,7 +142,7 @@ class Live(KeptTraining):
                 self._end_loop(has_computed=first < until)
         except GeneratorExit:
             # A fault also ends the loop so, and then the GPU may not answer.
-            if not self._ends and not self._call.is_given_up and Loop(*where).may_be_left_early:
+            if not self._ends and not self._call.is_given_up and ForStatement(*where).may_be_left_early:
                 self._after_loop = IdleParameters(self.state)
             raise
         finally:
@@ -159,7 +156,7 @@ class Live(KeptTraining):
         self.state.settings.freeze_again()
         if self._resumption:
             if self._rank == 0:
-                self._resumption.name_losses(until, Loop(*where), variables)
+                self._resumption.name_losses(until, ForStatement(*where), variables)
             if self.step <= until:
                 self._resumption.undo_setup()
                 self._resumption = None
@@ -170,7 +167,7 @@ class Live(KeptTraining):
             )
         if self.step < until:
             idle, self._before_loop, self._after_loop = self._after_loop or self._before_loop, None, None
-            if idle and (self.step or not Loop(*where).setup_asks_for_step):
+            if idle and (self.step or not ForStatement(*where).setup_asks_for_step):
                 idle.check(self.step, self._raise_if_interrupted)
             if idle and self.step == 0:
                 is_seeded = self._seeding.script_has_seed
@@ -192,7 +189,7 @@ class Live(KeptTraining):
         self._training.mark(self.step, has_ended=True)
         self._seeding.after_loop(self.step)
 
-    def _is_thorough(self) -> bool:
+    def _is_full_check(self) -> bool:
         """Whether this step compares values, which takes time: steps 0, 1, 2, 4, 8 and so on of a run do."""
         done = self.step - (self._training.first_step or 0)
         return done & (done - 1) == 0
@@ -214,7 +211,7 @@ class Live(KeptTraining):
             self._snapshots.take(self.step, self._snapshot, Vote(), self.state.stable_addresses)
 
     def _before_new_ddp(self) -> None:
-        if self._open_step >= 0 and self._after_loop is None and self._phase is Phase.WHOLE:
+        if self._open_step >= 0 and self._after_loop is None and self._phase is StatePhase.WHOLE:
             self._checks.before_new_ddp(self.step)
             if nccl.groups():
                 self.state.back_up_parameters()
@@ -271,14 +268,14 @@ class Live(KeptTraining):
         self._seeding.name_difference()
         self._positions.keep(self.step + 1)
         self._own.keep(Moment.VOTE, self.step)
-        if self._is_thorough():
+        if self._is_full_check():
             # A flipped bit would be taken for a difference that the script wants.
             self._snapshots.last_vote()
             self._compare_ranks()
         self._updates = updates
         all_ready, host_goes_away = self._vote(ready=bool(self._differing) or self.state.buffers.share(), skips=skips)
         if not all_ready:
-            self._phase = Phase.WHOLE
+            self._phase = StatePhase.WHOLE
             self.state.buffers.share_new_changes()
             _, host_goes_away = self._vote(ready=True, skips=skips)
         self.state.drop_backup()
@@ -291,7 +288,7 @@ class Live(KeptTraining):
             self.accelerate_rules.after_commit(self.step - 1)
         if not self._is_plain and not skips:
             # Raises a TypeError that names the value. Without this check, the first fault or restart would show it.
-            pack({**self.state.packed(), POSITIONS: self._positions.plain(self.step)})
+            pack(self.state.packed() | entries(positions=self._positions.plain(self.step)))
             self._is_plain = True
         self._training.note_finished(self.step)
         if host_goes_away or (self.step % self._every == 0 and not self._own.values):
@@ -321,7 +318,7 @@ class Live(KeptTraining):
         """
         self._raise_if_interrupted()
         if ready:
-            self._phase = Phase.READY
+            self._phase = StatePhase.READY
         # Signals arrive in the main thread, and only there a handler can be installed.
         ends = threading.current_thread() is threading.main_thread() and preempted()
         counts = total(sum(int(yes) << VOTE_BITS * place for place, yes in enumerate((not ready, ends, skips))))

@@ -12,7 +12,7 @@ from enum import IntEnum
 from typing import NamedTuple
 
 
-class Phase(IntEnum):
+class StatePhase(IntEnum):
     """What a rank has in memory."""
 
     EMPTY = 0
@@ -25,7 +25,7 @@ class Phase(IntEnum):
     """The state of ``step``."""
 
 
-class Report(NamedTuple):
+class PeerReport(NamedTuple):
     """What a rank tells the others.
 
     Attributes:
@@ -35,13 +35,13 @@ class Report(NamedTuple):
         wanted: the part that it needs from now on.
     """
 
-    phase: Phase
+    phase: StatePhase
     step: int
     shard: int = 0
     wanted: int = 0
 
 
-class Plan(NamedTuple):
+class PeerPlan(NamedTuple):
     """How the ranks go on.
 
     Attributes:
@@ -57,7 +57,7 @@ class Plan(NamedTuple):
     why: str = ""
 
 
-def decide(reports: Sequence[Report], *, gradients_are_certain: bool = True) -> Plan:
+def decide(reports: Sequence[PeerReport], *, gradients_are_certain: bool = True) -> PeerPlan:
     """The plan, which each rank computes from the same reports.
 
     Args:
@@ -68,15 +68,15 @@ def decide(reports: Sequence[Report], *, gradients_are_certain: bool = True) -> 
     usable = {
         rank: one
         for rank, one in enumerate(reports)
-        if one.phase in (Phase.READY, Phase.WHOLE) and one.shard == one.wanted
+        if one.phase in (StatePhase.READY, StatePhase.WHOLE) and one.shard == one.wanted
     }
     if not usable:
-        return Plan(None, why="no rank has a state in memory")
+        return PeerPlan(None, why="no rank has a state in memory")
     step = max(one.step for one in usable.values())
-    if gradients_are_certain and all(one.phase is Phase.READY and one.step == step for one in usable.values()):
+    if gradients_are_certain and all(one.phase is StatePhase.READY and one.step == step for one in usable.values()):
         # All survivors can apply this step, although none has: not even the current step is lost.
         step += 1
-    updating = frozenset(rank for rank, one in usable.items() if one.phase is Phase.READY and one.step == step - 1)
+    updating = frozenset(rank for rank, one in usable.items() if one.phase is StatePhase.READY and one.step == step - 1)
     holders = updating | {rank for rank, one in usable.items() if one.step == step}
     sources: dict[int, int] = {}
     for rank, report in enumerate(reports):
@@ -84,14 +84,14 @@ def decide(reports: Sequence[Report], *, gradients_are_certain: bool = True) -> 
             continue
         same = [holder for holder in holders if reports[holder].shard == report.wanted]
         if not same:
-            return Plan(None, why=f"no rank has part {report.wanted} of the model at step {step} in memory")
+            return PeerPlan(None, why=f"no rank has part {report.wanted} of the model at step {step} in memory")
         busy = list(sources.values())
         sources[rank] = min(same, key=lambda holder: (busy.count(holder), holder))
     why = "all ranks kept their state in memory"
     if sources:
         ranks = f"rank {min(sources)}" if len(sources) == 1 else f"ranks {', '.join(map(str, sources))}"
         why = f"{ranks} got the state from the memory of another rank"
-    return Plan(step, updating, sources, why)
+    return PeerPlan(step, updating, sources, why)
 
 
 def parts_of(before: Sequence[tuple[int, ...]], world_size: int) -> list[tuple[int, ...]] | None:

@@ -8,10 +8,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from seamark.live.own_state import to_bytes
-from seamark.notices import tell_user
-from seamark.training.group import gather
-from seamark.training.random_numbers import (
+from seamark._state.own_state import to_bytes
+from seamark._state.random_numbers import (
     BEFORE_STEPS,
     RANDOM_NUMBERS,
     Seeds,
@@ -20,10 +18,9 @@ from seamark.training.random_numbers import (
     put_back_random_numbers,
     set_random_numbers,
 )
-from seamark.training.stateful import Value
-
-SEEDS = " seeds"
-"""In a packed state: the `Seeds`. Release 0.2.0 has saved none, and its default was 0."""
+from seamark._state.stateful import Value
+from seamark._torch.group import gather
+from seamark._worker.notices import tell_user
 
 
 class Seeding:
@@ -50,11 +47,11 @@ class Seeding:
         return {RANDOM_NUMBERS: Value(get_random_numbers, put_back_random_numbers)} if self._given is None else {}
 
     def packed(self) -> tuple[Any, ...]:
-        """The value of `SEEDS`."""
+        """The value of ``Metadata.seeds``."""
         return tuple(self._seeds)
 
     def load(self, packed: Any) -> None:
-        """Takes over the value of `SEEDS`; None if the state has none."""
+        """Takes over the value of ``Metadata.seeds``; None if the state has none."""
         saved = Seeds(*packed) if packed else Seeds(0, 0, ())
         is_outdated = len(saved.twins) != dist.get_world_size() == len(self._seeds.twins)
         self._seeds = saved._replace(twins=self._seeds.twins) if is_outdated else saved

@@ -6,8 +6,9 @@ import os
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from seamark import environment as names
-from seamark.interfaces import (
+from seamark._base import environment as names
+from seamark.monitor import slurm
+from seamark.protocol.interfaces import (
     address_of,
     host_of,
     interface_towards,
@@ -16,7 +17,6 @@ from seamark.interfaces import (
     torch_sockets,
     wait_for_name,
 )
-from seamark.monitor import slurm
 
 LIGHTHOUSE_OFFSET, EVENTS_OFFSET = 3, 4
 """Ports of the lighthouse, counted from MASTER_PORT. The TCPStore's service has MASTER_PORT+2."""
@@ -31,7 +31,7 @@ class MonitorError(RuntimeError):
     """The process can't be monitored; the message says what to do."""
 
 
-class Place(NamedTuple):
+class LaunchedRank(NamedTuple):
     """A rank's place in the job, and the addresses of the job's services.
 
     ``hosted``: the lighthouse runs on rank 0's host. ``host``: this host's address for the lighthouse's host.
@@ -58,7 +58,7 @@ class Place(NamedTuple):
         return self.hosted and self.rank == 0
 
     @classmethod
-    def read(cls, environ: Mapping[str, str], *, insecure: bool = False) -> Place:
+    def read(cls, environ: Mapping[str, str], *, insecure: bool = False) -> LaunchedRank:
         """Read the variables of torchrun or srun.
 
         Under srun the default MASTER_ADDR is the first host of the step. Rank 0 is there, except with

@@ -14,7 +14,7 @@ import secrets
 import select
 import signal
 
-from seamark.system_calls import pidfd_open, pidfd_send_signal
+from seamark._base.system_calls import pidfd_open, pidfd_send_signal
 
 RLIMIT_LOCKS = 10
 BIT = 1 << 62

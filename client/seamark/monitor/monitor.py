@@ -21,16 +21,16 @@ import time
 from types import FrameType
 from typing import Any, NamedTuple, NoReturn
 
-from seamark import environment as names
-from seamark import progress
+from seamark._base import environment as names
 from seamark._base.own_descriptor import keep_in_this_process
-from seamark.host_memory import MEMFD_NAME
+from seamark._base.system_calls import memfd_create, pidfd_open, pidfd_wait
+from seamark._worker import progress
+from seamark._worker.host_memory import MEMFD_NAME
 from seamark.monitor import marks
-from seamark.monitor.launch import Place
+from seamark.monitor.launch import LaunchedRank
 from seamark.monitor.own_code import OwnCode
 from seamark.monitor.patience import MAX_RESTART_DELAY, MAX_SHORT_LIVES, Lives
 from seamark.monitor.processes import END_TIMEOUT, Service, StoreService, Watched
-from seamark.system_calls import memfd_create, pidfd_open, pidfd_wait
 
 JOIN_MARGIN = 60.0
 """Seconds beyond the longest delay that the other ranks wait for a new process."""
@@ -63,7 +63,7 @@ class Monitor:
     """The monitor of one rank. The arguments are those of ``fork_and_monitor``."""
 
     def __init__(
-        self, place: Place, restart_delay: float, max_restarts: int | None, clean_exit_codes: frozenset[int]
+        self, place: LaunchedRank, restart_delay: float, max_restarts: int | None, clean_exit_codes: frozenset[int]
     ) -> None:
         self._place = place
         self._restart_delay = restart_delay
@@ -108,7 +108,7 @@ class Monitor:
         self._wakeup_fd = -1
         self._woken, self._wake = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         self._memory: int | None = None
-        """The file in which each child leaves its state for the next one (``seamark.host_memory``)."""
+        """The file in which each child leaves its state for the next one (``seamark._worker.host_memory``)."""
         try:
             self._memory = memfd_create(MEMFD_NAME)
         except OSError as error:

@@ -9,9 +9,9 @@ import subprocess
 import sys
 from collections.abc import Callable
 
-from seamark import environment as names
-from seamark.monitor.launch import Place
-from seamark.system_calls import pidfd_open
+from seamark._base import environment as names
+from seamark._base.system_calls import pidfd_open
+from seamark.monitor.launch import LaunchedRank
 
 CONFIGURATION_EXIT_CODE = 78
 MAX_STORE_STARTS = 10
@@ -86,7 +86,7 @@ class StoreService:
 
     def __init__(
         self,
-        place: Place,
+        place: LaunchedRank,
         watched: Watched,
         on_ready: Callable[[], None],
         report: Callable[[str], None],

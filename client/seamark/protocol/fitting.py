@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
-from seamark.shortening import shortened
+from seamark._base.shortening import shortened
 
 S = TypeVar("S", bound=Struct)
 Cut = Callable[[Any, int], Any]

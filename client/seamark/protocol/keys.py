@@ -21,7 +21,7 @@ from typing import Annotated
 import msgspec
 
 from seamark._base import files
-from seamark.environment import SECURITY_KEYS
+from seamark._base.environment import SECURITY_KEYS
 from seamark.protocol.authority import KeyRole, Receiver, Refusal, refusal
 from seamark.protocol.messages import Message
 

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 import zmq
 
-from seamark.interfaces import WILDCARDS, bracketed, each_address, host_of, listening_addresses, needs_ipv6
 from seamark.protocol.codec import MAX_BODY
+from seamark.protocol.interfaces import WILDCARDS, bracketed, each_address, host_of, listening_addresses, needs_ipv6
 from seamark.protocol.keys import Key
 from seamark.protocol.releases import PROPERTY, VERSION
 

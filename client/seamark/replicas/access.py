@@ -10,7 +10,7 @@ from typing import Any
 
 import zmq
 
-from seamark.environment import SECURITY_KEYS
+from seamark._base.environment import SECURITY_KEYS
 from seamark.protocol import zap
 from seamark.protocol.authority import Refusal
 from seamark.protocol.keys import AllowList

@@ -13,9 +13,9 @@ from typing import Any
 
 import zmq
 
-from seamark.canaries import worker_page
-from seamark.environment import WorkerEnvironment
-from seamark.progress import ProgressPage
+from seamark._base.environment import WorkerEnvironment
+from seamark._worker.canaries import worker_page
+from seamark._worker.progress import ProgressPage
 from seamark.protocol.codec import encode
 from seamark.protocol.messages import WorkerHello
 from seamark.protocol.sockets import check_address, make_socket

@@ -10,7 +10,7 @@ import time
 
 import torch
 
-from seamark import gpu
+from seamark._torch import gpu
 from seamark.replicas.process_group import ReconfigurableGroup
 
 LOOK_AGAIN = 0.0002

@@ -8,11 +8,19 @@ from datetime import timedelta
 
 import torch.distributed as dist
 
-from seamark.default_addresses import own_lighthouse
-from seamark.environment import ADDRESS, LIGHTHOUSE_ADDRESS, STORE_OFFSET
-from seamark.inprocess.resolver import no_name_server
-from seamark.inprocess.store_client import StoreConnection
-from seamark.interfaces import address_of, each_address, host_of, is_loopback, look_up, source_towards, wait_for_name
+from seamark._base.environment import ADDRESS, LIGHTHOUSE_ADDRESS, STORE_OFFSET
+from seamark._torch.resolver import no_name_server
+from seamark._torch.store_client import StoreConnection
+from seamark.protocol.default_addresses import own_lighthouse
+from seamark.protocol.interfaces import (
+    address_of,
+    each_address,
+    host_of,
+    is_loopback,
+    look_up,
+    source_towards,
+    wait_for_name,
+)
 
 log = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ On the wire, with all numbers big-endian:
 
 1. the fetcher sends ``SMHQ``, the quorum id, the step, and how many seconds it waits;
 2. the server sends ``SMHA``, 1 or 2, a length, and as many bytes. After a 2 they are a sentence that says why there is
-   no state. After a 1 they are the skeleton of the state (``state_format.py``);
+   no state. After a 1 they are the skeleton of the state (``encoding.py``);
 3. the server sends the bytes of the tensors, in the order of the skeleton, which has their sizes.
 
 The fetcher allocates each tensor when its bytes come. If the stream ends early or is invalid, it raises `HealingError`
@@ -25,7 +25,7 @@ from collections.abc import Callable
 
 import torch
 
-from seamark.replicas.state_format import HEADER_LIMIT, HealingError, memory_of, on_cpu, pack, unpack
+from seamark._state.encoding import HEADER_LIMIT, HealingError, memory_of, on_cpu, pack, unpack
 
 __all__ = ["HealingError", "StateServer", "fetch_state"]
 

@@ -75,7 +75,7 @@ class Ballot(Struct):
     """A rank's time has run out, so the step is not committed, and no later vote may change that."""
 
 
-class Settings(Struct, frozen=True):
+class ManagerSettings(Struct, frozen=True):
     """The identity of a manager; durations in seconds."""
 
     job: str
@@ -91,7 +91,7 @@ class Settings(Struct, frozen=True):
 class ManagerCore:
     """The state of one replica group's manager. All times are seconds of the monotonic clock."""
 
-    def __init__(self, settings: Settings, now: float) -> None:
+    def __init__(self, settings: ManagerSettings, now: float) -> None:
         self._settings = settings
         self._ranks: dict[int, bytes] = {}
         self._state_addresses: dict[int, str] = {}

@@ -12,13 +12,13 @@ from typing import Any
 import zmq
 from msgspec.structs import replace
 
-from seamark.interfaces import bracketed
 from seamark.protocol.codec import ProtocolError, UnsendableError, decode, encode
+from seamark.protocol.interfaces import bracketed
 from seamark.protocol.keys import Key
 from seamark.protocol.messages import Message, Refused
 from seamark.protocol.sockets import bind, check_address, connect, make_socket, receive_signed
 from seamark.replicas.access import AccessCheck
-from seamark.replicas.manager_rules import Effect, ManagerCore, Reconnect, Settings, ToLighthouse, ToRank
+from seamark.replicas.manager_rules import Effect, ManagerCore, ManagerSettings, Reconnect, ToLighthouse, ToRank
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +39,7 @@ class ManagerThread:
         key: only replica groups with this key may connect; None lets every process connect.
     """
 
-    def __init__(self, context: zmq.Context[Any], settings: Settings, host: str, key: Key | None = None) -> None:
+    def __init__(self, context: zmq.Context[Any], settings: ManagerSettings, host: str, key: Key | None = None) -> None:
         self._context = context
         self._key = key
         self._access = AccessCheck(context) if key is not None else None

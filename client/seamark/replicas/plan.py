@@ -3,7 +3,7 @@
 Each rank of each replica group computes the plan from the same quorum, so all plans agree without a message. The rules
 are those of torchft's manager, and its test vectors pass unchanged. One rule is added: a state is identified by its
 step and by the quorum that committed the step, because two groups may have done the same step without each other.
-`Replica` and `Plan` have the field names of the vectors:
+`Replica` and `HealingPlan` have the field names of the vectors:
 
     >>> from seamark.protocol.messages import Replica
     >>> from seamark.replicas.plan import compute_plan, participation
@@ -24,16 +24,16 @@ from typing import Literal
 
 from msgspec import Struct
 
+from seamark._base.shortening import listed
 from seamark.protocol.messages import Replica
-from seamark.shortening import listed
 
-__all__ = ["Mode", "Plan", "compute_plan", "next_commit", "participation"]
+__all__ = ["HealingPlan", "Mode", "compute_plan", "next_commit", "participation"]
 
 Mode = Literal["DYNAMIC", "FIXED_WITH_SPARES"]
 """Whether all replica groups take part, or only the first ``min_replica_size``, with the others as spares."""
 
 
-class Plan(Struct, frozen=True):
+class HealingPlan(Struct, frozen=True):
     """What one rank of one replica group does after a quorum.
 
     A replica rank is the position of a replica group in the quorum, sorted by id.
@@ -69,7 +69,7 @@ class Plan(Struct, frozen=True):
 
 def compute_plan(
     quorum_id: int, participants: Sequence[Replica], *, replica_id: str, group_rank: int, init_sync: bool
-) -> Plan:
+) -> HealingPlan:
     """Compute the plan of one rank. With ``init_sync`` all groups begin with the primary's parameters at step 0.
 
     Different group ranks choose different sources, so that stores and transfers spread over the groups with the latest
@@ -95,7 +95,7 @@ def compute_plan(
     source_of = {rank: sources[(index + group_rank) % len(sources)] for index, rank in enumerate(recovering)}
     source = source_of.get(own)
 
-    return Plan(
+    return HealingPlan(
         quorum_id=quorum_id,
         replica_rank=own,
         replica_world_size=len(replicas),
@@ -125,7 +125,9 @@ def _latest(participants: Sequence[Replica]) -> tuple[int, int]:
     return max((replica.step, replica.committed_in) for replica in participants)
 
 
-def participation(plan: Plan, *, use_async_quorum: bool, mode: Mode, min_replica_size: int) -> tuple[int | None, int]:
+def participation(
+    plan: HealingPlan, *, use_async_quorum: bool, mode: Mode, min_replica_size: int
+) -> tuple[int | None, int]:
     """The rank of the own replica group in the next step (None if it contributes zeros), and how many groups take part.
 
     ``use_async_quorum``: the quorum was requested during the forward pass, so a group that heals misses this step.

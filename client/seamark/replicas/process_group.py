@@ -16,11 +16,11 @@ from typing import Any, Literal
 import torch
 import torch.distributed as dist
 
-from seamark.inprocess import communicators, nccl
-from seamark.inprocess.abort import cut_growing, end_reading, shut_down
-from seamark.inprocess.gloo_sockets import Creation, GlooLoop, Socket
-from seamark.inprocess.resolver import no_name_server
-from seamark.inprocess.store_client import StoreConnection
+from seamark._torch import communicators, nccl
+from seamark._torch.aborts import cut_growing, end_reading, shut_down
+from seamark._torch.gloo_sockets import Creation, GlooLoop, Socket
+from seamark._torch.resolver import no_name_server
+from seamark._torch.store_client import StoreConnection
 
 Backend = Literal["gloo", "nccl"]
 DROP_TIMEOUT = 5.0

@@ -12,7 +12,7 @@ import zmq
 from seamark.protocol.keys import Key
 from seamark.protocol.messages import StateAddress, StateAddressRequest
 from seamark.replicas.healing import HealingError, fetch_state
-from seamark.replicas.plan import Plan
+from seamark.replicas.plan import HealingPlan
 from seamark.replicas.rank import RankSession
 
 log = logging.getLogger(__name__)
@@ -27,7 +27,7 @@ class StateSource:
         self._rank = rank
         self._session: RankSession | None = None
 
-    def fetch(self, plan: Plan, *, connect_timeout: float, timeout: float, gone: Callable[[], bool]) -> Any:
+    def fetch(self, plan: HealingPlan, *, connect_timeout: float, timeout: float, gone: Callable[[], bool]) -> Any:
         """The state that the plan names. ``gone`` tells whether its owner was lost, or this Manager is closed."""
         began = time.monotonic()
         session = RankSession(self._context, plan.recover_src_manager_address, lambda _: None, self._key)

@@ -6,11 +6,11 @@ import sys
 from contextlib import suppress
 from types import TracebackType
 
+from seamark._base.shortening import shortened
 from seamark.failures.kinds import KINDS
 from seamark.sharded.leases import Shards, open_shards
 from seamark.sharded.requests import ShardError
 from seamark.sharded.shard import TEXT_LIMIT, Batch, kind_or_none, text_of
-from seamark.shortening import shortened
 
 LINGER_MS = 500
 """Milliseconds that an ending process has to send its report."""

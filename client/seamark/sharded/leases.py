@@ -11,9 +11,9 @@ from typing import Any, Literal, Self
 
 from msgspec.structs import replace
 
-from seamark.environment import WorkerEnvironment
-from seamark.notices import tell_user
-from seamark.progress import InHand
+from seamark._base.environment import WorkerEnvironment
+from seamark._worker.notices import tell_user
+from seamark._worker.progress import InHand
 from seamark.protocol.codec import UnsendableError
 from seamark.protocol.messages import (
     CompletedShard,

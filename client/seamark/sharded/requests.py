@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 import zmq
 
-from seamark.environment import WorkerEnvironment
+from seamark._base.environment import WorkerEnvironment
 from seamark.protocol.codec import ProtocolError, decode, encode
 from seamark.protocol.messages import (
     LeaseShard,

@@ -57,7 +57,7 @@ class Record(NamedTuple):
     end: int
 
 
-class Place(NamedTuple):
+class ResultLocation(NamedTuple):
     """Where the results of a record are."""
 
     file: Path
@@ -157,14 +157,14 @@ class ResultFile:
             self._descriptor = -1
 
 
-def records(directory: Path) -> Iterator[tuple[Record, Place]]:
+def records(directory: Path) -> Iterator[tuple[Record, ResultLocation]]:
     """All complete records in a directory. A killed process may have left an incomplete one at the end of its file."""
     for name in sorted(os.listdir(directory)):
         if name.endswith(SUFFIX):
             yield from _records(directory / name)
 
 
-def _records(path: Path) -> Iterator[tuple[Record, Place]]:
+def _records(path: Path) -> Iterator[tuple[Record, ResultLocation]]:
     with path.open("rb") as file:
         size = os.fstat(file.fileno()).st_size
         if not size:
@@ -176,7 +176,7 @@ def _records(path: Path) -> Iterator[tuple[Record, Place]]:
                 body = offset + _HEADER.size
                 if magic != MAGIC or zlib.crc32(content[offset + 8 : body]) != header_checksum or body + length > size:
                     return
-                yield Record(*record), Place(path, body, length, checksum)
+                yield Record(*record), ResultLocation(path, body, length, checksum)
                 offset = body + length
 
 
@@ -186,7 +186,7 @@ class Reader:
     def __init__(self) -> None:
         self._open: dict[Path, int] = {}
 
-    def read(self, place: Place) -> Any:
+    def read(self, place: ResultLocation) -> Any:
         """The results of a record: a list, or an array with a row for each sample.
 
         Raises:

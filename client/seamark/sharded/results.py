@@ -19,9 +19,9 @@ from seamark.sharded.leases import Shards
 from seamark.sharded.result_files import (
     ACCEPTED,
     SUFFIX,
-    Place,
     Reader,
     Record,
+    ResultLocation,
     ResultsError,
     description,
     records,
@@ -39,10 +39,10 @@ class Results(Mapping[int, Any]):
         skipped: the numbers of the missing samples: those of quarantined batches and shards, and of failed shards.
     """
 
-    def __init__(self, spans: Iterable[tuple[int, int, Place]], size: int) -> None:
+    def __init__(self, spans: Iterable[tuple[int, int, ResultLocation]], size: int) -> None:
         self._starts = array("q")
         self._stops = array("q")
-        self._places: list[Place] = []
+        self._places: list[ResultLocation] = []
         self.skipped: list[int] = []
         known = 0
         for start, stop, place in spans:
@@ -100,14 +100,14 @@ def results(out: str | os.PathLike[str]) -> Results:
 
 
 def merged(
-    spec: Dataset, accepted: Iterable[int], found: Iterable[tuple[Record, Place]], directory: Path
-) -> Iterator[tuple[int, int, Place]]:
+    spec: Dataset, accepted: Iterable[int], found: Iterable[tuple[Record, ResultLocation]], directory: Path
+) -> Iterator[tuple[int, int, ResultLocation]]:
     """Which samples have results, and where: (first, last + 1, place), in the order of the samples.
 
     ``accepted`` has for each shard the lease that completed it, or 0. Raises a ResultsError if a part of such a shard
     has no record.
     """
-    by_end: dict[tuple[int, int], tuple[Record, Place]] = {}
+    by_end: dict[tuple[int, int], tuple[Record, ResultLocation]] = {}
     resumed_from: dict[int, int] = {}
     for record, place in found:
         if record.end > record.begin:
@@ -117,7 +117,7 @@ def merged(
     for shard, lease in enumerate(accepted):
         first = shard * spec.shard_size
         end = min(spec.shard_size, spec.size - first) if lease else 0
-        parts: list[tuple[int, int, Place]] = []
+        parts: list[tuple[int, int, ResultLocation]] = []
         while end:
             if (lease, end) in by_end:
                 record, place = by_end[lease, end]

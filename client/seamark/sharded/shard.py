@@ -7,15 +7,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
+from seamark._base.passwords import without_passwords
+from seamark._base.shortening import shortened_front
+from seamark._worker import fence
+from seamark._worker.progress import InHand
 from seamark.failures.exceptions import kind_of
-from seamark.inprocess import fence
-from seamark.passwords import without_passwords
-from seamark.progress import InHand
 from seamark.protocol.codec import UnsendableError
 from seamark.protocol.messages import CheckpointShard, Dataset, FailShard, Message, ReleaseShard, ShardLease
 from seamark.sharded.batching import Batching
 from seamark.sharded.in_hand import set_in_hand
-from seamark.shortening import shortened_front
 
 if TYPE_CHECKING:
     import numpy as np

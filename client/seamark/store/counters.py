@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from seamark.inprocess.nccl import DUMP_KEY
+from seamark._torch.nccl import DUMP_KEY
 
 GLOBAL_ITERATION = "global_iteration_counter"
 JOB_RESTARTS = "job_restart_counter"

@@ -11,7 +11,7 @@ import json
 from collections.abc import Callable, Iterator, MutableMapping
 from typing import Any, NamedTuple
 
-from seamark.inprocess import fence
+from seamark._worker import fence
 
 KEY = "seamark_state_dict"
 MAX_BYTES = 65_536

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from seamark.ignored_arguments import ignore
+from seamark._base.ignored_arguments import ignore
 from seamark.manager import ManagedWork
 from seamark.torchft.inner_steps import InnerSteps
 from seamark.torchft.manager import Manager

@@ -14,8 +14,8 @@ from typing import Any
 import torch
 
 import seamark.manager
-from seamark.environment import JOB_LIGHTHOUSE, LIGHTHOUSE_ADDRESS
-from seamark.ignored_arguments import ignore
+from seamark._base.environment import JOB_LIGHTHOUSE, LIGHTHOUSE_ADDRESS
+from seamark._base.ignored_arguments import ignore
 from seamark.replicas.group_store import lighthouse_address
 from seamark.replicas.options import HEARTBEAT_RANGE, seconds
 from seamark.replicas.process_group import ReconfigurableGroup

@@ -14,15 +14,12 @@ import numpy as np
 import torch
 from torch import nn
 
-from seamark.notices import some, tell_user
-from seamark.snapshots.checksums import content_of
-from seamark.tracking.objects import TrackedObjects
-from seamark.training.group import own_rank
-from seamark.training.plain import local
-from seamark.training.random_numbers import get_random_numbers, put_back_random_numbers
-
-EPOCH_BEGIN = " begin of the epoch"
-"""In a packed state: what `EpochBegin.packed` returns."""
+from seamark._state.checksums import content_of
+from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
+from seamark._state.state_dicts import local
+from seamark._state.tracked_state import TrackedState
+from seamark._torch.group import own_rank
+from seamark._worker.notices import some, tell_user
 
 RECENT = 3_600.0
 """Seconds. A number so near to a clock is taken for a time."""
@@ -37,7 +34,7 @@ class EpochBegin:
         saved: as `packed` has returned it in the same epoch.
     """
 
-    def __init__(self, objects: TrackedObjects, variables: Mapping[str, Any], saved: Mapping[str, Any] | None) -> None:
+    def __init__(self, objects: TrackedState, variables: Mapping[str, Any], saved: Mapping[str, Any] | None) -> None:
         self._objects = objects
         # The id of a number is soon that of another one.
         self._earlier = {id(thing) for thing in variables.values() if type(thing) is not float}
@@ -70,7 +67,7 @@ class EpochBegin:
         self._begin["loop"] = number
 
     def packed(self) -> dict[str, Any]:
-        """The value of `EPOCH_BEGIN`."""
+        """The value of ``Metadata.begin_of_the_epoch``."""
         return {**self._begin, "computed": self._computed}
 
     def _checksum(self, thing: Any) -> int | None:

@@ -22,18 +22,18 @@ from typing import Any, Generic, TypeVar, cast
 
 import torch.distributed as dist
 
-from seamark.inprocess.tracked_loops import current_call
-from seamark.notices import tell_user
-from seamark.tracking.epoch_begin import EPOCH_BEGIN, EpochBegin
-from seamark.tracking.objects import TrackedObjects
-from seamark.tracking.resuming import IN_EPOCH, PLACE, Place, Resumption, Source, packed_position
-from seamark.tracking.stepping import Stepping, explained
-from seamark.tracking.untracked import Untracked
-from seamark.training.data import Batch, Batches, Epoch
-from seamark.training.group import own_rank
-from seamark.training.positions import OWN_POSITIONS
-from seamark.training.reach import variables_of
-from seamark.training.trainings import OpenTraining
+from seamark._checks.reachable import variables_of
+from seamark._checks.untracked import UntrackedVariables
+from seamark._engine.training_run import Stepping, explained
+from seamark._engine.trainings import OpenTraining
+from seamark._state.loaders.batches import Batch, Batches, Epoch
+from seamark._state.schema import entries
+from seamark._state.tracked_state import TrackedState
+from seamark._torch.group import own_rank
+from seamark._worker.notices import tell_user
+from seamark._worker.running_calls import current_call
+from seamark.tracking.epoch_begin import EpochBegin
+from seamark.tracking.pending_state import LoopPlace, LoopSite, PendingState, packed_position
 
 T = TypeVar("T")
 
@@ -117,9 +117,9 @@ class Tracked:
         bad_steps: str | None,
     ) -> None:
         self._call = call = current_call()
-        self._objects = TrackedObjects(objects)
+        self._objects = TrackedState(objects)
         self._check_plain()
-        training = OpenTraining(call.next_place(), directory, after_restart=call.state.restarts > 0, call="track()")
+        training = OpenTraining(call.next_place(), directory, after_restart=call.restarts > 0, call="track()")
         self._training = training
         # The reference is weak, so that the models are freed as soon as the script lets go of this object.
         this = weakref.proxy(self)
@@ -127,14 +127,14 @@ class Tracked:
             call, training, self._objects, lambda: this._packed_place(), save_every, max_overhead, bad_steps
         )
         found, stepping.found = stepping.found, None
-        self._pending = found and Resumption(found, self._objects, training)
+        self._pending = found and PendingState(found, self._objects, training)
         """The state that the script has not come to yet."""
         self.batch_index = 0
-        self._place = Place()
+        self._place = LoopPlace()
         self._epochs_frame: FrameType | None = None
         """That of the script's function, inside of `epochs`."""
         self._epoch_begin: EpochBegin | None = None
-        self._untracked: Untracked | None = None
+        self._untracked: UntrackedVariables | None = None
         self._loaders: list[Batches[Any]] = []
         self._epoch: Epoch[Any] | None = None
 
@@ -147,7 +147,7 @@ class Tracked:
 
     def steps(self, until: int) -> Turns[int]:
         """Like ``range(until)``, but it begins at `step`. When the loop ends, its state is on the disk."""
-        source = Source.of(sys._getframe(1))
+        source = LoopSite.of(sys._getframe(1))
 
         def left(_: object = None) -> range:
             return range(self.step, until)
@@ -166,14 +166,14 @@ class Tracked:
         When the loop ends, its state is on the disk.
         """
         frame = sys._getframe(1)
-        return Turns(lambda: self._epochs(count, Source.of(frame), frame), lambda: count)
+        return Turns(lambda: self._epochs(count, LoopSite.of(frame), frame), lambda: count)
 
     def epoch(self, loader: Iterable[Batch]) -> Turns[Batch]:
         """The batches of one pass over a loader, each as a step. It begins with the batch that was interrupted.
 
         To get there, a loader without a ``state_dict`` loads the earlier batches of the epoch again.
         """
-        source, batches = Source.of(sys._getframe(1)), functools.partial(self._batches, loader)
+        source, batches = LoopSite.of(sys._getframe(1)), functools.partial(self._batches, loader)
         return Turns(lambda: self._loop(batches, source, saves=False), lambda: len(cast(Sized, loader)))
 
     def data(self, loader: Iterable[Batch]) -> Batches[Batch]:
@@ -191,7 +191,7 @@ class Tracked:
         return self._loaders[-1]
 
     def _loop(
-        self, items_from: Callable[[Resumption | None], Iterable[T]], source: Source, *, saves: bool
+        self, items_from: Callable[[PendingState | None], Iterable[T]], source: LoopSite, *, saves: bool
     ) -> Iterator[T]:
         """A loop whose items are steps. ``items_from`` gets the saved state, if this loop is the interrupted one."""
         is_outer = self._epochs_frame is None
@@ -218,7 +218,7 @@ class Tracked:
                 untracked.name_changes()
                 self._end_loop(saves=saves and is_outer, may_stop=is_outer)
 
-    def _look_at(self, source: Source) -> Untracked:
+    def _look_at(self, source: LoopSite) -> UntrackedVariables:
         """Takes note of the script's variables at the begin of a loop."""
         if self._epochs_frame and self._epoch_begin:
             source.variables.update(variables_of(self._epochs_frame) | source.variables)
@@ -226,19 +226,19 @@ class Tracked:
         if self._untracked:
             # A schedule may make its step between two loops.
             self._untracked.name_changes()
-        self._untracked = Untracked(self._objects.state, source.variables)
+        self._untracked = UntrackedVariables(self._objects.state, source.variables)
         # The script may want to free what its variables have now.
         source.variables.clear()
         return self._untracked
 
     def _name_end(self, length: str) -> None:
-        if own_rank() == 0 and self._call.state.restarts == 0:
+        if own_rank() == 0 and self._call.restarts == 0:
             tell_user(
                 f"the loop makes no step, because the training in {self._training.directory} has made {length} "
                 "already. To start again, remove that directory or name another one"
             )
 
-    def _epochs(self, count: int, source: Source, frame: FrameType) -> Iterator[int]:
+    def _epochs(self, count: int, source: LoopSite, frame: FrameType) -> Iterator[int]:
         if self._epochs_frame:
             raise RuntimeError("state.epochs() can't be inside of another state.epochs()")
         with self._running(is_outer=True):
@@ -258,16 +258,16 @@ class Tracked:
             source.variables.clear()
             self._epochs_frame = frame
             for epoch in range(first, count):
-                self._place = Place(self._place.outer, epoch)
+                self._place = LoopPlace(self._place.outer, epoch)
                 self._epoch_begin, begin = EpochBegin(self._objects, variables_of(frame), begin), None
                 yield epoch
                 self._stepping.close_step()
                 self._load(source)
             if first < count:
-                self._place, self._epoch_begin = Place(self._place.outer, count), None
+                self._place, self._epoch_begin = LoopPlace(self._place.outer, count), None
                 self._end_loop(saves=True, may_stop=True)
 
-    def _batches(self, loader: Iterable[Batch], saved: Resumption | None) -> Iterator[Batch]:
+    def _batches(self, loader: Iterable[Batch], saved: PendingState | None) -> Iterator[Batch]:
         """Those of `epoch`. A loader comes back to its position at once, before the generators get their states."""
         number = self._place.epoch if self._epochs_frame else self._place.outer - 1
         self._epoch = batches = Epoch(loader, number, own_rank())
@@ -287,7 +287,7 @@ class Tracked:
         """Around a loop."""
         self._stepping.close_step()
         place = self._place
-        self._place = Place(place.outer + 1) if is_outer else place._replace(inner=place.inner + 1)
+        self._place = LoopPlace(place.outer + 1) if is_outer else place._replace(inner=place.inner + 1)
         own = self._place
         try:
             with self._stepping.running():
@@ -315,18 +315,18 @@ class Tracked:
     # --- the state -----------------------------------------------------------------------------------------
 
     def _packed_place(self) -> dict[str, Any]:
-        return {
-            PLACE: tuple(self._place),
-            OWN_POSITIONS: [packed_position(batches) for batches in self._loaders],
-            EPOCH_BEGIN: self._epoch_begin and self._epoch_begin.packed(),
-            IN_EPOCH: self._epoch and packed_position(self._epoch),
-        }
+        return entries(
+            place=tuple(self._place),
+            own_positions=[packed_position(batches) for batches in self._loaders],
+            begin_of_the_epoch=self._epoch_begin and self._epoch_begin.packed(),
+            position_in_the_epoch=self._epoch and packed_position(self._epoch),
+        )
 
     def _check_plain(self) -> None:
         if problem := self._objects.unsavable():
             raise TypeError(f"seamark.track() can't save {problem}")
 
-    def _load(self, source: Source) -> None:
+    def _load(self, source: LoopSite) -> None:
         """Gives the objects the state that was found, if they don't have it yet."""
         pending, self._pending = self._pending, None
         if pending:

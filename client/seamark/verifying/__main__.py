@@ -14,7 +14,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING
 
 from seamark._base.after_import import AfterImport
-from seamark.verifying.guard import Guard
+from seamark.verifying.guard import FileGuard
 from seamark.verifying.records import RunFiles
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 def main(directory: str, script: str, *arguments: str) -> None:
     files = RunFiles(Path(directory))
     plan = files.plan()
-    guard = Guard(plan, files)
+    guard = FileGuard(plan, files)
     guard.install()
     probes: list[Probe] = []
 
@@ -35,7 +35,9 @@ def main(directory: str, script: str, *arguments: str) -> None:
 
     AfterImport("torch", begin).install()
     # Either may come first: this module may be the one that imports torch, or be preloaded while torch is still hidden.
-    AfterImport("seamark.tracking.stepping", AfterImport("torch", lambda: probes[0].watch_tracked()).install).install()
+    AfterImport(
+        "seamark._engine.training_run", AfterImport("torch", lambda: probes[0].watch_tracked()).install
+    ).install()
     AfterImport("deepspeed", AfterImport("torch", lambda: probes[0].watch_deepspeed()).install).install()
     sys.argv = [script, *arguments]
     # The script stays ``__main__`` after its end, as under Python: its files may refer to its classes.

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from statistics import median
 from typing import NamedTuple
 
-from seamark.verifying.records import Kill, Step, Trace, Value, Values
+from seamark.verifying.records import Kill, Step, Trace, ValueDigest, Values
 
 FEWEST_STEPS = 10
 """Three kills need them, with a step between each two."""
@@ -24,8 +24,8 @@ class Pair(NamedTuple):
     """
 
     name: str
-    expected: Value | None
-    found: Value | None
+    expected: ValueDigest | None
+    found: ValueDigest | None
     rank: int = 0
     step: Step | None = None
     is_restored: bool = False
@@ -74,7 +74,7 @@ def plan_kills(steps: int, ranks: int) -> list[Kill]:
     return kills if ranks == 1 else [*kills, Kill(tuple(range(ranks)), third, "update")]
 
 
-def distance(one: Value | None, other: Value | None) -> float:
+def distance(one: ValueDigest | None, other: ValueDigest | None) -> float:
     """0 for equal bits, else the difference in relation to the size: 1 or more if they have nothing in common."""
     if one is None or other is None:
         return float(one is not other)

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from seamark._base import source_files
-from seamark.verifying.records import Plan, RunFiles, Stop
+from seamark.verifying.records import ProbePlan, RunFiles, Stop
 
 TORCH_FILES = (".pt", ".pth", ".ckpt", ".bin", ".tar")
 """The usual endings of what ``torch.save`` writes."""
@@ -43,10 +43,10 @@ _CHANGE_DIRECTORY = sum(1 << bit for bit in range(4, 14))
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-class Guard:
+class FileGuard:
     """Stops the run before the script touches what is not the run's own."""
 
-    def __init__(self, plan: Plan, files: RunFiles) -> None:
+    def __init__(self, plan: ProbePlan, files: RunFiles) -> None:
         self._plan = plan
         self._files = files
         self._last_read = ""

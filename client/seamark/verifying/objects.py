@@ -1,4 +1,4 @@
-"""Finds the objects of a training in any script, names them, and reduces each to a `Value`."""
+"""Finds the objects of a training in any script, names them, and reduces each to a `ValueDigest`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from torch import nn
 from torch.optim import Optimizer, lr_scheduler
 
 from seamark.verifying.guard import TORCH_FILES
-from seamark.verifying.records import Kind, Value, Values
+from seamark.verifying.records import Kind, ValueDigest, Values
 
 PARTS = 16
 """The number of sums of a tensor."""
@@ -203,28 +203,30 @@ def _leaves(name: str, state: Any) -> Iterator[tuple[str, Any]]:
         yield from _leaves(f"{name}{key}" if name[-1:] in ("", " ", ".") else f"{name}.{key}", entry)
 
 
-def _value(kind: Kind, leaf: Any) -> Value:
+def _value(kind: Kind, leaf: Any) -> ValueDigest:
     if isinstance(leaf, str):
-        return Value(kind, repr(leaf))
+        return ValueDigest(kind, repr(leaf))
     if not isinstance(leaf, torch.Tensor):
         # A checkpoint may give back 0.0 for 0.
         is_whole = isinstance(leaf, float) and leaf.is_integer() and abs(leaf) < 1e15
-        return Value(kind, repr(int(leaf) if is_whole else leaf), _finite([float(leaf)] if abs(leaf) < 1e300 else []))
+        return ValueDigest(
+            kind, repr(int(leaf) if is_whole else leaf), _finite([float(leaf)] if abs(leaf) < 1e300 else [])
+        )
     tensor = getattr(leaf, "_local_tensor", leaf)
     if nn.parameter.is_lazy(tensor) or tensor.is_meta or not tensor.numel():
-        return Value(kind, "empty")
+        return ValueDigest(kind, "empty")
     tensor = tensor.detach().to_dense().cpu()
     tensor = tensor.dequantize() if tensor.is_quantized else tensor
     tensor = (torch.view_as_real(tensor) if tensor.is_complex() else tensor).flatten().contiguous()
     if tensor.numel() == 1:
         single = _value(kind, tensor.item())
-        return Value(kind, single.exact, single.sums, is_tensor=True)
+        return ValueDigest(kind, single.exact, single.sums, is_tensor=True)
     # numpy has no bfloat16 and no float8. float32 holds their values exactly.
     numbers = (tensor.float() if tensor.is_floating_point() and tensor.itemsize < 4 else tensor).numpy(force=True)
     starts = range(0, len(numbers), -(-len(numbers) // PARTS))
     with np.errstate(all="ignore"):
         sums = np.add.reduceat(numbers, starts, dtype=np.float64)
-    return Value(kind, f"#{len(numbers)}:{zlib.crc32(numbers):08x}", _finite(sums), is_tensor=True)
+    return ValueDigest(kind, f"#{len(numbers)}:{zlib.crc32(numbers):08x}", _finite(sums), is_tensor=True)
 
 
 def _finite(numbers: Any) -> tuple[float, ...]:

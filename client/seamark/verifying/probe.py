@@ -21,11 +21,12 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from seamark._worker.call import Call
 from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.verifying.comparison import locate
-from seamark.verifying.guard import Guard
+from seamark.verifying.guard import FileGuard
 from seamark.verifying.objects import Objects, after_call, written_files
-from seamark.verifying.records import Kill, Moment, Plan, RunFiles, Step, Stop, Values
+from seamark.verifying.records import Kill, Moment, ProbePlan, RunFiles, Step, Stop, Values
 
 MEETING = 5.0
 """Seconds that a rank waits for the others. The stages of a pipeline can't all be at the same point."""
@@ -34,13 +35,13 @@ MEETING = 5.0
 class Probe:
     """The hooks in one process."""
 
-    def __init__(self, plan: Plan, files: RunFiles, guard: Guard) -> None:
+    def __init__(self, plan: ProbePlan, files: RunFiles, guard: FileGuard) -> None:
         self._plan, self._files, self._guard = plan, files, guard
         self._pid = os.getpid()
         self._rank, self._ranks = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
         files.put("world-size", self._ranks)
         self._objects = Objects()
-        self._call: CallWrapper | None = None
+        self._call: Call | None = None
         self._tracked: Callable[[], Any] = lambda: None
         """Returns the ``TrainingState`` of the present training, if the script has given its objects to Seamark."""
         self._attempt: object = ()
@@ -57,7 +58,7 @@ class Probe:
         uncompiled = torch._disable_dynamo
         register_optimizer_step_pre_hook(uncompiled(lambda optimizer, *_: self._before_step(optimizer)))
         register_optimizer_step_post_hook(uncompiled(lambda optimizer, *_: self._after_step(optimizer)))
-        after_call(CallWrapper, "__init__", lambda call: setattr(self, "_call", call))
+        after_call(Call, "__init__", lambda call: setattr(self, "_call", call))
         _before_call(torch.autograd, "backward", uncompiled(lambda *_, **__: self._reach("backward")))
         _before_call(torch, "save", self._before_save)
         after_call(Optimizer, "load_state_dict", lambda optimizer: guard.before_resume() if optimizer.state else None)
@@ -69,13 +70,13 @@ class Probe:
 
     def watch_tracked(self) -> None:
         """Follows the trainings of ``seamark.track`` and ``--auto-resume`` too. Call it when these are imported."""
-        from seamark.tracking.objects import TrackedObjects
-        from seamark.tracking.stepping import Stepping
-        from seamark.training.trainings import OpenTraining
+        from seamark._engine.training_run import Stepping
+        from seamark._engine.trainings import OpenTraining
+        from seamark._state.tracked_state import TrackedState
 
         self._adjust_arguments(Stepping, "__init__")
         _before_call(OpenTraining, "__init__", self._before_opening)
-        after_call(TrackedObjects, "begin_loop", self._follow)
+        after_call(TrackedState, "begin_loop", self._follow)
 
     def watch_deepspeed(self) -> None:
         """Counts each update of a DeepSpeed engine as one step. Call it when DeepSpeed is imported."""
@@ -112,12 +113,12 @@ class Probe:
         """Whether this is the rank's own process, and no child. Also notices that the script was restarted."""
         if os.getpid() != self._pid:
             return False
-        state = getattr(self._call, "state", None)
-        if state is not self._attempt:
-            kills, restarts = len(self._files.kills()), state.restarts if state else 0
+        call = self._call
+        if (attempt := (call and weakref.ref(call), getattr(call, "iteration", None))) != self._attempt:
+            kills, restarts = len(self._files.kills()), call.restarts if call else 0
             # The next training of a script is another call, but no restart: its steps count on.
             self._is_located &= kills == self._kills and restarts <= self._restarts
-            self._attempt, self._open, self._kills, self._restarts = state, [], kills, restarts
+            self._attempt, self._open, self._kills, self._restarts = attempt, [], kills, restarts
             self._next_kill = next(iter(self._plan.kills[self._kills :]), None)
             if restarts and not self._kills:
                 self._stop(Stop("fault"))

@@ -17,7 +17,7 @@ Moment = Literal["backward", "update"]
 """The beginning of a backward pass, or of the optimizer's step."""
 
 
-class Value(Struct, frozen=True, array_like=True):
+class ValueDigest(Struct, frozen=True, array_like=True):
     """A tensor or a plain value, in a few bytes.
 
     Attributes:
@@ -31,7 +31,7 @@ class Value(Struct, frozen=True, array_like=True):
     is_tensor: bool = False
 
 
-Values = dict[str, Value]
+Values = dict[str, ValueDigest]
 """By a name that the user knows."""
 
 
@@ -57,7 +57,7 @@ class Kill(Struct, frozen=True):
     moment: Moment
 
 
-class Plan(Struct):
+class ProbePlan(Struct):
     """What the ranks of a run have to do.
 
     Attributes:
@@ -120,8 +120,8 @@ class RunFiles:
             return msgspec.json.decode((self.directory / name).read_bytes(), type=kind)
         return None
 
-    def plan(self) -> Plan:
-        return msgspec.json.decode((self.directory / "plan").read_bytes(), type=Plan)
+    def plan(self) -> ProbePlan:
+        return msgspec.json.decode((self.directory / "plan").read_bytes(), type=ProbePlan)
 
     def stop(self, stop: Stop) -> None:
         """Asks for the end of the run. The first reason counts."""

@@ -24,8 +24,8 @@ from typing import Any
 import psutil
 from msgspec import Struct
 
-from seamark.scheduling import unhurried
-from seamark.system_calls import pidfd_open
+from seamark._base.scheduling import unhurried
+from seamark._base.system_calls import pidfd_open
 from seamarkd.agent.host.processes import ends_within
 from seamarkd.agent.host.xids import is_selected
 from seamarkd.config.settings import HEALTH_CHECKS

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 import click
 import zmq
 
-from seamark.interfaces import own_address
+from seamark._base.system_calls import why_unsupported
+from seamark.protocol.interfaces import own_address
 from seamark.protocol.keys import Key
-from seamark.system_calls import why_unsupported
 from seamarkd.agent.actions.sockets import NotThisHostError
 from seamarkd.agent.health import HealthChecks, needed
 from seamarkd.agent.host.log_limits import LogLimits

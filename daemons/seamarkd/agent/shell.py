@@ -13,7 +13,7 @@ from typing import Any
 
 import zmq
 
-from seamark.environment import LIGHTHOUSE_ADDRESS, LIGHTHOUSE_EVENTS, SECURITY_KEYS
+from seamark._base.environment import LIGHTHOUSE_ADDRESS, LIGHTHOUSE_EVENTS, SECURITY_KEYS
 from seamark.protocol.keys import Key
 from seamark.protocol.messages import NodeGpus, NodesProbed, SharedState
 from seamarkd.agent.actions.answer_logs import LogAnswers

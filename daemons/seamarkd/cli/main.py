@@ -8,7 +8,7 @@ from importlib import import_module
 
 import click
 
-from seamark.container_init import fork_below_init
+from seamark._base.container_init import fork_below_init
 from seamark.protocol.codec import ProtocolError
 from seamarkd.config.settings import SettingsError
 from seamarkd.errors import StateError

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 
-from seamark.value_checks import range_problem, suggest
+from seamark._base.value_checks import range_problem, suggest
 from seamarkd.config.hostnames import normalized, parse_ip, problem_of, without_brackets
 from seamarkd.config.text_files import HASH_COMMENTS, EncodingError, decode
 

@@ -12,9 +12,9 @@ from __future__ import annotations
 import re
 import signal
 
+from seamark._base.shortening import shortened
 from seamark.failures.kinds import MESSAGES
 from seamark.protocol.messages import Cause, MemberFaulted, Message, SharedState, WorkerExited
-from seamark.shortening import shortened
 from seamarkd.common.worker_exits import CRASHES, exit_cause
 
 UNCHECKED = "its health checks have not ended yet"

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from seamark._base.shortening import listed
 from seamark.protocol.messages import Failure, Incident, Stamps
-from seamark.shortening import listed
 
 MOMENTS = tuple(name for name in Stamps.__struct_fields__ if name not in ("repeated_steps", "state_source"))
 """The fields of ``Stamps`` that are times."""

@@ -6,8 +6,8 @@ import re
 import signal
 from collections.abc import Iterable, Sequence
 
+from seamark._base.shortening import shortened, without_full_stop
 from seamark.protocol.messages import Cause
-from seamark.shortening import shortened, without_full_stop
 
 ABORT_EXIT_CODE = 130
 """The worker raised RestartAbort: the job ends without a restart."""

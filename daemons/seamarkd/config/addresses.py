@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from seamark.interfaces import each_address, host_of, interface_addresses, look_up
+from seamark.protocol.interfaces import each_address, host_of, interface_addresses, look_up
 from seamarkd.config.hostnames import is_loopback
 from seamarkd.config.settings import Settings, SettingsError
 

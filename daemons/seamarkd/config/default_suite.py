@@ -10,8 +10,14 @@ import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from seamark.default_addresses import SESSION_DIRECTORIES, SOCKETS, directory_of_sockets, listens, own_addresses
-from seamark.interfaces import each_address
+from seamark.protocol.default_addresses import (
+    SESSION_DIRECTORIES,
+    SOCKETS,
+    directory_of_sockets,
+    listens,
+    own_addresses,
+)
+from seamark.protocol.interfaces import each_address
 from seamarkd.config.directories import has_directory
 
 TCP_OF_0_1_0 = {

@@ -9,7 +9,7 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
-from seamark.default_addresses import check_owner, chosen_run_directory
+from seamark.protocol.default_addresses import check_owner, chosen_run_directory
 from seamarkd.errors import StateError
 
 MAX_JOB_NAME = 180

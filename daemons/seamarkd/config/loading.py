@@ -13,10 +13,10 @@ from pathlib import Path
 
 import msgspec
 
-from seamark.default_addresses import chosen_run_directory, claim, directory_of_sockets, shared_addresses
-from seamark.interfaces import each_address
+from seamark._base.value_checks import suggest
+from seamark.protocol.default_addresses import chosen_run_directory, claim, directory_of_sockets, shared_addresses
+from seamark.protocol.interfaces import each_address
 from seamark.protocol.sockets import check_address
-from seamark.value_checks import suggest
 from seamarkd.config.addresses import connectable
 from seamarkd.config.default_suite import default_addresses, environment_of_running, held_by_others, started_by_up
 from seamarkd.config.directories import chosen_state_directory

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from seamark.passwords import without_passwords
+from seamark._base.passwords import without_passwords
 from seamark.protocol.authority import KeyRole
 from seamark.protocol.keys import Key, KeysError, own
 from seamarkd.config.directories import durable, for_logs, for_sockets, run_directory, state_directory

@@ -7,7 +7,7 @@ import os
 import socket
 from pathlib import Path
 
-from seamark.default_addresses import SHARED
+from seamark.protocol.default_addresses import SHARED
 
 GUEST = "user-"
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeAlias
 
+from seamark._base.shortening import listed
 from seamark.protocol.messages import (
     Datasets,
     DatasetsRequest,
@@ -20,7 +21,6 @@ from seamark.protocol.messages import (
     ShardsPage,
     ShardsRequest,
 )
-from seamark.shortening import listed
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.handlers.shard_requests import select_decisions
 from seamarkd.coordinator.storage.account_table import page

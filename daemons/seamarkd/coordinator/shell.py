@@ -23,6 +23,7 @@ from typing import Any
 import zmq
 from msgspec.structs import replace
 
+from seamark._base.timers import next_beat
 from seamark.protocol.authority import Refusal
 from seamark.protocol.messages import (
     BeatAnswer,
@@ -48,7 +49,6 @@ from seamark.protocol.messages import (
 )
 from seamark.protocol.releases import takes_new_fields
 from seamark.protocol.sockets import connect, encrypted, make_socket
-from seamark.timers import next_beat
 from seamarkd.common.effects import Send
 from seamarkd.common.host_clock import boot_id, this_clock
 from seamarkd.common.jobs import ENDED

@@ -10,6 +10,7 @@ from collections import deque
 
 from msgspec.structs import replace
 
+from seamark._base.shortening import shortened
 from seamark.protocol.messages import (
     CompletedEvent,
     Failure,
@@ -22,7 +23,6 @@ from seamark.protocol.messages import (
     ReplicaQuorumEvent,
     Snapshot,
 )
-from seamark.shortening import shortened
 
 RING = 4_096
 QUORUMS_KEPT = 64

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from seamark._base.shortening import listed
 from seamark.protocol.messages import Cause, Join, MemberFaulted, MemberLost, Slot, StoreLost
-from seamark.shortening import listed
 from seamarkd.common.detectors import MISSED_HEARTBEATS, REBOOTED, UNKNOWN
 from seamarkd.common.effects import Effect, Publish
 from seamarkd.lighthouse.group_quorum import GroupQuorum

@@ -9,7 +9,7 @@ from typing import Any
 import click
 import zmq
 
-from seamark.scheduling import go_first
+from seamark._base.scheduling import go_first
 from seamarkd.config.addresses import check_database, heads_of
 from seamarkd.exit_codes import SUCCEEDED
 from seamarkd.lighthouse.replicas import ReplicaOptions

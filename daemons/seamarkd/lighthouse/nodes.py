@@ -14,7 +14,7 @@ from itertools import count, islice
 
 from msgspec import Struct
 
-from seamark.interfaces import host_of
+from seamark.protocol.interfaces import host_of
 from seamark.protocol.messages import NodeHello, NodesProbed, ProbeNodes
 from seamarkd.common.effects import Effect, Probe, ProbeResult, Send, Wake
 from seamarkd.lighthouse.suspicion import (

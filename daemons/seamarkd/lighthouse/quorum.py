@@ -22,7 +22,7 @@ from typing import Literal
 
 from msgspec import Struct, field
 
-from seamark.shortening import listed
+from seamark._base.shortening import listed
 
 Kind = Literal["fast_quorum", "valid_quorum", "below_min_replicas", "not_majority_of_healthy", "waiting_for_stragglers"]
 

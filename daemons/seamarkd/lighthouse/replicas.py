@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from seamark._base.shortening import listed
 from seamark.protocol.messages import (
     REPLICAS,
     Acknowledged,
@@ -25,7 +26,6 @@ from seamark.protocol.messages import (
     ReplicaLeave,
     ReplicaWithdraw,
 )
-from seamark.shortening import listed
 from seamarkd.common.effects import Effect, ProbeMember, ProbeResult, Publish, Send, Wake
 from seamarkd.lighthouse.events import EventLog
 from seamarkd.lighthouse.failure_tick import TIMEOUT_TEXT, failure_tick

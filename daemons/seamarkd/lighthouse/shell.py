@@ -13,12 +13,12 @@ from typing import Any
 import zmq
 from msgspec.structs import replace
 
+from seamark._base.timers import next_beat
 from seamark.protocol.authority import Refusal
 from seamark.protocol.messages import Message, PrepareFailed, Roster, StatusRequest
 from seamark.protocol.releases import takes_new_fields
 from seamark.protocol.sockets import encrypted, make_socket
 from seamark.protocol.topics import EVENT_BEAT_TOPIC, topic
-from seamark.timers import next_beat
 from seamarkd.common.effects import Effect, Probe, ProbeMember, Publish, Send, Wake
 from seamarkd.lighthouse.core import Lighthouse
 from seamarkd.lighthouse.measures import measure

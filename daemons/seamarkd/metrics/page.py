@@ -19,8 +19,8 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
+from seamark._base.scheduling import go_first
 from seamark.protocol.releases import VERSION
-from seamark.scheduling import go_first
 from seamarkd.metrics.catalogue import BY_ROLE
 from seamarkd.metrics.reading import Finish, Reading
 

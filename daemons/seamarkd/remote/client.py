@@ -18,8 +18,8 @@ import click
 import zmq
 from msgspec.structs import replace
 
-from seamark.interfaces import each_address
 from seamark.protocol.codec import ProtocolError, Reason, UnsendableError, decode, encode
+from seamark.protocol.interfaces import each_address
 from seamark.protocol.keys import Key
 from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus, Message, Refused, StatusRequest
 from seamark.protocol.releases import FIRST

@@ -17,9 +17,9 @@ from typing import Any
 
 import zmq
 
-from seamark.interfaces import each_address
 from seamark.protocol.authority import Refusal
 from seamark.protocol.codec import SMALL_BODY, ProtocolError, Reason, UnsendableError, decode, encode
+from seamark.protocol.interfaces import each_address
 from seamark.protocol.messages import Message, Refused
 from seamark.protocol.sockets import address_of, receive_signed, receive_with_frame, release_of
 from seamarkd.runtime.leading_head import LeadingHead

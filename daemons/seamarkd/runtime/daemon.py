@@ -20,8 +20,8 @@ from typing import Any, NoReturn, Protocol, TypeVar
 import click
 import zmq
 
-from seamark.container_init import fork_below_init
-from seamark.scheduling import be_prompt
+from seamark._base.container_init import fork_below_init
+from seamark._base.scheduling import be_prompt
 from seamarkd.config.addresses import addresses_of
 from seamarkd.config.directories import keep_from_cleaners
 from seamarkd.config.loading import load

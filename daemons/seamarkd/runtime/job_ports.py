@@ -11,7 +11,7 @@ import socket
 from collections.abc import Iterator
 from pathlib import Path
 
-from seamark.environment import STORE_OFFSET
+from seamark._base.environment import STORE_OFFSET
 
 LOWEST = 20_000
 USUAL_LOWEST_EPHEMERAL = 32_768

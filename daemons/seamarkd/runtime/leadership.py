@@ -18,8 +18,8 @@ from typing import NoReturn
 
 from msgspec.structs import replace
 
+from seamark._base.scheduling import go_first
 from seamark.protocol.messages import HeadStatus
-from seamark.scheduling import go_first
 from seamarkd.errors import StateError
 from seamarkd.exit_codes import FAILED
 from seamarkd.runtime.daemon_epoch import HIGHEST, EpochError, highest_known, write_epoch

@@ -12,7 +12,7 @@ from typing import Any
 
 import zmq
 
-from seamark.default_addresses import listens
+from seamark.protocol.default_addresses import listens
 from seamark.protocol.keys import Key
 from seamark.protocol.sockets import bind
 from seamarkd.config.directories import private

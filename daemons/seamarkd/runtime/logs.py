@@ -10,7 +10,7 @@ import time
 from collections.abc import Hashable
 from datetime import UTC, datetime
 
-from seamark.passwords import without_passwords
+from seamark._base.passwords import without_passwords
 
 UNSAFE = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200b-\u200f\u2028-\u202e\u2060-\u2069\ufeff]")
 """Characters that end a line, control a terminal, or change the direction of text."""

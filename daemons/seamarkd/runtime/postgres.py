@@ -13,7 +13,7 @@ import select
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Self
 
-from seamark.passwords import without_passwords
+from seamark._base.passwords import without_passwords
 from seamarkd.config.settings import SettingsError
 
 if TYPE_CHECKING:

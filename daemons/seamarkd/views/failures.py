@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 
+from seamark._base.shortening import listed
 from seamark.protocol.messages import (
     CompletedEvent,
     Event,
@@ -14,7 +15,6 @@ from seamark.protocol.messages import (
     RecoveredEvent,
     ReplicaQuorumEvent,
 )
-from seamark.shortening import listed
 from seamarkd.common.detectors import LOST_NODE
 from seamarkd.common.jobs import first_line
 from seamarkd.common.worker_exits import CRASHES, NO_MEMORY

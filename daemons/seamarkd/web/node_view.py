@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from seamark._base.shortening import listed
 from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus, NodeEvent, NodeStatus
-from seamark.shortening import listed
 from seamarkd.views.status import NodeRow, assess
 from seamarkd.web.tones import Tone
 

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
 from typing import NamedTuple
 
+from seamark._base.shortening import shortened
 from seamark.protocol.messages import CoordinatorStatus, JobDetails, JobStatus, LighthouseStatus
-from seamark.shortening import shortened
 from seamarkd.common.jobs import ENDED, first_line
 from seamarkd.views.failures import describe
 from seamarkd.views.pace import describe_slowness, has_changed

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import zmq
 
-from seamark.interfaces import each_address
+from seamark.protocol.interfaces import each_address
 from seamark.protocol.messages import (
     CoordinatorStatus,
     Event,

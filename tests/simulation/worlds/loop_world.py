@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 
 import seamark
 from seamark import shard_dataset, sharding
-from seamark.environment import WorkerEnvironment
+from seamark._base.environment import WorkerEnvironment
 from seamark.protocol.messages import (
     CheckpointShard,
     CompleteShard,

@@ -40,7 +40,7 @@ from seamark.protocol.messages import (
     ReplicaQuorumEvent,
     ReplicaWithdraw,
 )
-from seamark.replicas.manager_rules import ManagerCore, Reconnect, Settings, ToLighthouse, ToRank
+from seamark.replicas.manager_rules import ManagerCore, ManagerSettings, Reconnect, ToLighthouse, ToRank
 from seamark.replicas.plan import compute_plan, next_commit
 from seamarkd.common.effects import ProbeMember, Publish, Send, Wake
 from seamarkd.lighthouse.core import Lighthouse
@@ -483,7 +483,7 @@ class Process:
         self._decisions: dict[tuple[int, int], bool] = {}
         self._frozen_work: list[Callable[[], None]] = []
         self._woken_for = -1.0
-        settings = Settings(
+        settings = ManagerSettings(
             JOB, replica_id, incarnation, world_size, "tcp://h:1", "h:2", "tcp://lighthouse", HEARTBEAT_INTERVAL
         )
         self.core = ManagerCore(settings, world.now)

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from seamark.system_calls import pidfd_open, pidfd_wait
+from seamark._base.system_calls import pidfd_open, pidfd_wait
 from seamarkd.agent.host.processes import exit_status, lives
 from seamarkd.agent.keeper.processes import start_time
 from seamarkd.agent.rules.state import ProcessId

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from seamark.progress import Identity, ProgressPage, create
+from seamark._worker.progress import Identity, ProgressPage, create
 from seamarkd.agent.host.leftovers import LivingKeeper, LivingWorker, group_by_worker, keeper_of
 from seamarkd.agent.host.processes import end_processes
 from seamarkd.agent.keeper.processes import start_time

@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 from torch.distributed.run import config_from_args, get_args_parser
 
-from seamark.inprocess import nccl
+from seamark._torch import nccl
 from seamarkd.cli.main import cli
 from seamarkd.cli.run.command import run
 from seamarkd.cli.run.shown_ranks import STDERR, STDOUT, ShownRanks, Streams

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from seamark import inprocess
-from seamark.calculated_timeouts import FIRST, NEXT, largest
+from seamark._worker.calculated_timeouts import FIRST, NEXT, largest
+from seamark._worker.progress import Phase, ProgressPage, Timeouts
 from seamark.fault_tolerance import RankMonitorClient, RankMonitorClientError
-from seamark.progress import Phase, ProgressPage, Timeouts
 from seamarkd.agent.rules.hang import HangWatch, Reading
 
 PLACE = {"ADDRESS": "ipc:///nowhere", "JOB": "job", "MEMBER": "job/0", "INCARNATION": "monitored", "GENERATION": "1"}

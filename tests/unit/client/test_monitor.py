@@ -13,13 +13,13 @@ from collections.abc import Mapping
 
 import pytest
 
-from seamark import progress
+from seamark._base.system_calls import pidfd_open
+from seamark._worker import progress
 from seamark.autorestart import Lives, fork_and_monitor
-from seamark.monitor.launch import MonitorError, Place
+from seamark.monitor.launch import LaunchedRank, MonitorError
 from seamark.monitor.monitor import Monitor, _Child
 from seamark.monitor.patience import MAX_SHORT_LIVES, SHORT_LIFE
 from seamark.monitor.slurm import SPAN, first_host, master_port
-from seamark.system_calls import pidfd_open
 
 TORCHRUN = {
     "RANK": "5",
@@ -82,7 +82,7 @@ def test_ten_early_deaths_in_a_row_exceed_the_limit() -> None:
     ],
 )
 def test_slurm_tells_how_many_tasks_each_host_has(change: dict[str, str], local_world_size: int) -> None:
-    assert Place.read(SRUN | change).local_world_size == local_world_size
+    assert LaunchedRank.read(SRUN | change).local_world_size == local_world_size
 
 
 @pytest.mark.parametrize(
@@ -98,23 +98,23 @@ def test_slurm_tells_how_many_tasks_each_host_has(change: dict[str, str], local_
 def test_malformed_slurm_variables_are_refused_by_name(change: dict[str, str | None], sentence: str) -> None:
     environ = {name: value for name, value in (SRUN | change).items() if value is not None}
     with pytest.raises(MonitorError, match=sentence):
-        Place.read(environ)
+        LaunchedRank.read(environ)
 
 
 def test_a_step_of_fewer_tasks_than_its_job_is_a_world_of_its_own() -> None:
     """With ``srun --preserve-env`` SLURM_NTASKS is the job's."""
-    assert Place.read(SRUN | {"SLURM_NTASKS": "16", "SLURM_STEP_NUM_TASKS": "8"}).world_size == 8
+    assert LaunchedRank.read(SRUN | {"SLURM_NTASKS": "16", "SLURM_STEP_NUM_TASKS": "8"}).world_size == 8
 
 
 def test_slurm_names_the_first_host_and_a_port_where_the_environment_does_not() -> None:
     environ = {name: value for name, value in SRUN.items() if not name.startswith("MASTER_")}
     nodes = {"SLURM_STEP_NODELIST": "localhost,n[1-2]", "SLURM_JOB_NODELIST": "elsewhere"}
-    place = Place.read(environ | nodes)
+    place = LaunchedRank.read(environ | nodes)
     assert (place.master_addr, place.master_port) == ("127.0.0.1", master_port(77, 3))
-    assert Place.read(environ | nodes | {"MASTER_PORT": "29500"}).master_port == 29_500
-    assert Place.read(environ | {"SLURM_JOB_NODELIST": "localhost"}).master_addr == "127.0.0.1"
+    assert LaunchedRank.read(environ | nodes | {"MASTER_PORT": "29500"}).master_port == 29_500
+    assert LaunchedRank.read(environ | {"SLURM_JOB_NODELIST": "localhost"}).master_addr == "127.0.0.1"
     with pytest.raises(MonitorError, match="MASTER_ADDR is not set"):
-        Place.read(environ)
+        LaunchedRank.read(environ)
 
 
 @pytest.mark.parametrize(
@@ -144,7 +144,7 @@ def test_steps_side_by_side_have_ports_of_their_own_below_those_that_linux_gives
 def test_rank_and_job_are_read_from_the_variables_of_torchrun_or_slurm(
     environ: Mapping[str, str], job: str, generation: int
 ) -> None:
-    place = Place.read(environ)
+    place = LaunchedRank.read(environ)
     assert (place.rank, place.world_size, place.local_rank, place.local_world_size) == (5, 8, 1, 4)
     assert (place.job, place.generation, place.member) == (job, generation, f"{job}/5")
     assert (place.master_addr, place.host, place.serves) == ("127.0.0.1", "127.0.0.1", False)
@@ -153,14 +153,14 @@ def test_rank_and_job_are_read_from_the_variables_of_torchrun_or_slurm(
 
 def test_rank_0_serves_the_lighthouse_unless_one_is_named() -> None:
     alone = {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29500"}
-    assert Place.read(alone).serves
-    assert Place.read(alone).job == "127.0.0.1:29500"
+    assert LaunchedRank.read(alone).serves
+    assert LaunchedRank.read(alone).job == "127.0.0.1:29500"
     named = {
         "SEAMARK_LIGHTHOUSE_ADDRESS": "tcp://127.0.0.1:1",
         "SEAMARK_LIGHTHOUSE_EVENTS": "tcp://127.0.0.1:2",
         "SEAMARK_JOB": "j",
     }
-    place = Place.read(alone | named)
+    place = LaunchedRank.read(alone | named)
     assert (place.serves, place.lighthouse, place.events, place.job) == (
         False,
         "tcp://127.0.0.1:1",
@@ -189,7 +189,7 @@ def test_rank_0_serves_the_lighthouse_unless_one_is_named() -> None:
 def test_missing_or_contradictory_launcher_variables_are_refused(change: dict[str, str | None], sentence: str) -> None:
     environ = {name: value for name, value in (TORCHRUN | change).items() if value is not None}
     with pytest.raises(MonitorError, match=sentence):
-        Place.read(environ)
+        LaunchedRank.read(environ)
 
 
 def test_an_external_lighthouse_requires_a_job_name() -> None:
@@ -199,7 +199,7 @@ def test_an_external_lighthouse_requires_a_job_name() -> None:
     }
     del environ["TORCHELASTIC_RUN_ID"]
     with pytest.raises(MonitorError, match="set SEAMARK_JOB to a name"):
-        Place.read(environ)
+        LaunchedRank.read(environ)
 
 
 def test_a_negative_delay_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -247,7 +247,7 @@ def test_the_module_needs_the_standard_library_alone() -> None:
 
 @pytest.mark.parametrize(("command", "status"), [("exit 7", 7), ("kill -9 $$", -9), ("exit 0", 0)])
 def test_a_new_companion_hears_how_the_last_short_life_has_ended(capsys, command: str, status: int) -> None:
-    monitor = Monitor(Place.read(TORCHRUN | {"RANK": "0", "LOCAL_RANK": "0"}), 1.0, None, frozenset({0}))
+    monitor = Monitor(LaunchedRank.read(TORCHRUN | {"RANK": "0", "LOCAL_RANK": "0"}), 1.0, None, frozenset({0}))
     monitor._exit, monitor._lives = sys.exit, Lives(MAX_SHORT_LIVES - 1)
     pid = os.posix_spawnp("sh", ["sh", "-c", command], os.environ, setpgroup=0)
     monitor._child = _Child("last", pid, pidfd_open(pid), progress.create(), time.monotonic())

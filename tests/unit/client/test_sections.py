@@ -12,9 +12,10 @@ from contextlib import ExitStack
 import pytest
 
 import seamark
-from seamark import progress, sections
-from seamark.hangs.signs_of_life import Signs, interval
-from seamark.progress import MAX_SECTIONS, PROGRESS_FD, Phase, ProgressPage, Timeouts
+from seamark import sections
+from seamark._worker import progress
+from seamark._worker.hangs.signs_of_life import Signs, interval
+from seamark._worker.progress import MAX_SECTIONS, PROGRESS_FD, Phase, ProgressPage, Timeouts
 
 
 @pytest.fixture

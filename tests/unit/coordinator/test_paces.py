@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from seamark.environment import LEAVE_SLOW_HOSTS
+from seamark._base.environment import LEAVE_SLOW_HOSTS
 from seamark.protocol.messages import JobProgress, PaceRequest, StepTime
 from support.driven_cluster import DrivenCluster
 

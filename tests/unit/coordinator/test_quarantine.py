@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from seamark._engine.bad_steps.verdicts import BadStep
 from seamark.protocol.messages import (
     RANKS,
     Cause,
@@ -21,7 +22,6 @@ from seamark.protocol.messages import (
     StopJob,
     WorkerExited,
 )
-from seamark.snapshots.verdicts import BadStep
 from seamarkd.common.effects import Send
 from seamarkd.common.hardware_signs import UNCHECKED
 from seamarkd.common.json_records import from_json

@@ -41,7 +41,7 @@ PUBLIC = {
     "seamark.listener": "FailureListener",
     "seamark.live.live": "Live",
     "seamark.manager": "CommitFailures HealingError ManagedWork Manager ManagerError Quorum QuorumTimeout",
-    "seamark.preemption": "attach end_at_sigterm on_preemption preempted take_sigterm_back",
+    "seamark.preemption": "EXIT_CODE attach end_at_sigterm has_sigterm on_preemption preempted take_sigterm_back",
     "seamark.runtime_config": "RuntimeConfig",
     "seamark.sections": "forget_open_sections section",
     "seamark.shard_dataset": "ShardBatch ShardDataset",
@@ -116,7 +116,8 @@ def test_each_client_module_that_0_2_0_imports_late_is_at_its_place() -> None:
         sources = {name: ast.parse(wheel.read(name)) for name in wheel.namelist() if name.endswith(".py")}
     late = set()
     for tree in sources.values():
-        for node in (node for node in ast.walk(tree) if node not in tree.body):
+        for_types = [node for block in tree.body if isinstance(block, ast.If) for node in block.body]
+        for node in (node for node in ast.walk(tree) if node not in tree.body + for_types):
             if isinstance(node, ast.ImportFrom):
                 late |= {node.module or "", *(f"{node.module}.{alias.name}" for alias in node.names)}
             elif isinstance(node, ast.Import):

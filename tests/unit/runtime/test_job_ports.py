@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from seamark.environment import STORE_OFFSET
+from seamark._base.environment import STORE_OFFSET
 from seamarkd.runtime.job_ports import TRIES, candidates, master_ports
 
 

@@ -7,8 +7,8 @@ import signal
 
 import pytest
 
-from seamark import interfaces
-from seamark.monitor.launch import MonitorError, Place
+from seamark.monitor.launch import LaunchedRank, MonitorError
+from seamark.protocol import interfaces
 from seamark.replicas.group_store import own_address_towards
 from seamarkd.config.settings import SettingsError
 from seamarkd.runtime import own_names
@@ -59,4 +59,4 @@ def test_a_name_that_stays_unknown_is_reported(monkeypatch: pytest.MonkeyPatch) 
         own_address_towards(f"tcp://{UNKNOWN}:1")
     place = {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": UNKNOWN, "MASTER_PORT": "29500"}
     with pytest.raises(MonitorError, match=f"{UNKNOWN} can't be looked up"):
-        Place.read(place)
+        LaunchedRank.read(place)

@@ -13,7 +13,7 @@ import pytest
 import zmq
 from msgspec.structs import replace
 
-from seamark.interfaces import each_address
+from seamark.protocol.interfaces import each_address
 from seamark.protocol.keys import Key
 from seamark.protocol.messages import (
     CoordinatorStatus,

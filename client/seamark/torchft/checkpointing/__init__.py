@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from seamark.ignored_arguments import ignore
+from seamark._base.ignored_arguments import ignore
 
 __all__ = ["CheckpointTransport", "HTTPTransport"]
 

@@ -16,8 +16,8 @@ from pathlib import Path
 
 from msgspec import convert
 
-from seamark.scheduling import unhurried
-from seamark.system_calls import pidfd_open, pidfd_send_signal
+from seamark._base.scheduling import unhurried
+from seamark._base.system_calls import pidfd_open, pidfd_send_signal
 from seamarkd.agent.actions.keeper_answers import KeeperError, ProcessInfo, Ready
 from seamarkd.agent.actions.keeper_client import KeeperClient
 from seamarkd.agent.actions.keeper_connection import KeeperConnection

@@ -17,8 +17,8 @@ import time
 from collections.abc import Callable
 from typing import Literal
 
-from seamark.progress import ProgressPage
-from seamark.system_calls import pidfd_open
+from seamark._base.system_calls import pidfd_open
+from seamark._worker.progress import ProgressPage
 from seamarkd.agent.keeper import processes
 
 log = logging.getLogger(__name__)

@@ -3,7 +3,7 @@
 Processor time proves nothing about a thread that may wait in a loop. On a GPU these are the main thread and the threads
 of the backward pass: the driver spins until a collective ends, even if it never does. In native code that holds the
 interpreter's lock, it can be any thread. For such threads new memory counts instead, which a worker needs while it
-loads a file. The worker itself reports a main thread in an endless Python loop (``seamark.hangs.endless_loops``), for
+loads a file. The worker itself reports a main thread in an endless Python loop (``hangs/endless_loops.py``), for
 which new memory proves nothing either.
 """
 
@@ -13,8 +13,8 @@ import contextlib
 from collections.abc import Collection
 from typing import NamedTuple
 
-from seamark.hangs.thread_times import autograd_threads, spent, thread_times
-from seamark.progress import ProgressPage
+from seamark._worker.hangs.thread_times import autograd_threads, spent, thread_times
+from seamark._worker.progress import ProgressPage
 from seamarkd.agent.keeper import marks
 from seamarkd.agent.keeper.processes import stat_fields
 

@@ -1,7 +1,7 @@
 """Finds workers that hang, and writes the stacks of those that can't say where they are.
 
 A worker that still answers writes its stacks by itself. One whose native code keeps the interpreter's lock has a signal
-handler in C for this (``seamark.hangs.stacks``); while a thread runs Python, that handler could end the process.
+handler in C for this (``_worker/hangs/stacks.py``); while a thread runs Python, that handler could end the process.
 For all others the agent reads what ``/proc`` says. It leaves a worker alone that a signal or a debugger has stopped.
 All this runs on its own thread, and takes ``PATIENCE`` seconds at most."""
 
@@ -18,10 +18,10 @@ import time
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, NamedTuple
 
+from seamark._base.environment import PLAIN_LOOP_ROUTE
 from seamark._base.proc import stat_fields
-from seamark.environment import PLAIN_LOOP_ROUTE
-from seamark.hangs.callstack import collective, dumped_threads, in_users_code
-from seamark.progress import Phase, ProgressPage
+from seamark._worker.hangs.callstack import collective, dumped_threads, in_users_code
+from seamark._worker.progress import Phase, ProgressPage
 from seamark.protocol.messages import RANKS, Cause, Failure, FailureEvent, Stamps, Timeline, Whereabouts
 from seamarkd.agent.actions.worker_watch import Hang, WorkerWatch
 from seamarkd.agent.rules.core import Agent

@@ -8,7 +8,7 @@ import os
 import signal
 from collections.abc import Mapping, Sequence
 
-from seamark.system_calls import pidfd_open, pidfd_send_signal
+from seamark._base.system_calls import pidfd_open, pidfd_send_signal
 from seamarkd.agent.actions.keeper_answers import (
     STORE_SLOT,
     KeeperError,

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 
 from msgspec import convert
 
-from seamark.system_calls import memfd_create
+from seamark._base.system_calls import memfd_create
 from seamarkd.agent.actions.keeper_answers import KeeperError, Packet, ProcessInfo, close_all, descriptors
 from seamarkd.agent.keeper.requests import MAX_PACKET_BYTES, MAX_REQUEST_BYTES, Message
 

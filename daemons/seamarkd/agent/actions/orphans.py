@@ -8,8 +8,8 @@ import os
 import signal
 from collections.abc import Callable
 
-from seamark.progress import MEMFD_NAME, create
-from seamark.system_calls import pidfd_open, pidfd_send_signal
+from seamark._base.system_calls import pidfd_open, pidfd_send_signal
+from seamark._worker.progress import MEMFD_NAME, create
 from seamarkd.agent.actions.keeper_answers import ProcessHandle, ProcessInfo
 from seamarkd.agent.host.processes import exit_status, lives
 from seamarkd.agent.keeper.marks import mark_on, marked

@@ -8,7 +8,7 @@ from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
 
-from seamark.progress import ProgressPage
+from seamark._worker.progress import ProgressPage
 from seamark.protocol.messages import JobProgress, Join, Message, Reached, StepTime, Welcome
 from seamarkd.agent.actions.hang_stacks import HangFinder
 from seamarkd.agent.actions.running_jobs import AgentContext

@@ -16,6 +16,7 @@ from typing import Any
 import zmq
 from msgspec.structs import replace
 
+from seamark._base.timers import next_beat
 from seamark.protocol.authority import Refusal, refusal
 from seamark.protocol.keys import Key
 from seamark.protocol.messages import (
@@ -37,7 +38,6 @@ from seamark.protocol.messages import (
 )
 from seamark.protocol.releases import takes_new_fields
 from seamark.protocol.sockets import check_address, connect, make_socket
-from seamark.timers import next_beat
 from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.effects import Effect
 from seamarkd.runtime.channel import Channel

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from seamark.progress import Phase, ProgressPage, Timeouts
+from seamark._worker.progress import Phase, ProgressPage, Timeouts
 from seamarkd.agent.actions.death_watch import DeathWatch, How
 from seamarkd.agent.actions.effort import Effort
 from seamarkd.agent.rules.hang import AttemptWatch, HangWatch, Reading, Verdict

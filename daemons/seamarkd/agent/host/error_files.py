@@ -9,7 +9,7 @@ import json
 from contextlib import suppress
 from pathlib import Path
 
-from seamark.passwords import without_passwords
+from seamark._base.passwords import without_passwords
 
 MOST_BYTES = 1 << 20
 MOST_CHARACTERS = 500

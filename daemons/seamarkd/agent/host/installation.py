@@ -9,8 +9,8 @@ import time
 from pathlib import Path
 
 import seamark
+from seamark._base.scheduling import unhurried
 from seamark.protocol.messages import JobSpec
-from seamark.scheduling import unhurried
 
 WHERE = "import importlib.util as util; spec = util.find_spec('seamark'); print(spec and spec.origin or '')"
 TIMEOUT = 20.0

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from seamark.progress import MEMFD_NAME, Identity, ProgressPage
+from seamark._worker.progress import MEMFD_NAME, Identity, ProgressPage
 from seamarkd.agent.host.processes import end_processes, lives
 from seamarkd.agent.keeper import marks
 from seamarkd.agent.keeper.processes import descendants, start_time, stat_fields

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
-from seamark.passwords import without_passwords
+from seamark._base.passwords import without_passwords
 from seamark.protocol.messages import JobSpec, Slot
 from seamarkd.agent.host.full_disk import is_full
 from seamarkd.agent.host.own_logs import find_log, label_of, remove_log

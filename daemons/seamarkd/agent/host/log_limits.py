@@ -24,7 +24,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from seamark.timers import next_beat
+from seamark._base.timers import next_beat
 from seamarkd.agent.host.full_disk import make_room
 from seamarkd.agent.host.own_logs import JOBS_DIRECTORIES, create_log, is_own_open, label_of
 

@@ -13,8 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from seamark.passwords import without_passwords
-from seamark.shortening import shortened
+from seamark._base.passwords import without_passwords
+from seamark._base.shortening import shortened
 from seamarkd.agent.host.metadata_services import AnswerError, Aws, Azure, Event, Google, fetch
 from seamarkd.common.worker_exits import LONGEST_GRACE, PREEMPTION_GRACE
 from seamarkd.config.notice_source import cloud_of

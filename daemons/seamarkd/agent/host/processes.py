@@ -12,7 +12,7 @@ import struct
 import time
 from collections.abc import Iterable
 
-from seamark.system_calls import pidfd_open, pidfd_send_signal
+from seamark._base.system_calls import pidfd_open, pidfd_send_signal
 from seamarkd.agent.keeper.processes import start_time, stat_fields
 from seamarkd.agent.rules.state import ProcessId
 from seamarkd.common.worker_exits import UNKNOWN_STATUS

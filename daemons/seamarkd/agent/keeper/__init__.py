@@ -64,5 +64,5 @@ never uses a GPU. On SIGHUP, it creates its socket again if that was removed.
     cleanup         which processes have to end, before a worker runs and at a stop
     marks           finding all processes that a worker has started
     processes       /proc and signals
-    system_calls    pidfds and files in memory; a link to `seamark.system_calls`
+    system_calls    pidfds and files in memory; a link to `seamark._base.system_calls`
 """

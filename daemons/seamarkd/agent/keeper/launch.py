@@ -25,7 +25,7 @@ from .store import Store, listen
 from .system_calls import pidfd_open
 from .worker import Worker
 
-# As in seamark.environment.
+# As in seamark._base.environment.
 ADDRESS, JOB, MEMBER = "SEAMARK_ADDRESS", "SEAMARK_JOB", "SEAMARK_MEMBER"
 
 

@@ -1,7 +1,7 @@
 """The job's memory on this node: a file in memory in which workers leave their state for the workers after them.
 
 The keeper, its agent and all workers hold it open, and the kernel frees it when the last of them has closed it. So a
-new keeper or agent finds it in /proc, by its name. Only workers read and write it (`seamark.host_memory`).
+new keeper or agent finds it in /proc, by its name. Only workers read and write it (`seamark._worker.host_memory`).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from .log import log_line
 from .marks import marked
 from .system_calls import memfd_create
 
-# As in seamark.environment and seamark.host_memory.
+# As in seamark._base.environment and seamark._worker.host_memory.
 MEMORY_FD = "SEAMARK_MEMORY_FD"
 MEMORY_NAME = "seamark-memory"
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from .requests import Message, Refused, process_key
 from .system_calls import sealed_memfd
 
-# The layout of the page, as in seamark.progress. The positions are in bytes.
+# The layout of the page, as in seamark._worker.progress. The positions are in bytes.
 PROGRESS_FD = "SEAMARK_PROGRESS_FD"
 PROGRESS_DISCARDED = 8 * 13
 PROGRESS_IDENTITY = 8 * 160

@@ -14,7 +14,7 @@ import os
 import sys
 from typing import Any
 
-# As in seamark.environment.
+# As in seamark._base.environment.
 STDERR_COPY = "SEAMARK_STDERR_COPY"
 STDERR = 2
 

@@ -1,1 +1,1 @@
-../../../../client/seamark/system_calls.py
+../../../../client/seamark/_base/system_calls.py

@@ -28,7 +28,7 @@ from .source_files import SOURCE_FILES
 from .stderr_copy import copy_stderr
 from .torch_threads import wait_for_torch_threads
 
-# As in seamark.environment.
+# As in seamark._base.environment.
 AUTO_RESUME = "SEAMARK_AUTO_RESUME"
 CHECKPOINT_DIR = "SEAMARK_CHECKPOINT_DIR"
 CHECKPOINT_SECONDS = "SEAMARK_CHECKPOINT_SECONDS"

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
-from seamark.environment import PLAIN_LOOP_ROUTE
+from seamark._base.environment import PLAIN_LOOP_ROUTE
 from seamark.protocol.messages import (
     AbortJob,
     Acknowledged,

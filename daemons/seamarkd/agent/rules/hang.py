@@ -11,7 +11,7 @@ import json
 from collections import defaultdict
 from typing import Literal, NamedTuple
 
-from seamark.progress import InHand, OpenSection, Phase, ProgressPage, Timeouts
+from seamark._worker.progress import InHand, OpenSection, Phase, ProgressPage, Timeouts
 from seamark.protocol.messages import JobSpec
 from seamark.runtime_config import RuntimeConfig
 from seamarkd.common.detectors import NO_RANK_WORKS

@@ -11,9 +11,9 @@ import signal
 
 from msgspec.structs import replace
 
-from seamark.environment import RESTART_ALL_EXIT_CODE
+from seamark._base.environment import RESTART_ALL_EXIT_CODE
+from seamark._worker.progress import InHand
 from seamark.failures.backoff import SHORT_LIFE, pause
-from seamark.progress import InHand
 from seamark.protocol.messages import (
     AbortJob,
     Acknowledged,

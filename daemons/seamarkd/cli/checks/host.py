@@ -20,8 +20,8 @@ from pathlib import Path
 import psutil
 import zmq
 
-from seamark.inprocess.nccl import why_too_old
-from seamark.system_calls import why_unsupported
+from seamark._base.system_calls import why_unsupported
+from seamark._torch.nccl import why_too_old
 from seamarkd.agent.health import Finding, nvidia_devices, probe
 from seamarkd.cli.checks.check import Check, Level
 from seamarkd.cli.checks.suite_access import ADVICE, Access, Reach

@@ -10,7 +10,7 @@ import socket
 import time
 from pathlib import Path
 
-from seamark.interfaces import each_address
+from seamark.protocol.interfaces import each_address
 from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus
 from seamarkd.cli.checks.check import Check
 from seamarkd.cli.checks.config_mismatch import key_mismatch

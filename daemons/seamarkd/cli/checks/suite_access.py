@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple, TypeAlias
 
-from seamark.interfaces import each_address, host_of
+from seamark.protocol.interfaces import each_address, host_of
 from seamarkd.config.hostnames import is_loopback
 from seamarkd.config.settings import Settings
 

@@ -18,7 +18,7 @@ import click
 import msgspec
 from click.core import ParameterSource
 
-from seamark.environment import AUTO_RESUME, LEAVE_SLOW_HOSTS, SEPARATE_STDERR
+from seamark._base.environment import AUTO_RESUME, LEAVE_SLOW_HOSTS, SEPARATE_STDERR
 from seamark.protocol.messages import CpuBinding, FailurePattern, GpuBinding, JobSpec, Policy, Resume
 from seamark.runtime_config import RuntimeConfig
 from seamarkd.agent.keeper.preload import PRELOAD

@@ -17,6 +17,8 @@ from msgspec.structs import replace
 from rich.console import Console
 from rich.text import Text
 
+from seamark._base.shortening import listed
+from seamark._base.timers import next_beat
 from seamark.protocol.messages import (
     CoordinatorStatus,
     FollowJob,
@@ -29,8 +31,6 @@ from seamark.protocol.messages import (
     SubmitJob,
 )
 from seamark.protocol.releases import takes_new_fields
-from seamark.shortening import listed
-from seamark.timers import next_beat
 from seamarkd.cli.run.job_signals import JobSignals
 from seamarkd.cli.run.nonblocking_output import in_background
 from seamarkd.cli.run.rank_output import Lines, RankOutput

@@ -2,7 +2,7 @@
 
 Workers get the command's own variables, those of ``--env``, and those that torchrun sets. An agent adds the ones that
 depend on the worker's place (``agent/actions/start_workers.py``). TORCH_NCCL_ASYNC_ERROR_HANDLING, which torchrun also
-sets, is left to ``seamark.inprocess.nccl``.
+sets, is left to ``seamark._torch.nccl``.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Literal, cast, get_args
 
 import click
 
-from seamark.environment import AUTO_RESUME, SEPARATE_STDERR, VIRTUAL_LOCAL_RANK
+from seamark._base.environment import AUTO_RESUME, SEPARATE_STDERR, VIRTUAL_LOCAL_RANK
 from seamark.protocol.messages import CoordinatorStatus, StatusRequest
 from seamarkd.config.slots import Gpus, find_gpus, visible_devices
 from seamarkd.remote.client import ask_coordinator

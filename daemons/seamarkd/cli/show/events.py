@@ -12,6 +12,7 @@ from pathlib import Path
 
 import click
 
+from seamark._base.shortening import listed
 from seamark.protocol.messages import (
     CoordinatorStatus,
     Event,
@@ -23,7 +24,6 @@ from seamark.protocol.messages import (
     QuorumEvent,
     StatusRequest,
 )
-from seamark.shortening import listed
 from seamarkd.cli.options import config_option
 from seamarkd.cli.show.history import History, Target, history_of
 from seamarkd.common.json_records import with_all_fields

@@ -17,8 +17,8 @@ from pathlib import Path
 
 import click
 
+from seamark._base.shortening import listed
 from seamark.protocol.messages import Incident, RankLog
-from seamark.shortening import listed
 from seamarkd.agent.host.log_directories import find_log_directory, jobs_with_logs
 from seamarkd.agent.host.log_reading import LogFile, by_rank, log_files
 from seamarkd.agent.host.own_logs import identity_of

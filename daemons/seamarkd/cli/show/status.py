@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
-from seamark.default_addresses import own_addresses
+from seamark.protocol.default_addresses import own_addresses
 from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus
 from seamarkd.agent.host.leftovers import without_agents
 from seamarkd.cli.options import config_option

@@ -13,7 +13,7 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from seamark.shortening import shortened
+from seamark._base.shortening import shortened
 from seamarkd.common.jobs import restarts_of
 from seamarkd.views.status import (
     MEMBERS_SHOWN,

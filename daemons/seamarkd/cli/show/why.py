@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from seamark.shortening import listed
+from seamark._base.shortening import listed
 from seamarkd.cli.options import config_option, copies_option
 from seamarkd.cli.records import latest_in
 from seamarkd.cli.show.history import History, Target, history_of

@@ -13,7 +13,7 @@ import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
-from seamark.default_addresses import SESSION_DIRECTORIES
+from seamark.protocol.default_addresses import SESSION_DIRECTORIES
 from seamarkd.cli.suite.programs import conf_directory
 from seamarkd.cli.suite.written_files import FOREIGN, is_unchanged, remove, write
 from seamarkd.config.slots import AMD_VARIABLES, NVIDIA_VARIABLES, ORDER_VARIABLE

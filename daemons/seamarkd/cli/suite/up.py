@@ -13,11 +13,11 @@ from pathlib import Path
 
 import click
 
-from seamark.interfaces import PEER, bracketed, each_address
+from seamark._base.shortening import listed
+from seamark._base.system_calls import why_unsupported
 from seamark.protocol.authority import KeyRole
+from seamark.protocol.interfaces import PEER, bracketed, each_address
 from seamark.protocol.messages import CoordinatorStatus, NodeStatus
-from seamark.shortening import listed
-from seamark.system_calls import why_unsupported
 from seamarkd.cli.checks.config_mismatch import address_mismatch, key_mismatch, listens_on
 from seamarkd.cli.checks.database import database
 from seamarkd.cli.checks.suite_access import ADVICE, suite_access

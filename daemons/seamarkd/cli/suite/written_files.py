@@ -11,7 +11,7 @@ import os
 from pathlib import Path
 
 from seamark._base import files
-from seamark.passwords import without_passwords
+from seamark._base.passwords import without_passwords
 
 MARK = "# Written by seamark up, which replaces this file unless somebody changes it. Checksum: "
 

@@ -12,11 +12,11 @@ from typing import Any
 
 import click
 
-from seamark.environment import CHECKPOINT_DIR
-from seamark.shortening import listed
+from seamark._base.environment import CHECKPOINT_DIR
+from seamark._base.shortening import listed
 from seamark.verifying.comparison import FEWEST_STEPS, Tolerance, lengths, plan_kills, tolerance_of
 from seamark.verifying.guard import has_landlock
-from seamark.verifying.records import Plan
+from seamark.verifying.records import ProbePlan
 from seamarkd.cli.run.command import run
 from seamarkd.cli.run.torchrun_options import given_options
 from seamarkd.cli.verify.report import NAMES_SHOWN, judge, kill_lines
@@ -131,7 +131,9 @@ def verify(
     if run_options["checkpoint_dir"] or os.environ.get(CHECKPOINT_DIR):
         options.append(f"--checkpoint-dir={scratch.root}/checkpoint-dir")
     real_inputs = [os.path.realpath(path) for path in inputs]
-    plan = Plan(steps, run_options["module"], str(scratch.root), str(scratch.inside(cwd)), list(writable), real_inputs)
+    plan = ProbePlan(
+        steps, run_options["module"], str(scratch.root), str(scratch.inside(cwd)), list(writable), real_inputs
+    )
     runs = Runs(
         home, scratch, plan, options, [str(scratch.inside(copied) if copied else script), *arguments], step_timeout
     )

@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from seamark.shortening import listed, shortened
+from seamark._base.shortening import listed, shortened
 from seamark.verifying.comparison import Pair, Tolerance, first_difference, lengths, pairs, resumed_at, typical_step
-from seamark.verifying.records import Kill, Trace, Value
+from seamark.verifying.records import Kill, Trace, ValueDigest
 
 ROUNDING = 1e-5
 NAMES_SHOWN = 3
@@ -122,7 +122,7 @@ def _equal(reference: Trace, run: Trace, tolerance: Tolerance) -> list[str]:
     return lines
 
 
-def _text(value: Value | None) -> str:
+def _text(value: ValueDigest | None) -> str:
     return "missing" if value is None else "a tensor" if value.exact.startswith("#") else shortened(value.exact, 100)
 
 

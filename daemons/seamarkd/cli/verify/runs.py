@@ -19,7 +19,7 @@ from pathlib import Path
 import click
 from msgspec.structs import replace
 
-from seamark.verifying.records import Kill, Plan, RunFiles, Stop, Trace
+from seamark.verifying.records import Kill, ProbePlan, RunFiles, Stop, Trace
 from seamarkd.cli.run.follower import LOG_TAIL
 from seamarkd.cli.verify.scratch import Scratch
 from seamarkd.config.directories import run_directory
@@ -65,7 +65,7 @@ class Runs:
         self,
         home: Path,
         scratch: Scratch,
-        plan: Plan,
+        plan: ProbePlan,
         options: Sequence[str],
         command: Sequence[str],
         step_timeout: float,

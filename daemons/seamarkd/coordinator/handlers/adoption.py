@@ -12,8 +12,8 @@ from typing import Literal, NamedTuple
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from seamark._base.shortening import listed
 from seamark.protocol.messages import Incident, Roster
-from seamark.shortening import listed
 from seamarkd.coordinator.model.job import JobRecord, without_environment
 from seamarkd.coordinator.shards.records import SavedShards
 

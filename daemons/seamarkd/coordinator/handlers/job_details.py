@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
+from seamark._base.shortening import listed
 from seamark.protocol.messages import JobDetails, JobSpec, SlotHolder
-from seamark.shortening import listed
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.job import Job, slots_by_node

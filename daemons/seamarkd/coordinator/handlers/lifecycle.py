@@ -15,9 +15,9 @@ from typing import Literal
 
 from msgspec.structs import replace
 
+from seamark._base.shortening import listed
 from seamark.failures.backoff import SHORT_LIFE, pause
 from seamark.protocol.messages import JobEnded, PrepareJob, StopWorkers, StoreAddress, StoreReady, WorkersStopped
-from seamark.shortening import listed
 from seamarkd.common.detectors import hangs_with_its_job
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.worker_exits import LONGEST_GRACE, PREEMPTION_GRACE

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 
+from seamark._base.shortening import without_full_stop
 from seamark.protocol.messages import (
     RANKS,
     Acknowledged,
@@ -23,7 +24,6 @@ from seamark.protocol.messages import (
     Snapshot,
     SnapshotRequest,
 )
-from seamark.shortening import without_full_stop
 from seamarkd.common.detectors import CUT_OFF, LOST_NODE, QUARANTINE, REBOOTED, hangs_with_its_job
 from seamarkd.common.event_cursor import EventCursor
 from seamarkd.common.jobs import ENDED, first_line

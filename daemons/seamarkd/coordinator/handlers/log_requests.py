@@ -9,8 +9,8 @@ from __future__ import annotations
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from seamark._base.shortening import listed
 from seamark.protocol.messages import ListLogs, LogList, LogPiece, RankLog, ReadLog, Refused
-from seamark.shortening import listed
 from seamarkd.common.effects import Send
 from seamarkd.coordinator.handlers.node_history import SILENT, NodeHistory
 from seamarkd.coordinator.model.cluster import Cluster

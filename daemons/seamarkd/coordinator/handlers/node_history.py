@@ -12,8 +12,8 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
+from seamark._base.shortening import listed, shortened
 from seamark.protocol.messages import Failure, NodeEvent, NodeStatus
-from seamark.shortening import listed, shortened
 from seamarkd.common.jobs import first_line
 from seamarkd.coordinator.model.cluster import NODE_SILENT, Cluster
 from seamarkd.coordinator.model.links import unreachable

@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
-from seamark.interfaces import host_of
+from seamark._base.shortening import listed
+from seamark.protocol.interfaces import host_of
 from seamark.protocol.messages import (
     Acknowledged,
     Beat,
@@ -17,7 +18,6 @@ from seamark.protocol.messages import (
     Refused,
     Welcome,
 )
-from seamark.shortening import listed
 from seamarkd.common.effects import Send
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.handlers.failures import Failures

@@ -7,8 +7,8 @@ import shlex
 from collections.abc import Callable
 from contextlib import suppress
 
-from seamark.environment import LEAVE_SLOW_HOSTS
-from seamark.passwords import without_secrets
+from seamark._base.environment import LEAVE_SLOW_HOSTS
+from seamark._base.passwords import without_secrets
 from seamark.protocol.messages import JobProgress, Pace, PaceRequest
 from seamarkd.common.effects import Send
 from seamarkd.common.jobs import ENDED

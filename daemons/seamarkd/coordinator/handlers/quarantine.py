@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from seamark._base.shortening import listed, shortened
 from seamark.protocol.messages import Cause, DrainNode, Failure, MemberLost, SharedState, Slot, WorkerExited
-from seamark.shortening import listed, shortened
 from seamarkd.common.detectors import QUARANTINE
 from seamarkd.common.effects import Send
 from seamarkd.common.hardware_signs import LONGEST_SIGN, UNCHECKED, is_unplaced, sign_in_cause, sign_in_exit

@@ -13,8 +13,9 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-from seamark.interfaces import host_of
+from seamark._base.shortening import shortened
 from seamark.protocol.codec import MAX_BODY
+from seamark.protocol.interfaces import host_of
 from seamark.protocol.messages import (
     CoordinatorStatus,
     FollowJob,
@@ -31,7 +32,6 @@ from seamark.protocol.messages import (
     StopWorkers,
     SubmitJob,
 )
-from seamark.shortening import shortened
 from seamarkd.common.effects import Send
 from seamarkd.common.jobs import ENDED, LATE
 from seamarkd.coordinator.handlers.job_details import details_of_all

@@ -16,8 +16,8 @@ from typing import Literal, TypeAlias
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from seamark._base.shortening import shortened
 from seamark.protocol.messages import Cause, Failure, FaultCost, Incident
-from seamark.shortening import shortened
 from seamarkd.common.detectors import BAD_STEP, is_bad_step, is_planned
 from seamarkd.common.jobs import first_line
 from seamarkd.common.timeline import repeated_steps, state_sources

@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from seamark._base.shortening import shortened
 from seamark.protocol.messages import (
     FaultCost,
     Incident,
@@ -24,7 +25,6 @@ from seamark.protocol.messages import (
     Timeline,
     WorkerStarted,
 )
-from seamark.shortening import shortened
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.json_records import from_json, to_json
 from seamarkd.coordinator.model.accounting import (

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 
+from seamark._base.shortening import without_full_stop
+from seamark._worker.hangs.callstack import Call, in_users_code
 from seamark.failures.repeats import is_own
-from seamark.hangs.callstack import Call, in_users_code
 from seamark.protocol.messages import Failure, Incident
-from seamark.shortening import without_full_stop
 from seamarkd.common.detectors import hangs_with_its_job
 from seamarkd.common.jobs import first_line
 from seamarkd.common.worker_exits import CRASHES

@@ -10,8 +10,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
+from seamark._base.shortening import listed
 from seamark.protocol.messages import Whereabouts
-from seamark.shortening import listed
 
 MOST_LINES = 20
 MOST_CALLERS = 5

@@ -6,9 +6,9 @@ from collections.abc import Collection, Mapping
 
 from msgspec import Struct, field
 
+from seamark._base.shortening import listed
 from seamark._base.source_files import MOST_FILES
 from seamark.protocol.messages import JobCode
-from seamark.shortening import listed
 
 NEW_SEAMARK = "all ranks restart with new processes on the Seamark that is installed now"
 MIXED = (

@@ -10,8 +10,8 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import TypeAlias
 
+from seamark._base.shortening import listed
 from seamark.protocol.messages import Cause
-from seamark.shortening import listed
 
 Link: TypeAlias = tuple[str, str]
 """Two nodes, in alphabetical order."""

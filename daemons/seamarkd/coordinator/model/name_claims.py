@@ -11,8 +11,8 @@ from typing import Literal
 
 from msgspec import Struct
 
-from seamark.interfaces import host_of
-from seamark.shortening import listed
+from seamark._base.shortening import listed
+from seamark.protocol.interfaces import host_of
 from seamarkd.coordinator.model.cluster import Node
 
 HELD = 2.0

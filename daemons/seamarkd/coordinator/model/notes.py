@@ -1,8 +1,8 @@
-"""What the ranks of a job have told the user (``seamark.notices``)."""
+"""What the ranks of a job have told the user (``seamark._worker.notices``)."""
 
 from __future__ import annotations
 
-from seamark.shortening import shortened
+from seamark._base.shortening import shortened
 
 MOST_NOTES = 50
 LONGEST_NOTE = 2_000

@@ -1,6 +1,6 @@
 """Whether a job has become slower, which rank the others wait for, and whether its host may be the cause.
 
-Pure. Each rank reports how long its steps take, and how much of that it computes (``seamark.compute_time``). The rank
+Pure. Each rank reports how long its steps take, and how much of that it computes (``compute_time.py``). The rank
 that computes longest is compared with its peers and with its own past. Only the past can point to a host: a rank that
 has always computed longer usually has a larger stage or larger batches.
 """

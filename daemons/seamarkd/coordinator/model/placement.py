@@ -6,9 +6,9 @@ from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from types import MappingProxyType
 
+from seamark._base.shortening import listed
 from seamark.protocol.codec import MAX_BODY, UnsendableError, encode
 from seamark.protocol.messages import JobSpec, PrepareJob, Slot
-from seamark.shortening import listed
 from seamarkd.config.directories import MAX_JOB_NAME
 from seamarkd.coordinator.model.links import Link, connected, explained
 

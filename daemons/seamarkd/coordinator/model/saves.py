@@ -1,4 +1,4 @@
-"""Which steps of a job are on the disk, and where its saves fail, by what the ranks report (``seamark.notices``)."""
+"""Which steps of a job are on the disk, and where its saves fail, by what the ranks report (``_worker/notices.py``)."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
+from seamark._base.shortening import listed, shortened, without_full_stop
 from seamark.protocol.messages import SaveReport
-from seamark.shortening import listed, shortened, without_full_stop
 from seamarkd.coordinator.model.notes import LONGEST_NOTE
 
 DIRECTORIES_KEPT = 32

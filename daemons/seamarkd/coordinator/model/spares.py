@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from seamark.environment import WARM_NODES
+from seamark._base.environment import WARM_NODES
+from seamark._base.shortening import listed
 from seamark.protocol.messages import JobSpec
-from seamark.shortening import listed
 from seamarkd.coordinator.model.job import Job, dataset_status, slots_by_node
 from seamarkd.coordinator.model.links import Link, connected
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from seamark._base.shortening import listed
 from seamark.protocol.messages import Dataset
-from seamark.shortening import listed
 from seamarkd.coordinator.shards.ledger import MAX_HELD, Holder, Ledger, ShardState
 
 MAX_SHARDS = 20_000_000

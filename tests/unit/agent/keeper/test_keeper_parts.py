@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 import torch
 
-import seamark.environment
-import seamark.host_memory
-import seamark.progress
+import seamark._base.environment
+import seamark._worker.host_memory
+import seamark._worker.progress
 from seamarkd.agent.actions.connect_keeper import KEEPER
 from seamarkd.agent.actions.keeper_answers import ProcessInfo
 from seamarkd.agent.keeper import memory, records, worker
@@ -75,15 +75,15 @@ def test_the_keeper_adds_nothing_to_the_path_of_the_job() -> None:
 
 
 def test_the_keeper_and_the_client_use_the_same_names_and_layout() -> None:
-    assert records.PROGRESS_FD == seamark.progress.PROGRESS_FD
-    assert records.PROGRESS_BYTES == seamark.progress.PAGE_SIZE
-    assert records.PROGRESS_NAME == seamark.progress.MEMFD_NAME
-    assert memory.MEMORY_FD == seamark.environment.MEMORY_FD
-    assert memory.MEMORY_NAME == seamark.host_memory.MEMFD_NAME
-    assert worker.CHECKPOINT_DIR == seamark.environment.CHECKPOINT_DIR
-    assert worker.CHECKPOINT_SECONDS == seamark.environment.CHECKPOINT_SECONDS
+    assert records.PROGRESS_FD == seamark._worker.progress.PROGRESS_FD
+    assert records.PROGRESS_BYTES == seamark._worker.progress.PAGE_SIZE
+    assert records.PROGRESS_NAME == seamark._worker.progress.MEMFD_NAME
+    assert memory.MEMORY_FD == seamark._base.environment.MEMORY_FD
+    assert memory.MEMORY_NAME == seamark._worker.host_memory.MEMFD_NAME
+    assert worker.CHECKPOINT_DIR == seamark._base.environment.CHECKPOINT_DIR
+    assert worker.CHECKPOINT_SECONDS == seamark._base.environment.CHECKPOINT_SECONDS
     fd = records.blank_page()
-    read = seamark.progress.ProgressPage(fd)
+    read = seamark._worker.progress.ProgressPage(fd)
     assert not read.discarded
     assert not records.says_discarded(fd)
     os.pwrite(fd, b"\1", records.PROGRESS_DISCARDED)

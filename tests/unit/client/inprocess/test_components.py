@@ -12,7 +12,9 @@ import pytest
 
 import seamark
 from seamark import inprocess
-from seamark.inprocess.abort import AbortTransformerEngine, IterationAborted, ProcessGroups
+from seamark._torch.aborts import IterationAborted, ProcessGroups
+from seamark._worker.progress import Timeouts
+from seamark.inprocess.abort import AbortTransformerEngine
 from seamark.inprocess.components import Components
 from seamark.inprocess.exceptions import (
     HealthCheckError,
@@ -25,7 +27,6 @@ from seamark.inprocess.finalize import ThreadedFinalize
 from seamark.inprocess.health_check import CudaHealthCheck, FaultCounter
 from seamark.inprocess.initialize import RetryController, check_minimum
 from seamark.inprocess.state import Mode, State
-from seamark.progress import Timeouts
 
 STATE = replace(State.from_env({"RANK": "1", "WORLD_SIZE": "4"}), iteration=0, active_world_size=4, mode=Mode.ACTIVE)
 

@@ -29,12 +29,12 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from torchmetrics import MeanMetric
 
 import seamark
-from seamark import preemption
+from seamark._engine.bad_steps.verdicts import BadStep
+from seamark._worker import preemption
+from seamark._worker.notices import tell_user
 from seamark.inprocess import call_wrapper
 from seamark.integrations import attached, auto_resume, lightning_loop
 from seamark.integrations.lightning import AutoResume, fit
-from seamark.notices import tell_user
-from seamark.snapshots.verdicts import BadStep
 from support import one_rank
 from support.proofs import cases, size
 
@@ -422,7 +422,7 @@ def test_several_fits_are_kept_apart():
 
 def test_after_sigterm_a_new_job_continues_at_that_step(monkeypatch, caplog):
     def new_job():
-        monkeypatch.delenv(seamark.environment.MEMORY_FD, raising=False)
+        monkeypatch.delenv(seamark._base.environment.MEMORY_FD, raising=False)
         preemption._sigterm_received = False
         preemption._remove_handler()
         new_process()
@@ -453,7 +453,7 @@ def test_sigterm_in_the_first_validation_does_not_reach_the_handler_of_lightning
 
 
 def test_the_flag_attaches_to_a_trainer_without_the_callback(monkeypatch, caplog):
-    monkeypatch.setenv(seamark.environment.AUTO_RESUME, "job")
+    monkeypatch.setenv(seamark._base.environment.AUTO_RESUME, "job")
     importlib.import_module(auto_resume.FRAMEWORKS[lightning.Trainer.__module__]).attach()
     tell_user.cache_clear()
     made(max_steps=1).fit(Model(), *shuffled())
@@ -537,7 +537,7 @@ def test_fit_repeats_at_most_one_step(setup, every, monkeypatch):
     def main(faults, has_memory, call: seamark.CallWrapper):
         with monkeypatch.context() as patch:
             if not has_memory:
-                patch.delenv(seamark.environment.MEMORY_FD)
+                patch.delenv(seamark._base.environment.MEMORY_FD)
             lightning.seed_everything(0, verbose=False)
             fit(trainer := made(faults, **options), call, model(), *data(), every=every)
         new_process()
@@ -547,7 +547,7 @@ def test_fit_repeats_at_most_one_step(setup, every, monkeypatch):
 
 
 def test_fit_validates_after_a_checkpoint_of_the_last_step(monkeypatch):
-    monkeypatch.delenv(seamark.environment.MEMORY_FD)
+    monkeypatch.delenv(seamark._base.environment.MEMORY_FD)
 
     @seamark.unwrapped
     def main(faults, call: seamark.CallWrapper):

@@ -16,12 +16,12 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 from transformers import EarlyStoppingCallback, PretrainedConfig, Trainer, TrainerCallback, TrainingArguments, set_seed
 
-from seamark import preemption
-from seamark.environment import MEMORY_FD
+from seamark._base.environment import MEMORY_FD
+from seamark._engine.bad_steps.verdicts import BadStep
+from seamark._worker import preemption
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.integrations import attached
 from seamark.integrations.transformers import AutoResume
-from seamark.snapshots.verdicts import BadStep
 from support.one_rank import new_process
 
 

@@ -9,8 +9,8 @@ import pytest
 import torch
 from torch import nn
 
+from seamark._worker.frameworks import forget_process_group
 from seamark.inprocess.exceptions import RestartAbort
-from seamark.inprocess.frameworks import forget_process_group
 from seamark.integrations.accelerate import live_state
 from seamark.live.live import Live
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from seamark.live.agreement import InMemory, Introduction, agree
-from seamark.live.plan import Phase
+from seamark.live.plan import StatePhase
 
 PARTS = [(0,), (1,), (0,), (1,)]
 
@@ -14,7 +14,7 @@ def ranks(*memories: InMemory, committed: int = 0) -> list[Introduction]:
     return [Introduction(memory, committed, "host", 100 + rank, f"id-{rank}") for rank, memory in enumerate(memories)]
 
 
-def kept(rank: int, phase: Phase = Phase.WHOLE) -> InMemory:
+def kept(rank: int, phase: StatePhase = StatePhase.WHOLE) -> InMemory:
     return InMemory(phase, 7, PARTS[rank], PARTS, was_rank_0=rank == 0)
 
 
@@ -28,7 +28,7 @@ def test_a_new_process_gets_the_part_of_its_rank() -> None:
 def test_an_update_that_no_survivor_began_counts_only_if_rank_0_survives_or_recorded_it(
     lost: int, noted: int, step: int
 ) -> None:
-    memories = [InMemory() if rank == lost else kept(rank, Phase.READY) for rank in range(4)]
+    memories = [InMemory() if rank == lost else kept(rank, StatePhase.READY) for rank in range(4)]
     assert agree(ranks(*memories, committed=noted)).plan.step == step
 
 

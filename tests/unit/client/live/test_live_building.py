@@ -13,9 +13,9 @@ import pytest
 import torch
 from torch import nn
 
+from seamark._state import process_memory, transfer
+from seamark._state.training_state import TrainingState
 from seamark.live.building import build_to_load
-from seamark.training import process_memory, transfer
-from seamark.training.state import TrainingState
 
 OUTSIDE: dict[str, Any] = {}
 """What a function keeps beside the objects that it returns."""
@@ -153,7 +153,7 @@ def test_a_rank_reads_the_memory_of_another_one(
     monkeypatch.setattr(process_memory, "read", read)
     source = [torch.randn(5, 3).T, torch.empty(0), torch.arange(1 << 20)]
     into = [torch.zeros(3, 5), torch.empty(0), torch.zeros(1 << 20, dtype=torch.int64)]
-    offer = transfer._Offer.of(source)
+    offer = transfer._ReadableTensors.of(source)
     assert transfer._read(into, offer.place) is expected
     assert all(map(torch.equal, source, into)) is expected
 
@@ -164,7 +164,7 @@ def test_parameters_are_read_into_their_own_memory(ranks: None) -> None:
     sender.start()
     memory = new.memory()
     memory["model"]["place"] = memory["model"]["place"].T  # not contiguous: read elsewhere, and copied
-    state = transfer.Arrival(0, memory).state()
+    state = transfer.Receiver(0, memory).state()
     sender.join()
     own = [key for key, tensor in state["model"].items() if tensor.data_ptr() == memory["model"][key].data_ptr()]
     assert own == [key for key in memory["model"] if key != "place"]

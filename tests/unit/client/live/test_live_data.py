@@ -13,10 +13,10 @@ import pytest
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, RandomSampler
 
-from seamark.notices import tell_user
-from seamark.training.batch_digest import digest_of_batch
-from seamark.training.data import Batches, Position
-from seamark.training.positions import Division, Positions, fitted
+from seamark._state.loaders.batch_digest import digest_of_batch
+from seamark._state.loaders.batches import Batches, Position
+from seamark._state.loaders.positions import Division, Positions, fitted
+from seamark._worker.notices import tell_user
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
@@ -328,7 +328,7 @@ def test_a_rank_that_has_lost_its_position_catches_up_across_the_end_of_an_epoch
     positions.saved = 3, [[tuple(peer.position()._replace(division=division))]]
     peer.skip(6)
     of_peer = peer.position()._replace(rank=1, division=division)
-    monkeypatch.setattr("seamark.training.positions.gather", lambda own: [own, (of_peer, 3)])
+    monkeypatch.setattr("seamark._state.loaders.positions.gather", lambda own: [own, (of_peer, 3)])
     assert taken(positions.open(loader, 9, 0), 5) == taken(peer, 5)
 
 

@@ -234,7 +234,7 @@ def test_an_average_of_a_partly_sharded_model_stays_sharded(call) -> None:
 
 @pytest.mark.parametrize("when", ["before", "in", "after"])
 def test_a_large_object_that_changes_outside_of_the_commit_is_named(call, caplog, monkeypatch, when) -> None:
-    monkeypatch.setattr("seamark.live.own_state.LIMIT", 100)
+    monkeypatch.setattr("seamark._state.own_state.LIMIT", 100)
     live = Live(call.restarted(), lambda: {"chance": Chance(1)}, "", every=9, seed=0)
     changes = {"before": int, "in": int, "after": int, when: live.chance.random}
     for _ in live.steps(2):
@@ -373,8 +373,8 @@ def test_a_state_of_an_earlier_version_opens(call, tmp_path: Path, kind) -> None
 
 @pytest.mark.parametrize("kind", ["float32 in the state of a bfloat16 model", "channels_last and fused"])
 def test_a_loaded_optimizer_computes_as_the_one_that_was_saved(kind: str) -> None:
-    from seamark.replicas.state_format import pack, unpack
-    from seamark.training.state import TrainingState
+    from seamark._state.encoding import pack, unpack
+    from seamark._state.training_state import TrainingState
 
     def build() -> TrainingState:
         torch.manual_seed(0)

@@ -6,10 +6,10 @@ import random
 
 import pytest
 
-from seamark.live.plan import Phase, Report, decide, parts_of
+from seamark.live.plan import PeerReport, StatePhase, decide, parts_of
 from support.proofs import size
 
-EMPTY, TORN, READY, WHOLE = Phase
+EMPTY, TORN, READY, WHOLE = StatePhase
 HISTORIES = size(10_000, 300_000)
 
 
@@ -26,22 +26,27 @@ HISTORIES = size(10_000, 300_000)
     ],
 )
 def test_the_ranks_go_on_from_the_newest_step_that_a_survivor_has(
-    reports: list[tuple[Phase, int]], step: int | None, updating: set[int], sources: dict[int, int]
+    reports: list[tuple[StatePhase, int]], step: int | None, updating: set[int], sources: dict[int, int]
 ) -> None:
-    plan = decide([Report(*fields) for fields in reports])
+    plan = decide([PeerReport(*fields) for fields in reports])
     assert (plan.step, plan.updating, plan.sources) == (step, updating, sources)
 
 
 def test_uncertain_gradients_count_only_after_a_passed_vote() -> None:
-    ready = [Report(READY, 7), Report(READY, 7)]
+    ready = [PeerReport(READY, 7), PeerReport(READY, 7)]
     assert decide(ready, gradients_are_certain=False).step == 7
-    assert decide([*ready, Report(WHOLE, 8)], gradients_are_certain=False).step == 8
+    assert decide([*ready, PeerReport(WHOLE, 8)], gradients_are_certain=False).step == 8
 
 
 def test_a_part_of_the_model_comes_from_a_rank_with_the_same_part() -> None:
-    reports = [Report(WHOLE, 7, 0, 0), Report(EMPTY, 0, 0, 1), Report(EMPTY, 0, 0, 0), Report(WHOLE, 7, 1, 1)]
+    reports = [
+        PeerReport(WHOLE, 7, 0, 0),
+        PeerReport(EMPTY, 0, 0, 1),
+        PeerReport(EMPTY, 0, 0, 0),
+        PeerReport(WHOLE, 7, 1, 1),
+    ]
     assert decide(reports).sources == {1: 3, 2: 0}
-    lost = decide([*reports[:3], Report(EMPTY, 0, 0, 1)])
+    lost = decide([*reports[:3], PeerReport(EMPTY, 0, 0, 1)])
     assert (lost.step, lost.why) == (None, "no rank has part 1 of the model at step 7 in memory")
 
 
@@ -97,7 +102,7 @@ class World:
     def recover(self, certain: bool) -> bool:
         """Carries out the plan, perhaps only in part because another fault comes. False: the state is lost."""
         parts = [self.part(rank) for rank in range(len(self.phase))]
-        reports = [Report(*fields) for fields in zip(self.phase, self.step, parts, parts, strict=True)]
+        reports = [PeerReport(*fields) for fields in zip(self.phase, self.step, parts, parts, strict=True)]
         plan = decide(reports, gradients_are_certain=certain)
         survivors = {report.shard for report in reports if report.phase >= READY}
         if plan.step is None:

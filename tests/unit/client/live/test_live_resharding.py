@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 import torch
 
-from seamark.training.resharding import OFFSETS, OPTIMIZED, NewPart
+from seamark._state.resharding import NewPart
+from seamark._state.schema import OFFSETS, OPTIMIZED
 
 WHOLE = {"weight": torch.arange(21.0).reshape(7, 3), "bias": torch.arange(2.0), "scale": torch.tensor(5.0)}
 NAMES = [["model", key] for key in WHOLE]

@@ -16,9 +16,9 @@ from torch import nn
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.optim import lr_scheduler as schedules
 
+from seamark._state.random_numbers import set_random_numbers
 from seamark.live.live import Live
-from seamark.live.plan import Phase
-from seamark.training.random_numbers import set_random_numbers
+from seamark.live.plan import StatePhase
 
 
 def build() -> dict[str, Any]:
@@ -58,7 +58,7 @@ def test_an_update_that_fails_leaves_no_usable_state_and_the_saved_one_is_read(c
             weights[step] = live.model[0].weight.detach().clone()
             forward(live)
             live.commit(live.optimizer.step, lambda step=step: 1 // (5 - step), live.optimizer.zero_grad)
-    assert live.report()[0] is Phase.TORN
+    assert live.report()[0] is StatePhase.TORN
     live._saved.wait()
     again = live_of(call, str(tmp_path / "ckpt"))
     assert again.step == 4

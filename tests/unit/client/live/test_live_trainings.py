@@ -8,10 +8,10 @@ import pytest
 import torch
 from torch import nn
 
+from seamark._engine.trainings import Training, WrongDirectory, identify
+from seamark._storage.memory.slots import slots_in
 from seamark.checkpointing import job_lock
 from seamark.live.live import Live
-from seamark.snapshots.slots import slots_in
-from seamark.training.trainings import Training, WrongDirectory, identify
 
 FOLD_0 = Training(0, (0, 0), "/fold0", has_ended=True)
 FOLD_1 = Training(1, (0, 1), "/fold1")

@@ -14,10 +14,10 @@ import pytest
 import torch
 from torch import nn
 
+from seamark._checks.loop_source import ForStatement
+from seamark._state.own_state import CopyHistory, Moment, catch_up, from_bytes
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.live.live import Live
-from seamark.live.own_state import History, Moment, catch_up, from_bytes
-from seamark.training.loop_source import Loop
 
 
 class Fault(Exception):
@@ -134,7 +134,7 @@ def test_saved_values_can_call_no_function() -> None:
 def history(*copies, by_commit=(), differing=()):
     """With the object x at the vote of step 6, after its commit, and at the begin of step 7."""
     moments = (Moment.VOTE.at(6), Moment.COMMITTED.at(7), Moment.BEGIN.at(7))
-    return History({at: {"x": x} for at, x in zip(moments, copies, strict=False)}, set(by_commit), set(differing))
+    return CopyHistory({at: {"x": x} for at, x in zip(moments, copies, strict=False)}, set(by_commit), set(differing))
 
 
 @pytest.mark.parametrize(
@@ -265,9 +265,9 @@ def evaluate(meter, rows):
 BEST = 0
 
 
-def loop_with(body: str, tmp_path: Path) -> Loop:
+def loop_with(body: str, tmp_path: Path) -> ForStatement:
     (tmp_path / "script.py").write_text(f"for step in live.steps(9):\n    {body}\n")
-    return Loop(str(tmp_path / "script.py"), 1)
+    return ForStatement(str(tmp_path / "script.py"), 1)
 
 
 @pytest.mark.parametrize(

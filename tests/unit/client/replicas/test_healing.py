@@ -25,9 +25,10 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from seamark.replicas import healing, state_format
+from seamark._state import encoding
+from seamark._state.encoding import pack
+from seamark.replicas import healing
 from seamark.replicas.healing import HealingError, StateServer, fetch_state
-from seamark.replicas.state_format import pack
 from support.standalone import wait_for
 
 PATIENCE = 60.0
@@ -164,7 +165,7 @@ def test_tensors_of_any_dtype_and_shape_arrive_unchanged(shape: str) -> None:
         base = torch.frombuffer(bytearray(content), dtype=torch.uint8).view(dtype).reshape(4, 6)
         return SHAPES[shape](base)
 
-    state = {name: tensor_of(dtype) for name, dtype in state_format.DTYPES.items()}
+    state = {name: tensor_of(dtype) for name, dtype in encoding.DTYPES.items()}
     assert {"bfloat16", "bool", "float8_e4m3fn", "complex64", "uint64"} <= state.keys()
     assert not any(name.startswith(("q", "torch")) for name in state)
     arrived = sent(state)
@@ -285,7 +286,7 @@ def test_a_state_nested_a_hundred_levels_deep_can_be_sent() -> None:
 
 
 def test_too_much_plain_data_cannot_be_sent(monkeypatch: pytest.MonkeyPatch, server: StateServer) -> None:
-    monkeypatch.setattr(state_format, "HEADER_LIMIT", 1000)
+    monkeypatch.setattr(encoding, "HEADER_LIMIT", 1000)
     server.offer(1, 1, lambda: b"x" * 1000)
     with pytest.raises(HealingError, match="takes 1003 bytes, 1000 are allowed: put what is large into tensors"):
         fetch(server)
@@ -408,7 +409,7 @@ def stalled(server: StateServer, quorum_id: int = 1, step: int = 1) -> Iterator[
         _, kind, length = healing.ANSWER.unpack(exactly(connection, healing.ANSWER.size))
         assert kind == healing.STATE
         skeleton = msgpack.unpackb(exactly(connection, length), use_list=False)
-        assert skeleton[:2] == (state_format.TENSOR, "uint8")
+        assert skeleton[:2] == (encoding.TENSOR, "uint8")
         yield connection, skeleton[2]
 
 
@@ -717,23 +718,23 @@ def header(value: object) -> bytes:
         (header([]), "something that is no value"),
         (header([9]), "an array that is no value"),
         (header([[]]), "an array that is no value"),
-        (header([state_format.INT, 5]), "an array that is no value"),
-        (header([state_format.ORDERED]), "an array that is no value"),
-        (header([state_format.DICT, "key"]), "a key without a value"),
-        (header([state_format.DICT, None, 1]), "a key that is invalid, or twice"),
-        (header([state_format.DICT, [state_format.LIST], 1]), "a key that is invalid, or twice"),
-        (header([state_format.DICT, "a", 1, "a", 2]), "a key that is invalid, or twice"),
-        (header([state_format.TENSOR]), "a tensor of unknown type or shape"),
-        (header([state_format.TENSOR, "load", 1]), "a tensor of unknown type or shape"),
-        (header([state_format.TENSOR, "qint8", 1]), "a tensor of unknown type or shape"),
-        (header([state_format.TENSOR, 5, 1]), "a tensor of unknown type or shape"),
-        (header([state_format.TENSOR, "float32", -1]), "a tensor of unknown type or shape"),
-        (header([state_format.TENSOR, "float32", True]), "a tensor of unknown type or shape"),
-        (header([state_format.TENSOR, "float32", *[1] * 65]), "a tensor of unknown type or shape"),
-        (header([state_format.TENSOR, "float32", 2**60]), "a tensor larger than any memory"),
-        (header([state_format.TENSOR, "float32", 0, 2**60]), "a tensor larger than any memory"),
-        (header([state_format.TENSOR, "uint8", 2**61]), "there is no memory for a tensor of torch.uint8"),
-        (header([state_format.TENSOR, "bool", 3]) + b"\x00\x01\x02", "a tensor of booleans has other values"),
+        (header([encoding.INT, 5]), "an array that is no value"),
+        (header([encoding.ORDERED]), "an array that is no value"),
+        (header([encoding.DICT, "key"]), "a key without a value"),
+        (header([encoding.DICT, None, 1]), "a key that is invalid, or twice"),
+        (header([encoding.DICT, [encoding.LIST], 1]), "a key that is invalid, or twice"),
+        (header([encoding.DICT, "a", 1, "a", 2]), "a key that is invalid, or twice"),
+        (header([encoding.TENSOR]), "a tensor of unknown type or shape"),
+        (header([encoding.TENSOR, "load", 1]), "a tensor of unknown type or shape"),
+        (header([encoding.TENSOR, "qint8", 1]), "a tensor of unknown type or shape"),
+        (header([encoding.TENSOR, 5, 1]), "a tensor of unknown type or shape"),
+        (header([encoding.TENSOR, "float32", -1]), "a tensor of unknown type or shape"),
+        (header([encoding.TENSOR, "float32", True]), "a tensor of unknown type or shape"),
+        (header([encoding.TENSOR, "float32", *[1] * 65]), "a tensor of unknown type or shape"),
+        (header([encoding.TENSOR, "float32", 2**60]), "a tensor larger than any memory"),
+        (header([encoding.TENSOR, "float32", 0, 2**60]), "a tensor larger than any memory"),
+        (header([encoding.TENSOR, "uint8", 2**61]), "there is no memory for a tensor of torch.uint8"),
+        (header([encoding.TENSOR, "bool", 3]) + b"\x00\x01\x02", "a tensor of booleans has other values"),
     ],
 )
 def test_the_error_for_an_invalid_stream_names_the_defect(content: bytes, sentence: str) -> None:
@@ -744,14 +745,12 @@ def test_the_error_for_an_invalid_stream_names_the_defect(content: bytes, senten
 def test_a_state_nested_too_deeply_is_refused() -> None:
     deep: list[object] = []
     for _ in range(300):
-        deep = [state_format.LIST, deep]
+        deep = [encoding.LIST, deep]
     with Recording(header(deep)) as recording, pytest.raises(HealingError, match="something that is no value"):
         recording.fetch()
 
 
-@pytest.mark.parametrize(
-    "content", [b"", header([state_format.TENSOR, "uint8", 100]) + bytes(50)], ids=["silent", "stuck"]
-)
+@pytest.mark.parametrize("content", [b"", header([encoding.TENSOR, "uint8", 100]) + bytes(50)], ids=["silent", "stuck"])
 def test_a_fetch_from_a_hanging_server_times_out(content: bytes) -> None:
     with Recording(content, stays=True) as recording:
         started = time.monotonic()

@@ -33,14 +33,14 @@ from seamark.replicas.manager_rules import (
     WITHDRAW_PATIENCE,
     Effect,
     ManagerCore,
+    ManagerSettings,
     Reconnect,
-    Settings,
     ToLighthouse,
     ToRank,
 )
 
 T = TypeVar("T", bound=Message)
-ME = Settings("job", "a", "i", 2, "tcp://a:1", "a:2", "tcp://head:1")
+ME = ManagerSettings("job", "a", "i", 2, "tcp://a:1", "a:2", "tcp://head:1")
 
 
 class Bench:

@@ -6,14 +6,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from seamark.protocol.messages import Replica
-from seamark.replicas.plan import Plan, compute_plan, next_commit, participation
+from seamark.replicas.plan import HealingPlan, compute_plan, next_commit, participation
 
 
 def replica(name: str, step: int, committed_in: int) -> Replica:
     return Replica(name, "i", f"{name}:1", f"{name}:2", step=step, world_size=1, committed_in=committed_in)
 
 
-def plans_of(quorum: list[Replica], group_rank: int = 0) -> list[Plan]:
+def plans_of(quorum: list[Replica], group_rank: int = 0) -> list[HealingPlan]:
     return [
         compute_plan(9, quorum, replica_id=member.replica_id, group_rank=group_rank, init_sync=True)
         for member in quorum

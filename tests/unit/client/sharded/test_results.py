@@ -10,7 +10,17 @@ import pytest
 
 import seamark
 from seamark.protocol.messages import Dataset
-from seamark.sharded.result_files import SUFFIX, Place, Reader, Record, ResultFile, ResultsError, claim, records, write
+from seamark.sharded.result_files import (
+    SUFFIX,
+    Reader,
+    Record,
+    ResultFile,
+    ResultLocation,
+    ResultsError,
+    claim,
+    records,
+    write,
+)
 from seamark.sharded.results import merged
 
 SPEC = Dataset("set", 20, 10)
@@ -19,7 +29,7 @@ NOWHERE = Path("nowhere")
 
 def spans(accepted: list[int], *found: tuple[int, ...]) -> list[tuple[int, int, int]]:
     """What is taken of records: first sample, behind the last, and the number of the record."""
-    places = [(Record(*record), Place(NOWHERE, number, 0, 0)) for number, record in enumerate(found)]
+    places = [(Record(*record), ResultLocation(NOWHERE, number, 0, 0)) for number, record in enumerate(found)]
     return [(start, stop, place.offset) for start, stop, place in merged(SPEC, accepted, places, NOWHERE)]
 
 

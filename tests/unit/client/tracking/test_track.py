@@ -17,10 +17,10 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import seamark
+from seamark._storage.disk import disk_storage as saves
+from seamark._storage.memory import limits
+from seamark._storage.memory.slots import slots_in
 from seamark.checkpointing import saving
-from seamark.snapshots import limits
-from seamark.snapshots.slots import slots_in
-from seamark.tracking import saves
 from support.one_rank import new_process
 from support.standalone import wait_for
 
@@ -35,7 +35,7 @@ def _own_process(monkeypatch):
     new_process()
     yield
     new_process()
-    seamark.preemption.attach(None, seamark.preemption.nullcontext)
+    seamark._worker.preemption.attach(None, seamark._worker.preemption.nullcontext)
 
 
 def notes(caplog) -> str:
@@ -311,8 +311,8 @@ def test_a_file_cannot_run_code(tmp_path: Path, monkeypatch, caplog) -> None:
 
 
 def test_a_disk_that_hangs_delays_no_step_and_is_reported(memory, tmp_path: Path, monkeypatch, caplog) -> None:
-    released, write = threading.Event(), saving.Content.write
-    monkeypatch.setattr(saving.Content, "write", lambda *arguments: released.wait() and write(*arguments))
+    released, write = threading.Event(), saving.HashedFile.write
+    monkeypatch.setattr(saving.HashedFile, "write", lambda *arguments: released.wait() and write(*arguments))
     monkeypatch.setattr(saves, "LEAST_PATIENCE", 0.0)
 
     def after_step(step):
@@ -332,7 +332,7 @@ def test_a_full_disk_ends_no_training(tmp_path: Path, monkeypatch, caplog) -> No
     def full(*_):
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(saving.Content, "write", full)
+    monkeypatch.setattr(saving.HashedFile, "write", full)
     assert result(simple(5), seamark.track, directory=tmp_path, save_every=0) == result(simple(5), Plain)
     assert "step 5 is not saved, so a later run would go on from an earlier one" in notes(caplog)
     assert "No space left on device" in notes(caplog)
@@ -343,7 +343,7 @@ def test_too_little_memory_is_one_warning_and_the_disk_protects(memory, tmp_path
     if known_ahead:
         monkeypatch.setenv(limits.MEMORY_SETTING, "0")
     else:
-        monkeypatch.setattr("seamark.snapshots.slots.free_bytes", lambda: 0)
+        monkeypatch.setattr("seamark._storage.memory.slots.free_bytes", lambda: 0)
     with pytest.raises(Fault):
         result(simple(8), seamark.track, 6, tmp_path, save_every=0)
     assert notes(caplog).count("too little free memory for snapshots") == 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from seamark.hangs.callstack import Call, collective, dumped_threads, in_users_code
+from seamark._worker.hangs.callstack import Call, collective, dumped_threads, in_users_code
 from seamark.protocol.messages import Joined, Whereabouts
 from seamarkd.coordinator.model.hang_analysis import MissedCollective, blocking_ranks, explain_hang
 

@@ -1,0 +1,109 @@
+"""The environment variables by which an agent tells a worker its place in the job."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from seamark._base.exceptions import MissingEnvironmentError
+
+ADDRESS = "SEAMARK_ADDRESS"
+JOB = "SEAMARK_JOB"
+MEMBER = "SEAMARK_MEMBER"
+INCARNATION = "SEAMARK_INCARNATION"
+GENERATION = "SEAMARK_GENERATION"
+NODE = "SEAMARK_NODE"
+ALONE = "SEAMARK_ALONE"
+"""Set if the worker has an agent of its own (``seamark.autorestart``). Then it sends its node's name when it joins."""
+MIN_WORLD_SIZE = "SEAMARK_MIN_WORLD_SIZE"
+"""The smallest number of ranks that form a quorum."""
+CHECKPOINT_DIR = "SEAMARK_CHECKPOINT_DIR"
+CHECKPOINT_DIGESTS = "SEAMARK_CHECKPOINT_DIGESTS"
+"""A file of this host with the digests of checkpoints that a process has read already (``seamark.checkpoints``)."""
+CHECKPOINT_SECONDS = "SEAMARK_CHECKPOINT_SECONDS"
+"""How long the check of the checkpoint directory may take before the script starts."""
+SNAPSHOT_DIR = "SEAMARK_SNAPSHOT_DIR"
+"""A directory in /dev/shm for the live state of ranks that run release 0.2.0. It goes when the job ends."""
+MEMORY_FD = "SEAMARK_MEMORY_FD"
+"""The descriptor of the job's memory on this host, which outlives the workers (``seamark._worker.host_memory``)."""
+LIGHTHOUSE_ADDRESS = "SEAMARK_LIGHTHOUSE_ADDRESS"
+LIGHTHOUSE_EVENTS = "SEAMARK_LIGHTHOUSE_EVENTS"
+JOB_LIGHTHOUSE = "SEAMARK_JOB_LIGHTHOUSE"
+"""Equal to ``LIGHTHOUSE_ADDRESS`` if Seamark has set that for the worker, and not the user."""
+SECURITY_KEYS = "SEAMARK_SECURITY_KEYS"
+"""The directory with this host's keys; the daemons' setting ``security.keys``."""
+VIRTUAL_LOCAL_RANK = "SEAMARK_VIRTUAL_LOCAL_RANK"
+"""Set by ``seamark run --virtual-local-rank``: the agent gives each worker LOCAL_RANK 0."""
+SEPARATE_STDERR = "SEAMARK_SEPARATE_STDERR"
+"""Set by ``seamark run`` if it has to tell the streams of the ranks apart: the agent gives each worker STDERR_COPY."""
+STDERR_COPY = "SEAMARK_STDERR_COPY"
+"""The file beside a worker's log in which it repeats what it writes to ``sys.stderr``."""
+ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
+"""The file to which ``torch.distributed.elastic.multiprocessing.errors.record`` writes the exception of a script."""
+IDLE_TIMEOUT = "SEAMARK_IDLE_TIMEOUT"
+STEP_TIMEOUT = "SEAMARK_STEP_TIMEOUT"
+"""The user sets these two for loops of ``seamark.track`` outside of the wrapper: seconds, or ``none``."""
+AUTO_RESUME = "SEAMARK_AUTO_RESUME"
+"""Set by ``seamark run --auto-resume``, to a random text that is the same in all processes of the job."""
+WARM_NODES = "SEAMARK_WARM_NODES"
+"""The user sets it: how many free nodes have the job's keeper ready."""
+TIME_STEPS = "SEAMARK_TIME_STEPS"
+"""The user sets it to 0 so that the ranks don't measure their steps (``seamark._worker.compute_time``)."""
+LEAVE_SLOW_HOSTS = "SEAMARK_LEAVE_SLOW_HOSTS"
+"""Set by ``seamark run --leave-slow-hosts`` to its seconds. The coordinator reads it in the job's environment."""
+MAX_OVERHEAD = "SEAMARK_MAX_OVERHEAD"
+"""The user sets it for ``--auto-resume``: the share of the time that snapshots may take, or ``none``."""
+PLAIN_LOOP_ROUTE = "#loops"
+"""Follows the incarnation in the identity of the socket that a worker has for such loops."""
+RESTART_ALL_EXIT_CODE = 119
+"""A worker ends with this code if it can't restart in process, and neither can the others: all are restarted."""
+STORE_OFFSET = 2
+"""The job's TCPStore listens on MASTER_PORT+2, because scripts without the wrapper use MASTER_PORT themselves."""
+STORE = "SEAMARK_STORE"
+"""``HOST:PORT`` of the job's TCPStore. HOST is the MASTER_ADDR with which the script starts; it may change that."""
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerEnvironment:
+    """This worker's place in the job, and the address of its agent."""
+
+    address: str
+    job: str
+    member: str
+    incarnation: str
+    generation: int
+    node: str
+    rank: int
+    world_size: int
+    alone: bool = False
+    min_world_size: int = 1
+
+    @classmethod
+    def read(cls, environ: Mapping[str, str] = os.environ) -> WorkerEnvironment:
+        """Read it from the environment.
+
+        Raises:
+            MissingEnvironmentError: a variable is missing or not a number; the message says how to start the script.
+        """
+        try:
+            return cls(
+                address=environ[ADDRESS],
+                job=environ[JOB],
+                member=environ[MEMBER],
+                incarnation=environ[INCARNATION],
+                generation=int(environ[GENERATION]),
+                node=environ.get(NODE, ""),
+                rank=int(environ["RANK"]),
+                world_size=int(environ["WORLD_SIZE"]),
+                alone=environ.get(ALONE) == "1",
+                min_world_size=int(environ.get(MIN_WORLD_SIZE, "1")),
+            )
+        except KeyError as error:
+            raise MissingEnvironmentError(
+                f"{error.args[0]} is not set: start this script with `seamark run --standalone SCRIPT`, "
+                "or make fork_and_monitor() of seamark.autorestart its first statement, "
+                "or use Wrapper(enabled=False) to run it as it is"
+            ) from None
+        except ValueError as error:
+            raise MissingEnvironmentError(f"{GENERATION}, RANK and WORLD_SIZE must be whole numbers: {error}") from None

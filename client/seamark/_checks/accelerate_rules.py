@@ -1,0 +1,93 @@
+"""Refuses loops with Accelerate whose result would differ from that without Seamark, and names those where it may."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+import torch.distributed as dist
+from torch.optim.lr_scheduler import LRScheduler
+
+from seamark._base.exceptions import RestartAbort
+from seamark._state.training_state import TrainingState
+from seamark._worker import frameworks
+from seamark._worker.notices import tell_user
+
+PORT = (
+    "get the state from seamark.integrations.accelerate.live_state(accelerator, call, build, ...), pass the optimizer "
+    "and the schedule to accelerator.prepare(), and commit the prepared ones (docs/frameworks.md)"
+)
+SHARDING = ("FSDP", "DEEPSPEED", "MEGATRON_LM")
+"""With these values of ``distributed_type``, ``prepare`` replaces the parameters."""
+
+
+class WrongAccelerateLoop(RestartAbort, RuntimeError):
+    """Ends the job. It would succeed with a wrong result."""
+
+
+class AccelerateRules:
+    """Checks each commit while an ``Accelerator`` exists.
+
+    Attributes:
+        is_ported: the state is from ``live_state``. A script that has it from ``call.live`` may follow the manual of
+            release 0.2.0, which said not to prepare a schedule.
+    """
+
+    def __init__(self, state: TrainingState) -> None:
+        self.is_ported = False
+        self._state = state
+        self._settings: frameworks.Settings = {}
+        self._optimizer_steps = 0
+        self._stages: list[tuple[torch.amp.GradScaler, object]] = []
+
+    def before_commit(self, step: int) -> None:
+        """Ends the job if the updates would not do what they do without Seamark, or if a fault would undo them."""
+        self._settings = frameworks.accelerate_settings()
+        if not (accelerator := self._settings.get("AcceleratorState")):
+            return
+        if (kind := accelerator["distributed_type"].value) in SHARDING and not self._state.is_sharded:
+            raise WrongAccelerateLoop(
+                f"Accelerate's {kind} replaces the parameters that build() has returned, so a fault would lose the "
+                "training: turn it off. Live state works with DDP, and with torch's fully_shard in build()"
+            )
+        if not self._settings["GradientState"].get("sync_gradients", True):
+            raise WrongAccelerateLoop(
+                f"step {step} ends while accelerator.accumulate() adds up gradients, which a fault would delete: take "
+                "batches in one step until accelerator.sync_gradients is true, and then call live.commit()"
+            )
+        objects = self._state.objects.values()
+        ranks = accelerator["num_processes"]
+        has_schedule = any(isinstance(one, LRScheduler) for one in objects)
+        if has_schedule and not self.is_ported and ranks > 1 and dist.get_rank() == 0:
+            # No error, because the script may have divided the lengths of its schedule already.
+            tell_user(
+                f"Accelerate steps a prepared schedule {ranks} times in each step, once for each rank, so the learning "
+                f"rates of this loop may differ from those without Seamark: {PORT}"
+            )
+        self._optimizer_steps = self._state.optimizer_steps
+        scalers = (one for one in objects if isinstance(one, torch.amp.GradScaler))
+        self._stages = [(one, getattr(one, "_per_optimizer_states", None)) for one in scalers]
+
+    def after_commit(self, step: int) -> None:
+        """Ends the job, before anything is saved, if an optimizer has stepped without a GradScaler of the state."""
+        accelerator = self._settings.get("AcceleratorState", {})
+        if accelerator.get("_mixed_precision") != "fp16" or accelerator["device"].type == "cpu":
+            return
+        # GradScaler.update() replaces the record of its stages. A scaler that is turned off has none.
+        updated = any(stages is None or stages is not one._per_optimizer_states for one, stages in self._stages)
+        if self._state.optimizer_steps != self._optimizer_steps and not updated:
+            raise WrongAccelerateLoop(
+                f"with fp16, accelerator.backward() scales the gradients, but the optimizer of step {step} has not "
+                f"used a GradScaler that survives a fault: {PORT}"
+            )
+
+    @contextmanager
+    def as_at_the_commit(self) -> Iterator[None]:
+        """For updates that are completed after a restart. A prepared schedule must see the old number of ranks."""
+        now = frameworks.accelerate_settings()
+        frameworks.set_accelerate_settings(self._settings)
+        try:
+            yield
+        finally:
+            frameworks.set_accelerate_settings(now)

@@ -1,0 +1,94 @@
+"""The script's code before a loop runs again after each fault. This module finds what that does to the training."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from seamark._checks.commits import ChangeOutsideCommit
+from seamark._checks.loop_source import ForStatement
+from seamark._checks.untracked import name_what_begins_anew
+from seamark._state.own_state import OwnState
+from seamark._state.training_state import TrainingState
+from seamark._torch.group import gather
+from seamark._worker.notices import tell_user
+
+
+class IdleParameters:
+    """The parameters while no loop runs: after ``call.live``, and after the last step."""
+
+    def __init__(self, state: TrainingState) -> None:
+        self._state = state
+        self.checksums = state.checksums()
+        self._types = [one.dtype for one in state.all_parameters()]
+
+    def changed(self) -> dict[str, int]:
+        """The new checksums of those with other values. To convert a model's type again changes nothing."""
+        same_type = (one.dtype == before for one, before in zip(self._state.all_parameters(), self._types, strict=True))
+        now = zip(self._state.checksums().items(), same_type, strict=True)
+        return {name: value for (name, value), is_compared in now if is_compared and value != self.checksums[name]}
+
+    def check(self, step: int, raise_if_interrupted: Callable[[], None]) -> None:
+        """Ends the job if the script has changed a parameter. All ranks call this together."""
+        changed = self.changed()
+        # An aborted broadcast of DDP leaves wrong values, which are not the script's fault.
+        raise_if_interrupted()
+        if not any(gather(bool(changed))):
+            return
+        # DDP gives all ranks the values of one of them.
+        told = gather(self.checksums)
+        own = [name for name, value in changed.items() if all(rank.get(name) != value for rank in told)]
+        for name in next(filter(None, gather(own[:1])), ()):
+            raise ChangeOutsideCommit(
+                f"{name} was changed between call.live() and step {step}. After a fault that code runs again, and "
+                "would change the trained weights: load or initialise weights in build(), and pass later changes to "
+                "live.commit()"
+            )
+
+
+class Resumption:
+    """A training that goes on at a later step, while the script's function has begun again.
+
+    Args:
+        state, own: the objects of the training, and this rank's copies.
+        step: the next step.
+        is_first_of_run: whether the job has found this step saved, and not committed a later one.
+        has_ended_step: whether the code after the last commit has run on all ranks.
+    """
+
+    def __init__(
+        self, state: TrainingState, own: OwnState, step: int, *, is_first_of_run: bool, has_ended_step: bool
+    ) -> None:
+        self._state = state
+        self._own = own
+        self._step = step
+        self._is_first_of_run = is_first_of_run
+        self._has_ended_step = has_ended_step
+        self._has_passed_a_loop = False
+
+    def undo_setup(self) -> None:
+        """Undoes what the code before the loop has done a second time."""
+        self._own.put_back_values()
+        self._state.buffers.put_back()
+        # At the begin of a run, the script may override a saved setting.
+        if not self._is_first_of_run:
+            self._state.settings.put_back()
+
+    def name_losses(self, until: int, loop: ForStatement, variables: Mapping[str, Any]) -> None:
+        """Tells the user what the function does not get back, as it comes to a loop that ends at this step."""
+        if self._step > until and not self._has_passed_a_loop:
+            self._has_passed_a_loop = True
+            tell_user(
+                f"the state is that of step {self._step}, later than the end of live.steps({until}): that loop makes "
+                "no step, and the code after it runs with the later weights"
+            )
+        elif self._step == until and self._is_first_of_run:
+            tell_user(f"this run makes no step in live.steps({until}), because the saved training is that far already")
+        if self._step <= until and not self._has_ended_step and loop.has_code_after_commit:
+            tell_user(
+                "after an interruption, the code behind live.commit() is not repeated, and may not have run in one "
+                "step. If it evaluates, saves or stops the training, move it to the begin of the step"
+            )
+        name_what_begins_anew(
+            loop, variables, self._state, "return them from build() in a dict; take batches from live.data()"
+        )

@@ -1,0 +1,60 @@
+"""Names the script's callbacks and attributes that collect something which no checkpoint has."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+from collections.abc import Iterable, Iterator
+from types import FunctionType
+
+from seamark._checks.loop_source import definitions_of, is_of_script
+from seamark._worker.notices import tell_user
+
+SETUP = ("__init__", "setup", "configure_", "prepare_")
+"""The names of methods that run again when a training continues begin so."""
+
+
+def name_unsaved(callbacks: Iterable[object], cure: str, module: object = None) -> None:
+    """Call it when a training continues.
+
+    Args:
+        callbacks: those that save no state.
+        cure: how one saves it in this framework.
+        module: a model whose own attributes are not saved.
+    """
+    names = [type(one).__name__ for one in callbacks if _methods(one) and (_assigned(one) or _holds_objects(one))]
+    names += [f"{type(module).__name__}.{name}" for name in _assigned(module)]
+    if names:
+        tell_user(
+            f"the checkpoint has no state of {', '.join(names)}, so what the training has put there is lost: {cure}"
+        )
+
+
+def _methods(thing: object) -> list[tuple[str, FunctionType]]:
+    """Those that the script has defined."""
+    found = (
+        (name, inspect.unwrap(one))
+        for kind in type(thing).__mro__
+        for name, one in vars(kind).items()
+        if inspect.isfunction(one)
+    )
+    return [(name, method) for name, method in found if is_of_script(method)]
+
+
+def _assigned(thing: object) -> list[str]:
+    """The attributes that its methods set in a training. Parameters, buffers and layers are saved anyway."""
+    saved = {name for kind in ("_parameters", "_buffers", "_modules") for name in getattr(thing, kind, ())}
+    methods = (method for name, method in _methods(thing) if not name.startswith(SETUP))
+    return sorted({name for method in methods for name in _set_on_self(method)} - saved)
+
+
+def _set_on_self(method: FunctionType) -> Iterator[str]:
+    nodes = [node for function in definitions_of(method) for node in ast.walk(function)]
+    for node in (one for one in nodes if isinstance(one, ast.Attribute) and isinstance(one.ctx, ast.Store)):
+        if ast.unparse(node.value) in method.__code__.co_varnames[:1]:
+            yield node.attr
+
+
+def _holds_objects(callback: object) -> bool:
+    """Whether it has something that it can change in place, such as a list or a copy of the model."""
+    return any(isinstance(one, list | dict | set) or hasattr(one, "to") for one in vars(callback).values())

@@ -1,0 +1,258 @@
+"""Finds changes of the state that a fault would lose or repeat, and names them."""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from types import FunctionType
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.optim.lr_scheduler import LRScheduler
+
+from seamark._base.exceptions import RestartAbort
+from seamark._checks.reachable import used_by
+from seamark._checks.untracked import UntrackedObjects, with_article
+from seamark._state.checksums import checksum, hash_of
+from seamark._state.own_state import OwnState
+from seamark._state.state_dicts import is_sharded, local, parameters_of, tensors_in, to_builtin, unprepared
+from seamark._state.training_state import TrainingState
+from seamark._torch.ddp import wrappers_of
+from seamark._worker.notices import tell_user
+
+WATCHED_STEPS = 100
+"""For so many steps after each start, gradients are checked: it may make the processor wait for the GPU."""
+
+Updates = Sequence[Callable[[], object]]
+
+
+class ChangeOutsideCommit(RestartAbort, RuntimeError):
+    """Ends the job. A restart would undo or repeat the change, and the job would succeed with a wrong result."""
+
+
+class StepChecks:
+    """The checks of each step, which need no other rank.
+
+    Each step compares the versions of the parameters. These miss a write to ``.data`` or to a shard, and other objects
+    have none. So a thorough step also compares values.
+
+    Args:
+        state: what is checked.
+        own: its objects that each rank copies.
+    """
+
+    def __init__(self, state: TrainingState, own: OwnState) -> None:
+        self._state = state
+        self._own = own
+        self._is_full_check = False
+        self._values: dict[str, object] = {}
+        self._before_ddp: dict[str, int] | None = None
+        self._known_updates: set[object] = set()
+        self._in_function = UntrackedObjects(state, ())
+        self._in_commit: UntrackedObjects | None = None
+        self._gradients = LeftGradients(state)
+
+    def begin_loop(self, variables: Iterable[object]) -> None:
+        """Takes note of the objects in the variables of the script's function."""
+        self._state.begin_step()
+        self._before_ddp = None
+        self._in_function = UntrackedObjects(self._state, variables)
+
+    def begin_step(self, *, is_full_check: bool) -> None:
+        """Before the script's code of a step."""
+        self._is_full_check = is_full_check
+        self._values = self._present_values()
+
+    def before_new_ddp(self, step: int) -> None:
+        """DDP's constructor writes to all parameters, but the same values."""
+        self._check_parameters(step)
+        self._before_ddp = self._state.checksums()
+
+    def before_commit(self, step: int, updates: Updates) -> None:
+        """Raises a RuntimeError if the step can't be committed with these functions."""
+        kinds = {_code_of(update) for update in updates}
+        is_new = not kinds <= self._known_updates
+        if is_new:
+            check_owners(self._state, updates)
+            self._known_updates |= kinds
+        self._check_parameters(step)
+        self._name_changed_values()
+        self._gradients.before_commit()
+        if is_new or self._is_full_check:
+            self._in_commit = UntrackedObjects(self._state, updates)
+
+    def after_commit(self) -> None:
+        """Ends the job if the commit has changed an object whose state would be lost."""
+        watched, self._in_commit = self._in_commit, None
+        if watched and (changed := watched.changed()):
+            raise ChangeOutsideCommit(_not_returned(type(changed[0]).__name__))
+        self._gradients.after_commit()
+        self._values = self._present_values()
+
+    def end_step(self, step: int) -> None:
+        """After the script's code of a step."""
+        self._check_parameters(step)
+        if changed := self._state.settings.changed():
+            raise ChangeOutsideCommit(
+                f"{changed} was changed after live.commit(), at step {step}, which a fault would undo: pass the "
+                "function that changes it to commit, such as live.schedule.step"
+            )
+        self._name_changed_values()
+        if self._is_full_check:
+            self.name_what_is_not_restored()
+
+    def name_what_is_not_restored(self) -> None:
+        """Names the objects with a state that the training has used so far, but ``build`` does not return."""
+        for kind in (type(found).__name__ for found in self._in_function.changed()):
+            tell_user(
+                f"the loop changes {with_article(kind)} that build() does not return, so a fault resets it: make it "
+                "in build(), return it with the others, and change it in live.commit()"
+            )
+        for name, inner in _unsaved_inner_optimizers(self._state):
+            tell_user(
+                f"{name}.state_dict() leaves out the state of the {type(inner).__name__} inside it, so a fault resets "
+                "that: return it from build() too, under a name of its own"
+            )
+        for ddp in wrappers_of(self._state.all_parameters()):
+            for _, state in getattr(ddp, "_comm_hooks", ()):
+                if not isinstance(state, dist.ProcessGroup | None) and not self._state.has(state):
+                    tell_user(
+                        f"a fault resets the {type(state).__name__} of DDP's communication hook, so the result may "
+                        "then differ from that of a run without faults"
+                    )
+
+    def large_objects(self) -> dict[str, Any]:
+        """The states of the objects that a fault does not put back, and that may change only in a commit."""
+        return self._state.other_states(but=self._own.copied | self._own.values)
+
+    def _check_parameters(self, step: int) -> None:
+        changed = self._state.stepped_optimizer()
+        if self._before_ddp is None:
+            changed = self._state.changed_parameter() or changed
+        elif not changed:
+            before, self._before_ddp = self._before_ddp, None
+            changed = next((name for name, now in self._state.checksums().items() if now != before[name]), "")
+            self._state.begin_step()
+        if changed:
+            raise ChangeOutsideCommit(
+                f"{changed} was changed outside of live.commit(), at step {step}: pass the function that changes it "
+                "to commit"
+            )
+
+    def _present_values(self) -> dict[str, object]:
+        if not self._is_full_check:
+            return {}
+        return {**self._state.checksums(), **{name: hash_of(state) for name, state in self.large_objects().items()}}
+
+    def _name_changed_values(self) -> None:
+        """It is no error: scripts of release 0.2.0 may do this, and an object may only count for a log."""
+        changed = [name for name, now in self._present_values().items() if now != self._values.get(name, now)]
+        for name in {name.partition(".")[0]: name for name in reversed(changed)}.values():
+            tell_user(
+                f"{name} was changed outside of live.commit(), which a fault may repeat or leave out: pass the "
+                "function that changes it to commit"
+            )
+
+
+class LeftGradients:
+    """Warns of gradients that add up over several steps. A fault deletes them."""
+
+    def __init__(self, state: TrainingState) -> None:
+        self._state = state
+        self._commits = 0
+        self._left: dict[str, tuple[torch.Tensor, weakref.ref[torch.Tensor]]] = {}
+        """By optimizer: a parameter whose gradient is from an earlier step, and that gradient."""
+        self._hooks: list[Any] = []
+        self._steps: dict[str, int] = {}
+
+    def before_commit(self) -> None:
+        """Forgets the gradients that the step has deleted."""
+        while self._hooks:
+            self._hooks.pop().remove()
+        for name, (parameter, left) in list(self._left.items()):
+            # No hook sees the gradient of a shard. But if it was deleted, the new one is another tensor.
+            if is_sharded(parameter) and parameter.grad is not left():
+                del self._left[name]
+            else:
+                self._forget_if_deleted(name)
+        self._steps = dict(self._state.steps_of_optimizers)
+
+    def after_commit(self) -> None:
+        """Warns if an optimizer has used such a gradient, and watches those that are left now."""
+        if any(self._state.steps_of_optimizers[name] != self._steps.get(name, 0) for name in self._left):
+            self._commits = WATCHED_STEPS
+            tell_user(
+                "a step adds to gradients of the step before, which a fault would delete: pass "
+                "live.optimizer.zero_grad to live.commit(). To add up gradients, call backward() several times in "
+                "one step"
+            )
+        self._left = {}
+        self._commits += 1
+        for name, optimizer in self._state.optimizers() if self._commits < WATCHED_STEPS else ():
+            parameter = next((one for one in parameters_of(optimizer) if one.grad is not None), None)
+            if parameter is not None and parameter.requires_grad and _has_gradient(parameter):
+                self._left[name] = parameter, weakref.ref(parameter.grad)
+                # The hook runs before a backward pass adds to the gradient. It must not keep an old state alive.
+                self._hooks.append(
+                    parameter.register_hook(functools.partial(_before_backward, weakref.ref(self), name))
+                )
+
+    def _forget_if_deleted(self, name: str) -> None:
+        if name in self._left and not _has_gradient(self._left[name][0]):
+            del self._left[name]
+
+
+def _unsaved_inner_optimizers(state: TrainingState) -> Iterator[tuple[str, torch.optim.Optimizer]]:
+    """By the name of a wrapper such as SAM, the optimizer inside it whose tensors the wrapper does not save."""
+
+    def checksums(found: object) -> set[int]:
+        return {checksum(local(one)) for one in tensors_in(found) if one.layout is torch.strided}
+
+    for name, holder in state.objects.items():
+        attributes = {} if isinstance(holder, torch.nn.Module) else getattr(holder, "__dict__", {})
+        for inner in attributes.values():
+            is_candidate = isinstance(inner, torch.optim.Optimizer) and inner.state and not state.has(inner)
+            if is_candidate and not checksums(list(inner.state.values())) <= checksums(to_builtin(holder.state_dict())):
+                yield name, inner
+
+
+def _before_backward(watcher: weakref.ref[LeftGradients], name: str, _: torch.Tensor) -> None:
+    if left := watcher():
+        left._forget_if_deleted(name)
+
+
+def check_owners(state: TrainingState, updates: Updates) -> None:
+    """Raises a RuntimeError if a function changes an object whose state would be lost after a fault."""
+    for owner in (owner for update in updates for owner in _owners(update)):
+        if not state.has(owner) and not state.has(unprepared(owner)):
+            raise RuntimeError(_not_returned(type(owner).__name__))
+
+
+def _not_returned(kind: str) -> str:
+    return (
+        f"live.commit() changes {with_article(kind)} that build() does not return: after a fault its state would be "
+        f"lost. Make the {kind} in build(), and return it with the others"
+    )
+
+
+def _has_gradient(parameter: torch.Tensor) -> bool:
+    gradient = parameter.grad
+    return gradient is not None and (gradient.is_sparse or bool(local(gradient).any()))
+
+
+def _code_of(update: Any) -> object:
+    """Equal for the functions that a line of the script makes in each step."""
+    update = getattr(update, "func", update)
+    owner = getattr(update, "__self__", None)
+    return id(owner) if hasattr(owner, "state_dict") else 0, getattr(update, "__code__", type(update))
+
+
+def _owners(update: Callable[[], object]) -> Iterator[object]:
+    """The objects with a state that a function changes: its own, or those that a function of the script uses."""
+    if hasattr(owner := getattr(update, "__self__", None), "state_dict"):
+        yield owner
+    if owner is None and isinstance(update, FunctionType):
+        with_state = torch.optim.Optimizer | LRScheduler | torch.nn.Module
+        yield from (one for one in used_by(update) if isinstance(unprepared(one), with_state))

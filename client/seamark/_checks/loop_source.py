@@ -1,0 +1,275 @@
+"""Reads the script's loop, to name what a fault takes from it although it is in no object of the training."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import functools
+import inspect
+import linecache
+import logging
+import random
+import sysconfig
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from pathlib import Path
+from types import FunctionType, MethodType
+from typing import Any
+
+import numpy as np
+import torch
+
+log = logging.getLogger("seamark.live")
+
+CHANGING_METHODS = frozenset({"append", "appendleft", "extend", "add", "update", "pop", "popleft", "setdefault"})
+WRITING_METHODS = frozenset({"write", "writelines", "writerow", "writerows"})
+CONTAINERS = (list, dict, set, deque, torch.Tensor, np.ndarray)
+CHANGED_BY_USE = (Iterator, torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
+NOT_THE_SCRIPT = (sysconfig.get_path("stdlib"), str(Path(__file__).parents[1]))
+
+Variables = Mapping[str, Any]
+
+
+class ForStatement:
+    """The ``for`` statement that asks for the steps. Without its source, it is taken for a loop that may do anything.
+
+    Args:
+        file: of the script.
+        line: a line of the statement's head.
+    """
+
+    def __init__(self, file: str, line: int) -> None:
+        nodes = _nodes_in(file)
+        loops = (one for one in nodes if isinstance(one, ast.For) and one.lineno <= line <= (one.iter.end_lineno or 0))
+        self._loop = next(loops, None)
+        functions = [one for one in nodes if isinstance(one, ast.FunctionDef) and one.lineno <= line]
+        # The nodes go from the outside in.
+        innermost = [one for one in functions if line <= (one.end_lineno or 0)][-1:]
+        self._before = [node for one in innermost for node in ast.walk(one) if getattr(node, "lineno", line) < line]
+
+    @property
+    def has_code_after_commit(self) -> bool:
+        """Whether a step may do something after its commit."""
+        return self._loop is None or not _ends_with_commit(self._loop.body)
+
+    @property
+    def counts_by_enumerate(self) -> bool:
+        """Whether the loop numbers its items itself."""
+        nodes = ast.walk(self._loop.iter) if self._loop else ()
+        return any(isinstance(node, ast.Name) and node.id == "enumerate" for node in nodes)
+
+    @property
+    def may_be_left_early(self) -> bool:
+        """Whether the function may go on without the loop's last step."""
+        return self._loop is None or any(isinstance(node, ast.Break | ast.Return) for node in ast.walk(self._loop))
+
+    @property
+    def setup_asks_for_step(self) -> bool:
+        """Whether the code before the loop depends on the step, as in ``if live.step == 0``."""
+        tests = (node for branch in self._before if isinstance(branch, ast.If) for node in ast.walk(branch.test))
+        return any(isinstance(node, ast.Attribute) and node.attr == "step" for node in tests)
+
+    def effects(self, variables: Variables, is_restored: Callable[[object], bool]) -> Effects:
+        """What the steps leave behind, also in the functions of the script that they call.
+
+        Args:
+            variables: those of the function, as the loop begins.
+            is_restored: whether Seamark restores what is in an object.
+        """
+        effects = Effects(is_restored)
+        try:
+            effects.read([self._loop.target, *self._loop.body] if self._loop else [], variables, outer={})
+        except Exception:
+            # The script's objects may be anything, and a note must not end the training.
+            log.warning("the loop could not be read to its end", exc_info=True)
+        return effects
+
+
+class Effects:
+    """What a step leaves for later ones.
+
+    Attributes:
+        carried: the variables and attributes that get a value in one step and keep it for another.
+        writes_files: whether a step writes lines to a file.
+    """
+
+    def __init__(self, is_restored: Callable[[object], bool]) -> None:
+        self.carried: list[str] = []
+        self.writes_files = False
+        self._is_restored = is_restored
+        self._followed: set[tuple[object, ...]] = set()
+
+    def read(self, body: list[Any], variables: Variables, *, outer: Mapping[str, str], is_loop: bool = True) -> None:
+        """Adds the effects of the loop's statements, or of a function's.
+
+        Args:
+            body: the statements.
+            variables: their values before the first step.
+            outer: the names that the loop has for a function's parameters.
+            is_loop: whether an assigned name outlives these statements without ``global`` or ``nonlocal``.
+        """
+        nodes = list(_in_order(body))
+        declared = {name for node, _ in nodes if isinstance(node, ast.Global | ast.Nonlocal) for name in node.names}
+        fresh: set[str] = set()
+        """The names that each step sets before it reads them."""
+        seen: set[str] = set()
+        for node, is_certain in nodes:
+            if isinstance(node, ast.Call):
+                self._follow(node, {name: one for name, one in variables.items() if name not in fresh}, outer)
+            if not isinstance(node, ast.Name | ast.Attribute | ast.Subscript):
+                continue
+            is_set = isinstance(node.ctx, ast.Store)
+            is_filled = is_set if isinstance(node, ast.Subscript) else getattr(node, "attr", "") in CHANGING_METHODS
+            name = ast.unparse(getattr(node, "value", node) if is_filled else node).partition("[")[0]
+            root, dot, _ = name.partition(".")
+            if is_set and not is_filled and name not in seen and (is_certain or not (is_loop or dot or declared)):
+                fresh.add(name)
+            seen.add(name)
+            path = _objects_along(name, variables)
+            if (
+                not path
+                or getattr(node, "attr", "") == "grad"
+                or {root, name} & fresh
+                or any(map(self._is_restored, path[:-1]))
+            ):
+                continue
+            if is_set and not is_filled:
+                # A new wrapper around the same model, as DDP after unfreezing, has nothing of its own.
+                is_carried = (is_loop or bool(dot) or name in declared) and not hasattr(path[-1], "reducer")
+            else:
+                # A file is an iterator too, but one that the loop writes to carries nothing.
+                is_used_up = isinstance(path[-1], CHANGED_BY_USE) and not hasattr(path[-1], "write")
+                is_changed = is_used_up or (is_filled and isinstance(path[-1], CONTAINERS))
+                is_carried = is_changed and not self._is_restored(path[-1])
+            rest = (ast.unparse(node) if is_set and not is_filled else name).removeprefix(root)
+            if is_carried and (shown := outer.get(root, root) + rest) not in self.carried:
+                self.carried.append(shown)
+
+    def _follow(self, call: ast.Call, variables: Variables, outer: Mapping[str, str]) -> None:
+        """Reads the function that is called, if it is one of the script."""
+        name = ast.unparse(call.func)
+        owner, _, method = name.rpartition(".")
+        to_file = name == "print" and any(one.arg == "file" and "std" not in ast.unparse(one) for one in call.keywords)
+        is_stream = owner.endswith(("stdout", "stderr", "tqdm", "bar"))
+        self.writes_files |= to_file or (method in WRITING_METHODS and not is_stream)
+        if method.startswith("register_") and method.endswith("hook") and f"{name}()" not in self.carried:
+            self.carried.append(f"{name}()")
+        # A commit calls the functions in its arguments, also those in a list or a condition.
+        for update in _names_in(call.args) if _is_commit(call) else ():
+            self._follow(ast.Call(update, [], []), variables, outer)
+        function, bound = _callee(name, variables)
+        if (
+            function is None
+            or (key := (function.__code__, *map(id, _objects_along(bound, variables)))) in self._followed
+        ):
+            return
+        self._followed.add(key)
+        code = function.__code__
+        given = [bound] * bool(bound) + [ast.unparse(argument) for argument in call.args]
+        texts = dict(zip(code.co_varnames[: code.co_argcount], given, strict=False))
+        texts |= {one.arg: ast.unparse(one.value) for one in call.keywords if one.arg}
+        inner = {name: one for name, one in function.__globals__.items() if name in code.co_names}
+        for variable, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+            with contextlib.suppress(ValueError):  # the variable has no value yet
+                inner[variable] = cell.cell_contents
+        names = {}
+        for parameter, text in texts.items():
+            if path := _objects_along(text, variables):
+                root, dot, rest = text.partition(".")
+                inner[parameter], names[parameter] = path[-1], outer.get(root, root) + dot + rest
+        for definition in definitions_of(function):
+            self.read(definition.body, inner, outer=names, is_loop=False)
+
+
+def is_of_script(function: object) -> bool:
+    """Whether it is a function that neither Python nor an installed package has defined."""
+    file = function.__code__.co_filename if isinstance(function, FunctionType) else ""
+    return bool(file) and "-packages/" not in file and not file.startswith(NOT_THE_SCRIPT)
+
+
+def definitions_of(function: FunctionType) -> Iterator[ast.FunctionDef]:
+    """Its ``def`` statement, if the file still has it."""
+    code = function.__code__
+    for node in (one for one in _nodes_in(code.co_filename) if isinstance(one, ast.FunctionDef)):
+        if min([node.lineno, *(one.lineno for one in node.decorator_list)]) == code.co_firstlineno:
+            yield node
+
+
+@functools.cache
+def _nodes_in(file: str) -> list[ast.AST]:
+    try:
+        return list(ast.walk(ast.parse("".join(linecache.getlines(file)))))
+    except (SyntaxError, ValueError):  # the file was edited while the job ran
+        return []
+
+
+def _callee(name: str, variables: Variables) -> tuple[FunctionType | None, str]:
+    """The function of the script that a call means, and the name of its ``self``; None for one of a library."""
+    owner, _, method = name.rpartition(".")
+    if path := _objects_along(name, variables):
+        found, owner = path[-1], ""
+        if not isinstance(found, FunctionType | MethodType):
+            # DDP and torch.compile only hand the call on.
+            inside = next((one for one in ("module", "_orig_mod") if one in getattr(found, "_modules", ())), "")
+            entry = "forward" if isinstance(found, torch.nn.Module) else "__call__"
+            return _callee(f"{name}.{inside or entry}", variables)
+    else:
+        path = _objects_along(owner, variables)
+        found = inspect.getattr_static(type(path[-1]), method, None) if path else None
+    found = inspect.unwrap(found) if isinstance(found, FunctionType) else None
+    return (found, owner) if is_of_script(found) else (None, "")
+
+
+def _ends_with_commit(body: list[ast.stmt]) -> bool:
+    last = body[-1]
+    if isinstance(last, ast.If):
+        is_earlier = any(_is_commit(node) for statement in body[:-1] for node in ast.walk(statement))
+        return not is_earlier and all(_ends_with_commit(branch) for branch in (last.body, last.orelse) if branch)
+    return isinstance(last, ast.Expr) and _is_commit(last.value)
+
+
+def _names_in(nodes: Iterable[ast.AST]) -> Iterator[ast.expr]:
+    """The whole names in these expressions: ``meter.update``, but not ``meter``. A lambda makes its own calls."""
+    for node in nodes:
+        if isinstance(node, ast.Name | ast.Attribute):
+            yield node
+        elif not isinstance(node, ast.Lambda):
+            yield from _names_in(ast.iter_child_nodes(node))
+
+
+def _is_commit(node: ast.AST) -> bool:
+    return isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr == "commit"
+
+
+def _in_order(nodes: Iterable[ast.AST], is_certain: bool = True) -> Iterator[tuple[ast.AST, bool]]:
+    """The nodes in the order in which Python comes to them, and whether it does so outside of any ``if``."""
+    for node in nodes:
+        children = list(ast.iter_child_nodes(node))
+        if isinstance(node, ast.AugAssign):
+            children.insert(0, ast.parse(ast.unparse(node.target), mode="eval").body)
+        elif isinstance(node, ast.Assign | ast.AnnAssign | ast.NamedExpr):
+            children.reverse()
+        elif isinstance(node, ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp):
+            # Their variables are their own.
+            yield from ((one, True) for one, _ in _in_order(node.generators))
+            children = [child for child in children if not isinstance(child, ast.comprehension)]
+        elif isinstance(node, ast.For):
+            yield node.target, True
+        yield from _in_order(children, is_certain and not isinstance(node, ast.If))
+        yield node, is_certain
+
+
+def _objects_along(name: str, variables: Variables) -> list[Any]:
+    """The objects of a name such as ``self.best``; empty if there is none. No code of the script runs."""
+    path: list[Any] = []
+    for part in name.split("."):
+        if part not in variables:
+            return []
+        path.append(variables[part])
+        own = getattr(path[-1], "__dict__", {})
+        # A value in the class is the default of an attribute that the loop may set later.
+        of_classes = (item for kind in type(path[-1]).__mro__[::-1] for item in vars(kind).items())
+        defaults = {name: value for name, value in of_classes if isinstance(value, int | float | str | None)}
+        # Modules and live states keep what looks like their attributes elsewhere.
+        variables = {**defaults, **own.get("_modules", {}), **getattr(own.get("state"), "objects", {}), **own}
+    return path

@@ -1,0 +1,109 @@
+"""Finds what a loop changes beside the state of its training, so that the user can be told what a fault resets."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
+
+from seamark._checks.loop_source import ForStatement
+from seamark._checks.reachable import reachable
+from seamark._state.checksums import checksum
+from seamark._state.loaders.batches import Batches
+from seamark._state.state_dicts import local, parameters_of, unprepared
+from seamark._state.training_state import TrainingState
+from seamark._worker.notices import some, tell_user
+
+
+class UntrackedObjects:
+    """The objects with a state that are within reach of some functions or variables, but not in the training state."""
+
+    def __init__(self, state: TrainingState, roots: Iterable[object]) -> None:
+        self._state = state
+        kinds = (torch.nn.Module, torch.optim.Optimizer, LRScheduler, torch.amp.GradScaler)
+        found = (unprepared(one) for one in reachable(roots) if issubclass(type(one), kinds))
+        # A layer of a sharded model may have other parameters for the moment, so it is known by itself.
+        layers = {id(layer) for _, model in state.models() for layer in model.modules()}
+        outside = [one for one in found if id(one) not in layers and (isinstance(one, nn.Module) or not state.has(one))]
+        # An object of the state answers for those inside it, as a SequentialLR does.
+        holders = (one for one in state.objects.values() if outside and not isinstance(one, torch.nn.Module))
+        inside = set(map(id, reachable(getattr(one, "__dict__", None) for one in holders)))
+        self._before = [(weakref.ref(one), self._values(one)) for one in outside if id(one) not in inside]
+
+    def changed(self) -> list[Any]:
+        """Those that have changed since."""
+        found = ((reference(), before) for reference, before in self._before)
+        return [one for one, before in found if one is not None and self._values(one) != before]
+
+    def _values(self, one: Any) -> object:
+        if isinstance(one, torch.optim.Optimizer):
+            return len(one.state), [checksum(local(parameter)) for parameter in self._outside(parameters_of(one))]
+        if isinstance(one, torch.nn.Module):
+            kept = (
+                buffer
+                for layer in one.modules()
+                for name, buffer in layer.named_buffers(recurse=False)
+                if name not in layer._non_persistent_buffers_set
+            )
+            return [checksum(local(tensor)) for tensor in self._outside([*one.parameters(), *kept])]
+        return one.last_epoch if isinstance(one, LRScheduler) else one.state_dict()
+
+    def _outside(self, tensors: Iterable[Any]) -> list[Any]:
+        known = set(map(id, (*self._state.all_parameters(), *self._state.buffers.named().values())))
+        return [one for one in tensors if id(one) not in known and not one.is_meta and not _is_lazy(one)]
+
+
+def name_what_begins_anew(loop: ForStatement, variables: Mapping[str, Any], state: TrainingState, cure: str) -> None:
+    """Tells the user what a loop does not get back when it goes on after a fault. ``cure`` is for its variables."""
+    # Of a model, only parameters and buffers are restored, and the loop assigns neither.
+    objects = [thing for thing in state.objects.values() if not isinstance(thing, nn.Module)]
+    inner = (value for thing in objects if isinstance(thing, dict) for value in thing.values())
+    restored = set(map(id, (*objects, *inner, *state.also_restored)))
+
+    def is_restored(thing: object) -> bool:
+        # A script may have handed over the attributes of a helper, as ``vars(helper)``.
+        return isinstance(thing, Batches) or bool(restored & {id(thing), id(getattr(thing, "__dict__", thing))})
+
+    effects = loop.effects(variables, is_restored)
+    if effects.carried:
+        tell_user(
+            "the training goes on, but these variables of its loop have their first values again: "
+            f"{some(effects.carried, ', ')}. If the result depends on them, compute them from the step, or {cure}"
+        )
+    if effects.writes_files:
+        tell_user(
+            "the code has begun again, so a file that its loop writes may have some lines twice, or have lost "
+            "the earlier ones if it is opened with 'w'"
+        )
+
+
+def with_article(kind: str) -> str:
+    """The name of a class in a sentence."""
+    return f"an {kind}" if kind[0] in "AEIOU" else f"a {kind}"
+
+
+def _is_lazy(parameter: torch.Tensor) -> bool:
+    return isinstance(parameter, torch.nn.parameter.UninitializedTensorMixin)
+
+
+class UntrackedVariables:
+    """The models, optimizers and schedules that these variables lead to, and that are not tracked."""
+
+    def __init__(self, state: TrainingState, variables: Mapping[str, Any]) -> None:
+        self._outsiders = UntrackedObjects(state, variables.values())
+        self._names = {id(thing): name for name, thing in variables.items()}
+        for name, thing in variables.items():
+            is_accelerator = type(thing).__name__ == "Accelerator" and id(thing) not in map(id, state.also_restored)
+            if is_accelerator and thing.gradient_accumulation_steps > 1:
+                tell_user(f"{name} counts the steps until an update, which a fault resets: give it to seamark.track()")
+
+    def name_changes(self) -> None:
+        """Names those that have changed since."""
+        for thing in self._outsiders.changed():
+            kind = with_article(type(thing).__name__)
+            what = f"{self._names[id(thing)]}, {kind}," if id(thing) in self._names else kind
+            tell_user(f"the loop changes {what} that is not tracked, so a fault resets it: give it to seamark.track()")

@@ -1,0 +1,314 @@
+"""Looks at each state before it is kept, and carries out what ``verdicts`` decides about it.
+
+A look adds two numbers to the vote on a snapshot. Only if these show something do the ranks exchange their reports.
+To go back, the ranks raise `BadStep`: the restart then restores the last good state, as after any other fault.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import pickle
+import weakref
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+import xxhash
+
+from seamark._base.environment import NODE
+from seamark._base.exceptions import RestartAbort
+from seamark._engine.bad_steps import skipping
+from seamark._engine.bad_steps.finite import Scan, has_floats, trained_tensors
+from seamark._engine.bad_steps.verdicts import (
+    BadStep,
+    Findings,
+    History,
+    Outcome,
+    decide,
+    firsts_of,
+    imbalance,
+    mode_from,
+    regrouped,
+)
+from seamark._state.checksums import content_of
+from seamark._state.schema import Shard
+from seamark._state.state_dicts import is_sharded, local
+from seamark._state.training_state import TrainingState
+from seamark._storage.memory.retention import Vote
+from seamark._torch.group import gather, own_rank
+from seamark._worker.host_memory import HostMemory
+from seamark._worker.notices import blame_host, tell_user
+
+HISTORY = "bad steps "
+EXEMPT = "never finite "
+"""With the rank behind them, two notes in a training's memory."""
+MOST_GRADIENTS = 256
+"""The steps for which a rank remembers the sum of its own gradient."""
+
+
+class StateCheck:
+    """A look at one state, which a GPU may not have finished yet.
+
+    Attributes:
+        step: the steps that are done.
+        kinds: the names of the weights, and those of the optimizers' tensors.
+        tensors: by name, until `release`.
+        checksums: by name; None if they are not computed.
+    """
+
+    def __init__(
+        self,
+        step: int,
+        kinds: Sequence[Mapping[str, torch.Tensor]],
+        gradients: Sequence[torch.Tensor],
+        waiting: Sequence[torch.Tensor],
+    ) -> None:
+        self.step = step
+        self.kinds = [list(kind) for kind in kinds]
+        self.tensors = {name: tensor for kind in kinds for name, tensor in kind.items()}
+        self.checksums: dict[str, int] | None = None
+        self.state = Scan(self.tensors)
+        self.gradients = Scan(dict(enumerate(reversed(gradients))))
+        """By how many steps ago they were computed."""
+        self.waiting = Scan(dict(enumerate(waiting)))
+        """The gradients that a later step will use."""
+
+    def compute_checksums(self) -> None:
+        """For a state of which no snapshot is taken. This waits for the GPU."""
+        self.checksums = {name: content_of(tensor).checksum for name, tensor in self.tensors.items()}
+
+    def release(self) -> None:
+        """Lets go of the tensors, so that the script can free them."""
+        self.tensors = {}
+
+
+class StepGuard:
+    """That of one training, in one attempt.
+
+    Args:
+        state: is looked at.
+        memory: that of the training on this host; None if there is none.
+        shards: by rank, its part of the model.
+        mode: the script's ``bad_steps``.
+
+    Attributes:
+        refusal: why the state must not be used; empty if it may.
+    """
+
+    def __init__(
+        self, state: TrainingState, memory: HostMemory | None, shards: Sequence[Shard], mode: str | None
+    ) -> None:
+        self._mode = mode_from(mode, os.environ)
+        # An optimizer's hook refers to the snapshots, and the models must be free as soon as the script lets go.
+        self._state: TrainingState = weakref.proxy(state)
+        self._memory, self._rank, self._ranks = memory, own_rank(), len(shards)
+        self._history, self._can_repeat = History(), False
+        self.refusal = ""
+        self._good: int | None = None
+        """The steps that were done at the last good state; None before the first step."""
+        self._groups = [firsts_of(shards)] * 2
+        self._is_compared = False
+        self._seen: set[str] = set()
+        self._exempt: set[str] = set()
+        """The tensors that were not finite from their beginning, as a mask of -inf or an unused weight."""
+        self._checksums: dict[str, int] = {}
+        self._moving: set[str] = set()
+        self._gradients: deque[torch.Tensor] = deque(maxlen=MOST_GRADIENTS)
+        self._newest: list[torch.Tensor] = []
+
+    def agree(self) -> None:
+        """Learns what earlier attempts have seen. All ranks call this together, before the first step."""
+        memory = self._memory
+        notes = (area.read_header() for area in memory.areas(HISTORY).values()) if memory else ()
+        known = [History(), *(pickle.loads(note) for note in notes if note)]
+        told = gather((max(known, key=lambda history: history.revision), memory is not None))
+        self._history = max((history for history, _ in told), key=lambda history: history.revision)
+        self._can_repeat = all(has_memory for _, has_memory in told)
+        self.refusal = self._history.end
+
+    # --- in the loop ---------------------------------------------------------------------------------------
+
+    def before_step(self, step: int) -> None:
+        """Call it when the objects have the state of this step."""
+        skipping.end()
+        self.raise_if_refused()
+        if self._mode == "off":
+            return
+        if self._good is None:
+            self._begin(step)
+        self._note_gradient()
+        if step in self._history.skipped:
+            skipping.begin(self._state)
+
+    @staticmethod
+    def after_step() -> None:
+        """Call it when the step has made its updates."""
+        skipping.end()
+
+    def raise_if_refused(self) -> None:
+        """Restarts the training after a bad step, or ends the job."""
+        if self.refusal:
+            raise RestartAbort(self.refusal) if self._history.end else BadStep(self.refusal)
+
+    def needs(self, step: int) -> bool:
+        """Whether this state needs a snapshot, whatever it costs: to find the very step, and to get past it."""
+        return self._history.case is not None or step - 1 in self._history.skipped
+
+    @property
+    def compares(self) -> bool:
+        """Whether a look needs checksums."""
+        has_replicas = any(firsts.count(firsts[self._rank]) > 1 for firsts in self._groups)
+        return self._can_repeat and (has_replicas or self._history.case is not None)
+
+    def look(self, step: int, *, accumulates: bool = False) -> StateCheck | None:
+        """Begins to look at the state; None on all ranks if there is nothing to look for."""
+        if self._good is None:
+            return None
+        self._note_gradient()
+        gradients = list(self._gradients)
+        self._gradients.clear()
+        # A GradScaler keeps bad gradients from the weights.
+        is_scaled = any(isinstance(one, torch.amp.GradScaler) for one in self._state.objects.values())
+        waiting = self._state.gradients() if accumulates and not is_scaled else []
+        return StateCheck(
+            step, trained_tensors(self._state), gradients, [local(one) for one in waiting if has_floats(one)]
+        )
+
+    def knows_of_bad(self, look: StateCheck) -> bool:
+        """Whether the look has found something without waiting for a GPU."""
+        return bool(look.state.found & self._seen - self._exempt)
+
+    def _begin(self, step: int) -> None:
+        self._good = step
+        weights, kept = trained_tensors(self._state)
+        frozen = {name: local(one) for name, one in self._state.named_parameters().items() if name not in weights}
+        self._seen = {*weights, *frozen, *kept}
+        # After a fault, live state may be that of a bad step which no rank has looked at yet.
+        if note := self._memory and self._memory.area(self._exempt_name).read_header():
+            self._exempt = pickle.loads(note)
+        else:
+            look = StateCheck(step, (weights, kept), (), ())
+            self._exempt = {*look.state.result(), *Scan(frozen).result()}
+            self._write(self._exempt_name, self._exempt)
+            if self.compares:
+                look.compute_checksums()
+                self._checksums = look.checksums or {}
+        if self._ranks > 1:
+            self._watch_gradient()
+
+    def _watch_gradient(self) -> None:
+        """A NaN in the loss reaches the first layers, and their hooks run before DDP adds up the ranks' gradients."""
+        trained = (one for one in self._state.all_parameters() if one.requires_grad and not is_sharded(one))
+        if not (first := list(itertools.islice(trained, 4))):
+            return
+        newest = self._newest
+
+        def note(parameter: torch.Tensor) -> None:
+            gradient = parameter.grad
+            if gradient is not None and has_floats(gradient) and gradient.is_floating_point():
+                newest[:] = [gradient.detach().sum(dtype=torch.float32)]
+
+        hook = min(first, key=torch.numel).register_post_accumulate_grad_hook(note)
+        weakref.finalize(self, hook.remove).atexit = False
+
+    def _note_gradient(self) -> None:
+        if self._newest:
+            self._gradients.append(self._newest.pop())
+
+    # --- in the vote ---------------------------------------------------------------------------------------
+
+    def vote(self, look: StateCheck, own: Vote) -> Vote:
+        """Adds this rank's findings to its vote."""
+        not_finite, digests = bool(self._not_finite(look)), self._digests(look)
+        return own._replace(not_finite=not_finite, differs=imbalance(self._rank, self._groups, digests))
+
+    def may_keep(self, look: StateCheck) -> bool:
+        """Whether this rank may publish its snapshot. Bad gradients are no fault yet: the script may drop them."""
+        return not self._not_finite(look) and not look.waiting.result()
+
+    def judge(
+        self, look: StateCheck, vote: Vote, group: Any, is_invalid: Callable[[], bool], drop: Callable[[], None]
+    ) -> bool:
+        """Returns whether the state is good. All ranks call this together.
+
+        Args:
+            look: this rank's.
+            vote: the sum of all ranks. ``missing`` says whether one of them has no checksums.
+            group: in which the ranks may talk.
+            is_invalid: whether a fault may have left wrong values, which then say nothing about the step.
+            drop: removes this rank's snapshot of the state.
+        """
+        assert self._good is not None
+        case, is_compared = self._history.case, self._can_repeat and not vote.missing
+        if vote.not_finite or (vote.differs and is_compared) or (case and look.step >= case.step):
+            reports = gather(None if is_invalid() else self._report(look, has_checksums=is_compared), group)
+            if None in reports or not self._follow(look.step, reports, drop):
+                # No rank may begin the restart before all have noted why.
+                gather(None, group)
+                return False
+            if is_compared:
+                self._groups = regrouped(self._groups, reports)
+        self._good = look.step
+        if new := set(look.state.result()) - self._exempt:
+            self._exempt |= new
+            self._write(self._exempt_name, self._exempt)
+        self._seen.update(*look.kinds)
+        if is_compared and (now := look.checksums) is not None:
+            self._moving |= {name for name, checksum in now.items() if self._checksums.get(name, checksum) != checksum}
+            self._checksums, self._is_compared = now, True
+        return True
+
+    def _follow(self, step: int, reports: Sequence[Findings], drop: Callable[[], None]) -> bool:
+        assert self._good is not None
+        groups, skips = self._groups if self._is_compared else [], self._mode == "skip"
+        verdict = decide(self._history, self._good, step, reports, groups, skips=skips, can_repeat=self._can_repeat)
+        if verdict.history != self._history:
+            self._history = verdict.history
+            self._write(f"{HISTORY}{self._rank}", verdict.history)
+        if verdict.blamed == self._rank:
+            blame_host(verdict.text)
+        if verdict.text and self._rank == 0 and (verdict.outcome.goes_on or verdict.outcome is Outcome.SKIP):
+            tell_user(verdict.text)
+        if not verdict.outcome.goes_on:
+            self.refusal = verdict.text
+            drop()
+        return verdict.outcome.goes_on
+
+    def _report(self, look: StateCheck, *, has_checksums: bool) -> Findings:
+        checksums, bad = look.checksums or {}, set(look.gradients.result())
+        return Findings(
+            host=os.environ.get(NODE, ""),
+            not_finite=self._not_finite(look),
+            bad_gradients=next(ago for ago in itertools.count() if ago not in bad),
+            digests=self._digests(look) if has_checksums else (),
+            moving=[
+                {name: checksums[name] for name in kind if name in self._moving and name in checksums}
+                for kind in look.kinds
+            ],
+        )
+
+    def _not_finite(self, look: StateCheck) -> str:
+        return next((name for name in look.state.result() if name in self._seen and name not in self._exempt), "")
+
+    def _digests(self, look: StateCheck) -> list[int]:
+        """A sum, because the ranks' optimizers may have got their entries in another order."""
+        checksums = look.checksums or {}
+        digests = [
+            sum(xxhash.xxh3_64_intdigest(name.encode(), checksums[name]) for name in kind if name in checksums)
+            for kind in look.kinds
+        ]
+        # DeepSpeed keeps its parts of the weights in the optimizer. Ranks without any are no replicas of each other.
+        return digests if look.kinds[0] else [self._rank, *digests[1:]]
+
+    @property
+    def _exempt_name(self) -> str:
+        return f"{EXEMPT}{self._rank} of {self._ranks}"
+
+    def _write(self, name: str, value: object) -> None:
+        # If the memory is full, the limits on restarts end a job whose step is bad each time.
+        with contextlib.suppress(OSError):
+            if self._memory:
+                self._memory.area(name).write_header(pickle.dumps(value))

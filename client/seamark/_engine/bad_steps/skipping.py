@@ -1,0 +1,52 @@
+"""Skips the update of a step as a GradScaler does: the data, the schedules and the random numbers go on."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from seamark._state.state_dicts import local, parameters_of
+from seamark._state.training_state import TrainingState
+
+_hooks: list[Any] = []
+"""They belong to the process, because an optimizer may outlive the attempt that a fault ends in such a step."""
+
+
+def begin(state: TrainingState) -> None:
+    """Until `end`, optimizers find no gradients, and the buffers get their present values back at each update."""
+    models = [model for _, model in state.models()]
+    before = [{name: local(buffer).to("cpu", copy=True) for name, buffer in model.named_buffers()} for model in models]
+
+    def undo(optimizer: Any) -> None:
+        for parameter in parameters_of(optimizer):
+            parameter.grad = None
+        # The statistics of BatchNorm have seen the bad batch too.
+        for model, saved in zip(models, before, strict=True):
+            for name, buffer in model.named_buffers():
+                if name in saved and saved[name].shape == local(buffer).shape and 0 not in local(buffer).stride():
+                    local(buffer).copy_(saved[name])
+
+    def before_update(optimizer: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, Any]:
+        def then_undo(closure: Callable[[], Any]) -> Any:
+            loss = closure()
+            undo(optimizer)
+            return loss
+
+        # Lightning makes the backward pass in a closure, inside of the optimizer's step.
+        if callable(named.get("closure")):
+            return arguments, {**named, "closure": functools.partial(then_undo, named["closure"])}
+        if len(arguments) > 1 and callable(arguments[1]):
+            return (arguments[0], functools.partial(then_undo, arguments[1]), *arguments[2:]), named
+        undo(optimizer)
+        return arguments, named
+
+    _hooks.extend(one.register_step_pre_hook(torch._disable_dynamo(before_update)) for _, one in state.optimizers())
+
+
+def end() -> None:
+    """Optimizers work as usual again."""
+    while _hooks:
+        _hooks.pop().remove()

@@ -1,0 +1,84 @@
+"""The gradients that a step leaves for the next one, as in a loop that adds them up over several steps."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+
+from seamark._state.state_dicts import local, parameters_of
+from seamark._state.training_state import TrainingState
+
+
+class Gradients:
+    """Finds out which gradients belong to the state.
+
+    Most loops call ``zero_grad()`` at the begin of a step, and so leave gradients that are never used again. These are
+    left out once the script was seen to delete them after an update. All others are kept.
+
+    Args:
+        state: has the parameters and the optimizers.
+        wrappers: optimizers such as ZeRO's, of which the state has the inner one. Their step uses the gradients of all
+            ranks' parameters, so all ranks leave out the same ones, and can go on sharing the rest.
+    """
+
+    def __init__(self, state: TrainingState, wrappers: Sequence[Any]) -> None:
+        self._state = state
+        self._wrappers = wrappers
+        self._names = {id(parameter): name for name, parameter in state.named_parameters().items()}
+        self._steps = dict(state.steps_of_optimizers)
+        self._used: dict[str, weakref.ref[torch.Tensor]] = {}
+        """By parameter, the gradient that an update of the last step has used."""
+        self._deleted: set[str] = set()
+        self._reused: set[str] = set()
+        self.has_updated = True
+        """Whether an optimizer has made a step in the last one, or there is no optimizer."""
+
+    def after_step(self) -> None:
+        """Takes note of what the step has done."""
+        state = self._state
+        stepped = [
+            found for name, found in state.optimizers() if state.steps_of_optimizers[name] != self._steps.get(name, 0)
+        ]
+        self._steps = dict(state.steps_of_optimizers)
+        self.has_updated = bool(stepped) or not any(state.optimizers())
+        for name, parameter in self._parameters() if self._used else ():
+            if name in self._used:
+                is_same = parameter.grad is not None and parameter.grad is self._used[name]()
+                (self._reused if is_same else self._deleted).add(name)
+        stepped += [wrapper for wrapper in self._wrappers if wrapper.optim in stepped]
+        updated = (parameter for optimizer in stepped for parameter in parameters_of(optimizer))
+        self._used = {
+            self._names[id(parameter)]: weakref.ref(parameter.grad)
+            for parameter in updated
+            if parameter.grad is not None and id(parameter) in self._names
+        }
+
+    @property
+    def are_hidden(self) -> bool:
+        """Whether FSDP may hold gradients elsewhere, until a later step reduces them."""
+        return self._state.is_sharded and not self.has_updated
+
+    def packed(self) -> dict[str, torch.Tensor]:
+        """The value of ``Metadata.gradients``."""
+        return {
+            name: local(parameter.grad)
+            for name, parameter in self._parameters()
+            if parameter.grad is not None and not self._is_unused(name, parameter.grad)
+        }
+
+    def load(self, packed: Mapping[str, torch.Tensor]) -> None:
+        """Takes it over."""
+        for name, parameter in self._parameters():
+            parameter.grad = torch.empty_like(parameter) if name in packed else None
+            if name in packed:
+                local(parameter.grad).copy_(packed[name])
+
+    def _is_unused(self, name: str, gradient: torch.Tensor) -> bool:
+        # A sparse gradient can't be saved, so the script has no time to show that it deletes those.
+        return name in self._used and name not in self._reused and (name in self._deleted or gradient.is_sparse)
+
+    def _parameters(self) -> list[tuple[str, torch.nn.Parameter]]:
+        return [(self._names[id(parameter)], parameter) for parameter in self._state.all_parameters()]

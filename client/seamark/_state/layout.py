@@ -1,0 +1,71 @@
+"""Which ranks have equal states, and so which parts a saved state has. It is found by checksums, never assumed."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
+
+from seamark._base.exceptions import RestartAbort
+from seamark._state.schema import KEYS, OFFSETS, OPTIMIZED, Shard
+
+SMALL = 1 << 20
+"""Bytes. A part has such an object for each of its ranks."""
+
+
+class Fingerprint(NamedTuple):
+    """The bytes of an object, and a number that is equal for equal objects."""
+
+    size: int
+    checksum: int
+
+
+class Layout(NamedTuple):
+    """How a state is saved.
+
+    Attributes:
+        parts: by rank. Ranks with the same part have equal objects, but for those in ``by_rank``.
+        by_rank: the small objects that differ between ranks.
+        differing: the large ones that differ in a way that no device mesh describes, as pipeline stages do.
+    """
+
+    parts: list[Shard]
+    by_rank: set[str]
+    differing: list[str]
+
+
+def layout_of(shards: Sequence[Shard], objects: Sequence[Mapping[str, Fingerprint]]) -> Layout:
+    """Both lists are by rank: its place in the device mesh, and the objects of its packed state."""
+    names = sorted(set().union(*objects))
+    first = {shard: rank for rank, shard in reversed(list(enumerate(shards)))}
+    by_rank, differing = set(), []
+    for name in names:
+        prints = [of_rank.get(name) for of_rank in objects]
+        if name.endswith((OFFSETS, OPTIMIZED, KEYS["gradients"])) or {name + OFFSETS, name + OPTIMIZED} & set(names):
+            if any(own != prints[first[shard]] for own, shard in zip(prints, shards, strict=True)):
+                differing.append(name)
+        elif len(set(prints)) > 1:
+            # Seamark's own entries, such as the position in the data, begin with a space.
+            if name.startswith(" ") or all(own is None or own.size <= SMALL for own in prints):
+                by_rank.add(name)
+            else:
+                differing.append(name)
+    kinds = [(shard, *map(of_rank.get, differing)) for shard, of_rank in zip(shards, objects, strict=True)]
+    numbers = {kind: number for number, kind in enumerate(dict.fromkeys(kinds))}
+    if len(numbers) == len(first):
+        return Layout(list(shards), by_rank, differing)
+    return Layout([(*shard, numbers[kind]) for shard, kind in zip(shards, kinds, strict=True)], by_rank, differing)
+
+
+def check_divisible(differing: Collection[str], before: int, now: int) -> None:
+    """Ends the job if objects that differ by rank would have to be divided in another way."""
+    names = dict.fromkeys(name.removesuffix(OFFSETS).removesuffix(OPTIMIZED).strip() for name in differing)
+    if names:
+        raise RestartAbort(
+            f"the saved state of {before} ranks can't be divided among these {now}, because each had its own "
+            f"{', '.join(names)}: continue with the same ranks as before, or name another directory"
+        )
+
+
+def similar_rank(rank: int, before: Sequence[int]) -> int:
+    """Of these earlier ranks, the one whose own objects a rank takes over."""
+    return rank if rank in before else before[rank % len(before)]

@@ -1,0 +1,62 @@
+"""A number that tells one batch from another, and is the same in each process."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import sys
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+
+from seamark._state.state_dicts import local
+
+ELEMENTS = 2_048
+"""About so many elements of a tensor count, evenly spread. All of them would take as long as a step."""
+VALUES = 256
+"""About so many values of a batch count. Each container divides its room among what it holds."""
+
+
+def digest_of_batch(batch: object) -> int:
+    """A checksum of some of the tensors, arrays, numbers and texts in a batch."""
+    digest = 0
+    for piece in _pieces(batch, VALUES):
+        digest = zlib.crc32(piece, digest)
+    return digest
+
+
+def _pieces(value: Any, room: int) -> Iterator[bytes]:
+    numpy = sys.modules.get("numpy")
+    if isinstance(value, torch.Tensor):
+        # Sparse and nested tensors don't give their elements like this, and don't count.
+        with contextlib.suppress(RuntimeError, TypeError):
+            own = local(value.detach())
+            some = own.reshape(-1)[:: _stride(own.numel())].cpu().contiguous()
+            yield ctypes.string_at(address, some.nbytes) if (address := some.data_ptr()) else b""
+    elif numpy and isinstance(value, numpy.ndarray | numpy.generic):
+        some = value.reshape(-1)[:: _stride(value.size)]
+        yield from _pieces(some.tolist(), room - 1) if some.dtype.hasobject else [some.tobytes()]
+    elif isinstance(value, str | bytes):
+        yield repr(value[:: _stride(len(value))]).encode()
+    elif isinstance(value, int | float):
+        yield repr(value).encode()
+    elif room > 0:
+        contents = _contents(value)
+        # Few enough that each has room for contents of its own.
+        contents = contents[:: len(contents) // max(room // 8, 8) + 1]
+        for one in contents:
+            yield from _pieces(one, (room - 1) // len(contents))
+
+
+def _contents(value: Any) -> Sequence[Any]:
+    if isinstance(value, list | tuple):
+        return value
+    named = value if isinstance(value, Mapping) else getattr(value, "__dict__", {})
+    return [named[key] for key in sorted(named, key=str)]
+
+
+def _stride(size: int) -> int:
+    # An even one would often meet the same column of each row.
+    return size // ELEMENTS | 1

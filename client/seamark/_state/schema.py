@@ -1,0 +1,102 @@
+"""The format of a *packed state*, which snapshots, checkpoints and transfers between ranks all have.
+
+It is a dict of tensors and builtin values. Each object of the script has its own name as its key. Seamark's keys begin
+with a space: a field of `Metadata` has its name with spaces in the place of the underscores. These keys are stored, so
+none is ever renamed, and all are optional.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, TypedDict, Unpack, cast
+
+import torch
+
+PackedState = dict[str, Any]
+
+Shard = tuple[int, ...]
+"""A part of the model: the place of a rank among those that share one; empty for a whole model."""
+
+PackedPosition = tuple[Any, ...]
+"""The fields of a loader's ``Position``."""
+
+BUFFERS = " buffers"
+"""Behind the name of a model: its buffers."""
+
+OFFSETS = " offsets"
+"""Behind the name of a model: for each parameter, where this part of it begins."""
+
+OPTIMIZED = " parameters"
+"""Behind the name of an optimizer: the model and the name of each of its parameters, in order."""
+
+WITHOUT_MODEL = " without a model"
+"""Behind the name of an optimizer: its parameters that no model has."""
+
+
+class Metadata(TypedDict, total=False):
+    """What Seamark saves beside the objects of the script."""
+
+    # --- of all trainings ---
+    flags: dict[str, bool]
+    """Where the script has changed ``training`` or ``requires_grad``."""
+    first_settings: dict[str, str]
+    """The hyperparameters and schedules with which the training began."""
+    on_a_GPU: dict[str, list[str]]
+    """By name, which tensors of the objects other than models were on a GPU."""
+    generators: tuple[int, int, dict[str, Any]]
+    """The rank, the number of ranks, and the states of that rank's global generators, unless Seamark seeds them."""
+    own_positions: list[PackedPosition]
+    """This rank's position in each loader of ``data()``."""
+
+    # --- on the disk ---
+    parts: list[Shard]
+    """By rank, the part that it had."""
+    attempt: str | None
+    """Equal in all parts that belong together. A whole model may have none."""
+    differing: list[str]
+    """The large objects that differ by rank without a device mesh. With any, only the same ranks can continue."""
+    by_rank: dict[int, PackedState]
+    """For each rank of this part, the small objects that differ between the ranks."""
+
+    # --- of seamark.track and --auto-resume ---
+    objects: str
+    """JSON with the class of each object, and the whole shape of each parameter."""
+    gradients: dict[str, torch.Tensor]
+    """By the full names of parameters, the gradients that the next step adds to."""
+    buckets: list[list[list[int]]]
+    """For each DistributedDataParallel, the numbers of the parameters in its buckets."""
+    attributes: dict[str, str]
+    """The numbers that modules have as attributes, if they have changed. They are named, and not restored."""
+    position_in_the_epoch: PackedPosition | None
+    """That of the loader whose batches are the steps."""
+    place: tuple[Any, ...]
+    """The fields of a ``LoopPlace``."""
+    begin_of_the_epoch: dict[str, Any] | None
+    """The generators and small objects with which the epoch began, and checksums of what it has computed then."""
+    loop: tuple[bool, dict[str, Any]]
+    """Whether a framework's training has ended, and the counters of its loop."""
+    frozen_weights: tuple[Any, ...] | None
+    """Enough of the weights that are left out to tell whether a new process has the same ones."""
+
+    # --- of call.live ---
+    seeds: tuple[Any, ...]
+    """The fields of ``Seeds``."""
+    positions: tuple[int, list[list[PackedPosition]]] | None
+    """A step, and each rank's positions at its begin."""
+    of_each_rank: dict[str, list[torch.Tensor | None]]
+    """By name and rank, the bytes of the small objects that differ by rank."""
+    stopped_in_the_commit: bool
+    """Whether ranks have ended before the code after the commit."""
+
+
+KEYS = {field: " " + field.replace("_", " ") for field in Metadata.__annotations__}
+
+
+def entries(**fields: Unpack[Metadata]) -> PackedState:
+    """These fields by their keys in a packed state."""
+    return {KEYS[field]: value for field, value in fields.items()}
+
+
+def metadata(state: Mapping[str, Any]) -> Metadata:
+    """The fields that a packed state has."""
+    return cast(Metadata, {field: state[key] for field, key in KEYS.items() if key in state})

@@ -1,0 +1,129 @@
+"""What a script may change in a step beside weights: hyperparameters, schedules, ``eval()`` and ``requires_grad``.
+
+An interrupted step begins again, so that a change would be made twice, or on some ranks only. After a fault, everything
+is put back to the last committed step.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils._pytree import tree_leaves
+
+from seamark._state.state_dicts import to_builtin
+from seamark._worker.notices import some, tell_user
+
+UNCHANGING = {bool, float, int, type(None), str}
+"""These values need no copy."""
+
+
+class Settings:
+    """The settings of the objects that ``build`` has returned, as of the last committed step."""
+
+    def __init__(self, objects: Mapping[str, Any]) -> None:
+        self._optimizers = {name: one for name, one in objects.items() if isinstance(one, torch.optim.Optimizer)}
+        self._schedules = {name: one for name, one in objects.items() if isinstance(one, LRScheduler)}
+        models = {name: one for name, one in objects.items() if isinstance(one, nn.Module)}
+        self._flags: dict[str, tuple[Any, str]] = {
+            f"{path}.{flag}": (owner, flag)
+            for name, model in models.items()
+            for flag, owners in (("training", model.named_modules), ("requires_grad", model.named_parameters))
+            for path, owner in owners(prefix=name)
+        }
+        """By its full name, each flag's module or parameter, and its attribute."""
+        self._unfrozen: list[str] = []
+        self.keep()
+        self._built = self._committed
+        self.first = self.described()
+        """The hyperparameters and schedules with which the training began."""
+
+    def keep(self) -> None:
+        """Remembers the present settings: the step is committed."""
+        self._committed: dict[str, bool] = {name: getattr(*flag) for name, flag in self._flags.items()}
+        self._hyperparameters = {name: _hyperparameters(one) for name, one in self._optimizers.items()}
+        self._states = {name: copy.deepcopy(one.state_dict()) for name, one in self._schedules.items()}
+
+    def put_back(self) -> None:
+        """Undoes the changes since the last committed step."""
+        self.set_flags(self._committed)
+        for name, schedule in self._schedules.items():
+            schedule.load_state_dict(copy.deepcopy(self._states[name]))
+        for name, optimizer in self._optimizers.items():
+            del optimizer.param_groups[len(self._hyperparameters[name]) :]
+            for group, kept in zip(optimizer.param_groups, self._hyperparameters[name], strict=False):
+                group.update(copy.deepcopy(kept))
+
+    def changed_flags(self) -> dict[str, bool]:
+        """The committed flags that differ from those which ``build`` has set."""
+        return {name: value for name, value in self._committed.items() if value != self._built[name]}
+
+    def set_flags(self, flags: Mapping[str, bool]) -> None:
+        """Sets flags by their full names."""
+        for name, value in flags.items():
+            if name in self._flags and getattr(*self._flags[name]) != value:
+                setattr(*self._flags[name], value)
+
+    def reset_flags(self) -> None:
+        """Sets the flags as they were at the beginning."""
+        self.set_flags(self._built)
+
+    def unfreeze(self) -> None:
+        """Unfreezes the parameters that the script has frozen: a new DDP would never reduce their gradients."""
+        changed = self.changed_flags()
+        self._unfrozen = [name for name in changed if name.endswith(".requires_grad") and not changed[name]]
+        self.set_flags(dict.fromkeys(self._unfrozen, True))
+
+    def freeze_again(self) -> None:
+        """Undoes `unfreeze`: the loop goes on."""
+        self.set_flags(dict.fromkeys(self._unfrozen, False))
+        self._unfrozen = []
+
+    def described(self) -> dict[str, str]:
+        """The committed hyperparameters and the settings of the schedules, as text for the user."""
+        found = {f"{name} {key}": value for name, state in self._states.items() for key, value in state.items()}
+        for name, groups in self._hyperparameters.items():
+            for number, group in enumerate(groups):
+                owner = f"{name} group {number}" if number else name
+                # A schedule changes the rate, and keeps the one that the script has set.
+                found |= {f"{owner} {key}": value for key, value in group.items() if key != "initial_lr"}
+                found |= {f"{owner} lr": group["initial_lr"]} if "initial_lr" in group else {}
+        wanted = (name for name in found if " _" not in name and not name.endswith((" last_epoch", " base_lrs")))
+        plain = (
+            name for name in wanted if all(type(one) in UNCHANGING for one in tree_leaves(to_builtin(found[name])))
+        )
+        return {name: str(to_builtin(found[name])) for name in plain}
+
+    def changed(self) -> str:
+        """A schedule or optimizer with other settings than at the last committed step; empty if there is none."""
+        for name, schedule in self._schedules.items():
+            if getattr(schedule, "last_epoch", None) != self._states[name].get("last_epoch"):
+                return name
+        for name, optimizer in self._optimizers.items():
+            for group, kept in zip(optimizer.param_groups, self._hyperparameters[name], strict=False):
+                # To compare tensors, the processor would have to wait for the GPU.
+                if any(group[key] != value for key, value in kept.items() if not isinstance(value, torch.Tensor)):
+                    return f"a hyperparameter of {name}"
+        return ""
+
+
+def name_continuation(step: int, directory: str, wanted: Mapping[str, str], saved: Mapping[str, str]) -> None:
+    """Tells the user that a run continues a saved state, and which settings of the script have no effect."""
+    replaced = [f"{name} is {saved[name]}, not {one}" for name, one in wanted.items() if saved.get(name, one) != one]
+    settings = f", with its settings: {some(replaced, '; ')}. For a new training, name another directory"
+    tell_user(f"the training continues from step {step}, which is saved in {directory}{settings if replaced else ''}")
+
+
+def _hyperparameters(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
+    return [
+        {
+            key: value if type(value) in UNCHANGING else copy.deepcopy(value)
+            for key, value in group.items()
+            if key != "params"
+        }
+        for group in optimizer.param_groups
+    ]

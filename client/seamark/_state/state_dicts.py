@@ -1,0 +1,149 @@
+"""Turns a ``state_dict`` into local tensors and plain data, which can be sent and saved, and back."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+from torch.utils._pytree import keystr, tree_leaves, tree_leaves_with_path, tree_map_with_path
+
+
+def local(tensor: Any) -> torch.Tensor:
+    """The memory of a parameter on this rank: its shard, if it is sharded."""
+    found: torch.Tensor = tensor._local_tensor if is_sharded(tensor) else tensor.data
+    return found
+
+
+def is_sharded(value: object) -> bool:
+    """Whether it is a DTensor."""
+    return hasattr(value, "_local_tensor")
+
+
+def to_builtin(state: Any) -> Any:
+    """The same state with local tensors in place of sharded ones, and with the numbers and dicts of Python."""
+    if isinstance(state, dict):
+        return {key: to_builtin(value) for key, value in state.items()}
+    if isinstance(state, list | tuple):
+        return (list if isinstance(state, list) else tuple)(map(to_builtin, state))
+    if isinstance(state, np.generic):
+        return state.item()
+    return state._local_tensor if is_sharded(state) else state
+
+
+def from_builtin(state: Any, like: Any) -> Any:
+    """The same state with sharded tensors and special dicts where ``like``, the state of a new object, has them."""
+    if isinstance(state, dict) and isinstance(like, dict):
+        entries = {key: from_builtin(value, like.get(key)) for key, value in state.items()}
+        if isinstance(like, defaultdict):
+            return defaultdict(like.default_factory, entries)
+        return Counter(entries) if isinstance(like, Counter) else entries
+    if isinstance(state, list | tuple) and isinstance(like, list | tuple) and len(state) == len(like):
+        return type(state)(map(from_builtin, state, like))
+    if not is_sharded(like) or not isinstance(state, torch.Tensor):
+        return state
+    if state.shape != local(like).shape:
+        raise ValueError("only modules and optimizers can continue with another number of shards")
+    from torch.distributed.tensor import DTensor
+
+    mesh, placements = like.device_mesh, like.placements
+    return DTensor.from_local(state, mesh, placements, run_check=False, shape=like.shape, stride=like.stride())
+
+
+def on_gpu(state: Any) -> list[str]:
+    """The paths of the tensors in a plain state that are on a GPU."""
+    if not torch.cuda.is_initialized():
+        return []
+    return [keystr(path) for path, leaf in tree_leaves_with_path(state) if getattr(leaf, "is_cuda", False)]
+
+
+def to_gpu(state: Any, paths: list[str], gpu: torch.device) -> Any:
+    """The same state with the tensors at these paths on a GPU."""
+    wanted = set(paths)
+    return tree_map_with_path(lambda path, leaf: leaf.to(gpu) if keystr(path) in wanted else leaf, state)
+
+
+def for_optimizer(state: Any, optimizer: torch.optim.Optimizer) -> Any:
+    """An optimizer's state whose tensors are sharded as its parameters are."""
+    parameters = parameters_of(optimizer)
+    if not any(map(is_sharded, parameters)):
+        return state
+    entries = {index: sharded_as(entry, parameters[index]) for index, entry in state["state"].items()}
+    return {**state, "state": entries}
+
+
+def sharded_as(entry: dict[str, Any], parameter: torch.Tensor) -> dict[str, Any]:
+    """What an optimizer keeps for a parameter, with sharded tensors where they have the shape of its shard."""
+
+    def fits(value: Any) -> bool:
+        is_local = isinstance(value, torch.Tensor) and not is_sharded(value)
+        return bool(is_local and value.dim() and value.shape == local(parameter).shape)
+
+    return {key: from_builtin(value, parameter) if fits(value) else value for key, value in entry.items()}
+
+
+def has_torch_format(state: Any) -> bool:
+    """Whether the state of an optimizer has the keys that torch gives it. torchtitan's, for example, has others."""
+    return isinstance(state, dict) and {"state", "param_groups"} <= state.keys()
+
+
+def load_exactly(optimizer: torch.optim.Optimizer, state: Any, *, types: bool, devices: bool) -> None:
+    """Loads an optimizer's state so that it computes as it did where the state comes from.
+
+    torch gives each tensor the type and the device of its parameter, which would round master weights. And tensors
+    travel without their strides, on which fused optimizers rely.
+
+    Args:
+        optimizer: gets the state.
+        state: plain, as `to_builtin` returns it.
+        types, devices: whether the tensors of the state have the right ones.
+    """
+    state = for_optimizer(state, optimizer)
+    optimizer.load_state_dict(state)
+
+    def exact(loaded: Any, given: Any, parameter: torch.Tensor) -> Any:
+        if isinstance(loaded, dict) and isinstance(given, dict):
+            loaded.update({key: exact(loaded[key], given[key], parameter) for key in loaded.keys() & given.keys()})
+        elif type(loaded) in (list, tuple) and isinstance(given, list | tuple) and len(loaded) == len(given):
+            return type(loaded)(exact(*pair, parameter) for pair in zip(loaded, given, strict=True))
+        elif isinstance(loaded, torch.Tensor) and isinstance(given, torch.Tensor) and loaded.shape == given.shape:
+            dtype, device = (given if types else loaded).dtype, (given if devices else loaded).device
+            if loaded.shape == parameter.shape and loaded.stride() != parameter.stride():
+                return torch.empty_like(parameter, dtype=dtype, device=device).copy_(given)
+            if (loaded.dtype, loaded.device) != (dtype, device):
+                return given.to(device, dtype)
+        return loaded
+
+    indexes = (index for group in state["param_groups"] for index in group["params"])
+    for index, parameter in zip(indexes, parameters_of(optimizer), strict=False):
+        if index in state["state"] and parameter in optimizer.state:
+            exact(optimizer.state[parameter], state["state"][index], parameter)
+
+
+def parameters_of(optimizer: torch.optim.Optimizer) -> list[nn.Parameter]:
+    """The parameters of all groups, in the order of the ``state_dict``."""
+    return [one for group in optimizer.param_groups for one in group["params"]]
+
+
+def unprepared(owner: object) -> object:
+    """The optimizer or schedule inside an object from Accelerate's ``prepare``, which has no state of its own."""
+    inside = {"AcceleratedOptimizer": "optimizer", "AcceleratedScheduler": "scheduler"}.get(type(owner).__name__)
+    return getattr(owner, inside) if inside else owner
+
+
+def tensors_in(values: Any) -> list[torch.Tensor]:
+    """All tensors in nested lists, tuples and dicts."""
+    return [one for one in tree_leaves(values) if isinstance(one, torch.Tensor)]
+
+
+def copied(state: Any) -> Any:
+    """A copy of a packed state in the host's memory."""
+    if isinstance(state, torch.Tensor):
+        return state.detach().to("cpu", copy=True)
+    if isinstance(state, dict):
+        return {key: copied(value) for key, value in state.items()}
+    if isinstance(state, list | tuple):
+        return type(state)(copied(value) for value in state)
+    return state

@@ -1,0 +1,237 @@
+"""The state of the objects that a script has given to ``track``."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import json
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils._pytree import tree_leaves
+from torch.utils.data import DataLoader
+
+from seamark._base.exceptions import RestartAbort
+from seamark._state.ddp_state import DdpState, is_hook_state
+from seamark._state.encoding import pack
+from seamark._state.gradients import Gradients
+from seamark._state.layout import SMALL
+from seamark._state.module_attributes import ModuleAttributes
+from seamark._state.schema import BUFFERS, entries, metadata
+from seamark._state.state_dicts import copied, from_builtin, local, on_gpu, to_builtin, unprepared
+from seamark._state.stateful import Value, as_value
+from seamark._state.training_state import TrainingState
+from seamark._torch.ddp import find_earlier_wrappers
+from seamark._torch.group import gather
+
+HOOKS = "state of DDP's communication hook"
+
+
+class TrackedState:
+    """The objects of a training, by the names that the script has given them.
+
+    Args:
+        given: the objects.
+        left_out: the ids of parameters that are no part of the state.
+
+    Raises:
+        TypeError: one of them can't be saved.
+    """
+
+    def __init__(self, given: Mapping[str, Any], left_out: Collection[int] = ()) -> None:
+        self._left_out = left_out
+        objects = dict(part for name, thing in given.items() for part in _parts_of(name, thing))
+        _reshard(objects)
+        hooks = Value(lambda: self._ddp.state_dict(), lambda saved: self._ddp.load_state_dict(saved))
+        self.state = TrainingState({**objects, HOOKS: hooks}, given_by="track() got", left_out=left_out)
+        self.state.also_restored += given.values()
+        optimizers = (thing for thing in tree_leaves(dict(given)) if isinstance(thing, torch.optim.Optimizer))
+        self.gradients = Gradients(self.state, [thing for thing in optimizers if hasattr(thing, "optim")])
+        self._ddp = DdpState(self.state)
+        self._attributes = ModuleAttributes(self.state)
+        find_earlier_wrappers()
+        self._described: dict[str, dict[str, Any]] = {
+            "objects": {name: _kind_of(thing) for name, thing in objects.items()},
+            "parameters": {name: list(parameter.shape) for name, parameter in self.state.named_parameters().items()},
+        }
+        self._as_json = json.dumps(self._described)
+
+    def begin_loop(self) -> None:
+        """Follows what the script has done since ``track``, or since its last loop."""
+        self._ddp.find_wrappers()
+        _reshard(self.state.objects)
+        for name, model in self.state.models():
+            present = [key for key in map(id, model.parameters()) if key not in self._left_out]
+            if present != list(map(id, self.state.parameters[name].values())):
+                raise RestartAbort(
+                    f"{name} has other parameters than seamark.track() has seen: call track() after fully_shard(), and "
+                    "after all other code that adds or replaces layers"
+                )
+
+    def before_snapshot(self) -> None:
+        """All ranks call this together, after each step."""
+        self._ddp.after_step()
+
+    def packed(self) -> dict[str, Any]:
+        """The present state, as tensors and plain data. The tensors are not copied."""
+        self.state.settings.keep()
+        return self.state.packed(is_committed=False) | entries(
+            gradients=self.gradients.packed(),
+            buckets=self._ddp.buckets(),
+            attributes=self._attributes.changed(),
+            objects=self._as_json,
+        )
+
+    def unsavable(self) -> str:
+        """What the state has beside tensors and plain data, and where; empty if there is nothing."""
+        return unsavable(self.packed())
+
+    def check_fit(self, saved: Mapping[str, Any], where: str) -> None:
+        """Ends the job if a packed state is of other objects. All ranks call this together."""
+        for difference in filter(None, gather(next(self._differences(saved), ""))):
+            raise does_not_fit(where, difference)
+
+    def load(self, saved: Mapping[str, Any], where: str) -> None:
+        """Takes over a packed state, and may keep its tensors. All ranks call this together."""
+        self.state.settings.reset_flags()
+        self._ddp.load_buckets(metadata(saved).get("buckets", []))
+        try:
+            self.state.load({HOOKS: [], **saved})
+        except (KeyError, IndexError, RuntimeError, TypeError, ValueError) as error:
+            name = getattr(error, "__notes__", ["a model"])[-1]
+            raise does_not_fit(where, f"{name} refuses it ({type(error).__name__}: {error})") from error
+        self.gradients.load(metadata(saved).get("gradients", {}))
+        self._attributes.name_losses(metadata(saved).get("attributes", {}))
+
+    def preview(self, saved: Mapping[str, Any]) -> None:
+        """Takes over the weights, dicts and lists, for the script's code before the loop that goes on."""
+        self.state.load_models(saved, {name: saved[name + BUFFERS] for name, _ in self.state.models()})
+        for name, thing in self.state.objects.items():
+            if isinstance(thing, dict | list) and (value := as_value(thing)):
+                value.load_state_dict(self.state.on_devices(name, copy.deepcopy(saved[name]), saved))
+
+    def small(self) -> dict[str, Any]:
+        """Copies of the small objects, and of the optimizers' settings."""
+        found: dict[str, Any] = entries(on_a_GPU={})
+        for name, thing in self._small_objects().items():
+            state = to_builtin(thing.state_dict())
+            if sum(leaf.nbytes for leaf in tree_leaves(state) if isinstance(leaf, torch.Tensor)) <= SMALL:
+                found[name], metadata(found)["on_a_GPU"][name] = copied(state), on_gpu(state)
+        return found
+
+    def load_small(self, saved: Mapping[str, Any]) -> None:
+        """Takes them over."""
+        for name, thing in self._small_objects().items():
+            # The script may have added a group to an optimizer, and the whole state is loaded later in any case.
+            with contextlib.suppress(KeyError, ValueError):
+                state = self.state.on_devices(name, copied(saved[name]), saved)
+                thing.load_state_dict(from_builtin(state, thing.state_dict()))
+
+    def _small_objects(self) -> dict[str, Any]:
+        return {
+            name: _settings_of(thing) if isinstance(thing, torch.optim.Optimizer) else as_value(thing) or thing
+            for name, thing in self.state.objects.items()
+            if name != HOOKS and not isinstance(thing, nn.Module)
+        }
+
+    def _differences(self, saved: Mapping[str, Any]) -> Iterator[str]:
+        now = self._described
+        # call.live() saves no such description.
+        before = json.loads(metadata(saved)["objects"]) if "objects" in metadata(saved) else now
+        for name, kind in now["objects"].items():
+            if name not in saved:
+                yield f"it has no {name}"
+            elif before["objects"].get(name, kind) != kind:
+                yield f"{name} was of the class {before['objects'][name]}, and is of the class {kind} now"
+        yield from (
+            f"it has {name}, which the script has not" for name in before["objects"] if name not in now["objects"]
+        )
+        yield from (
+            f"it has {name}, which is missing now" for name in before["parameters"] if name not in now["parameters"]
+        )
+        for owner, parameters in self.state.parameters.items():
+            for key, parameter in parameters.items():
+                name, found = f"{owner}.{key}", saved.get(owner, {}).get(key)
+                if found is None:
+                    yield f"it has no {name}"
+                elif (shape := before["parameters"].get(name)) != list(parameter.shape):
+                    yield f"{name} had the shape {shape}, and has {list(parameter.shape)} now"
+                elif found.shape != local(parameter).shape:
+                    yield f"a rank had {list(found.shape)} of {name}, and has {list(local(parameter).shape)} now"
+
+
+def unsavable(state: Mapping[str, Any]) -> str:
+    """What a packed state has beside tensors and plain data, and where; empty if there is nothing."""
+    try:
+        for name, value in state.items():
+            pack({name: value})
+    except TypeError as error:
+        return str(error).replace("send ", "keep ")
+    return ""
+
+
+def does_not_fit(where: str, difference: str) -> RestartAbort:
+    """The error for a saved state of other objects."""
+    return RestartAbort(
+        f"the saved state in {where} does not fit this script: {difference}. Continue with the script that has saved "
+        "it, or start again in another directory"
+    )
+
+
+def _kind_of(thing: object) -> str:
+    """The class, if another one would take the saved state without an error and then compute something else."""
+    return type(thing).__name__ if isinstance(thing, torch.optim.Optimizer | LRScheduler) else ""
+
+
+def _parts_of(name: str, thing: Any) -> Iterator[tuple[str, Any]]:
+    """The objects that have the state of this one, with their names."""
+    thing, kind = unprepared(thing), type(thing).__name__
+    items = thing.items() if isinstance(thing, dict) else enumerate(thing) if isinstance(thing, list | tuple) else ()
+    members = {f"{name}[{key!r}]": member for key, member in items}
+    if thing is None or is_hook_state(thing):
+        return
+    if isinstance(thing, DataLoader):
+        raise TypeError(f"track() got {name!r}, a loader: give it to state.epoch() or state.data() instead")
+    if members and all(hasattr(member, "state_dict") for member in members.values()):
+        for key, member in members.items():
+            yield from _parts_of(key, member)
+    elif isinstance(thing, DistributedDataParallel):
+        yield name, thing.module
+    elif kind == "ZeroRedundancyOptimizer":
+        # Its own state_dict() would collect the states of all ranks. A schedule changes the outer settings.
+        if not hasattr(thing, "optim"):
+            raise TypeError(f"track() got {name!r} with overlap_with_ddp=True, which is not supported: leave that out")
+        yield from ((name, thing.optim), (f"{name} settings", _settings_of(thing)))
+    elif kind == "Accelerator":
+        yield name, Value(lambda: thing.step, lambda step: setattr(thing, "step", step))
+        yield from _parts_of(f"{name}.scaler", thing.scaler)
+    elif kind == "PostLocalSGDOptimizer":
+        steps = Value(lambda: thing.averager.step, lambda step: setattr(thing.averager, "step", step))
+        yield from ((name, thing.optim), (f"{name} averager", steps))
+    elif isinstance(thing, torch.Tensor):
+        yield name, Value(lambda: local(thing), lambda saved: local(thing).copy_(saved))
+    else:
+        yield name, thing
+
+
+def _settings_of(optimizer: Any) -> Value:
+    def load(saved: list[dict[str, Any]]) -> None:
+        for group, settings in zip(optimizer.param_groups, saved, strict=True):
+            group.update(settings)
+
+    def settings() -> list[dict[str, Any]]:
+        return [{key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups]
+
+    return Value(settings, load)
+
+
+def _reshard(objects: Mapping[str, Any]) -> None:
+    """After a forward pass without a backward pass, FSDP2 still has whole parameters in place of the shards."""
+    for model in (thing for thing in objects.values() if isinstance(thing, nn.Module)):
+        for module in model.modules():
+            if any(kind.__name__ == "FSDPModule" for kind in type(module).__mro__):
+                module.reshard()

@@ -1,0 +1,388 @@
+"""The state of a training in this process: models, optimizers, plain values, anything with a ``state_dict``."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Container, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils._pytree import tree_leaves
+
+from seamark._state.buffers import Buffers
+from seamark._state.checksums import checksum
+from seamark._state.resharding import offsets
+from seamark._state.schema import BUFFERS, OFFSETS, OPTIMIZED, WITHOUT_MODEL, entries, metadata
+from seamark._state.settings import Settings
+from seamark._state.state_dicts import (
+    from_builtin,
+    has_torch_format,
+    is_sharded,
+    load_exactly,
+    local,
+    on_gpu,
+    parameters_of,
+    sharded_as,
+    to_builtin,
+    to_gpu,
+)
+from seamark._state.stateful import Value, as_metric, as_value
+from seamark._torch import gpu
+
+BUILD = "build() returned"
+
+
+class TrainingState:
+    """The objects of a training, by name.
+
+    Args:
+        objects: as the script has handed them over.
+        given_by: the words before the name of an object in an error.
+        left_out: the ids of parameters that are no part of the state.
+    """
+
+    def __init__(self, objects: Mapping[str, Any], given_by: str = BUILD, left_out: Container[int] = ()) -> None:
+        _check(objects, given_by)
+        self.objects = dict(objects)
+        self.also_restored: list[object] = []
+        """Objects of the script that one of these stands for."""
+        self.settings = Settings(self.objects)
+        self._stateful = {name: as_value(one) or one for name, one in objects.items() if not isinstance(one, nn.Module)}
+        """All objects but the models."""
+        # Kept here because FSDP2 puts other parameters into its modules during a forward pass.
+        self.parameters = {
+            name: {key: parameter for key, parameter in model.named_parameters() if id(parameter) not in left_out}
+            for name, model in self.models()
+        }
+        # The hooks must not refer to this object: its memory has to be free as soon as a new state replaces it.
+        self.steps_of_optimizers = steps = Counter[str]()
+        for name, one in self.objects.items():
+            if isinstance(one, torch.optim.Optimizer):
+                one.register_step_post_hook(lambda *_, name=name: steps.update([name]))
+                known = {id(parameter) for _, _, parameter in self._all_parameters()}
+                if others := [parameter for parameter in parameters_of(one) if id(parameter) not in known]:
+                    self.parameters[name + WITHOUT_MODEL] = {str(index): one for index, one in enumerate(others)}
+        self.shard = self._find_shard()
+        """This rank's place among the ranks that share a model; empty if it has the whole one."""
+        self.buffers = Buffers(dict(self.models()))
+        modules = [found for name, model in self.models() for found in model.named_modules(prefix=name)]
+        self._in_modules = {
+            f"{path}._extra_state": Value(module.get_extra_state, module.set_extra_state)
+            for path, module in modules
+            if type(module).get_extra_state is not nn.Module.get_extra_state
+        }
+        """What modules have beside parameters and buffers."""
+        self._metrics = {f"{path}.metric_state": metric for path, module in modules if (metric := as_metric(module))}
+        self._in_modules |= self._metrics
+        self.is_sharded = any(is_sharded(one) for _, _, one in self._all_parameters())
+        """Whether parameters are sharded: then the objects refer to process groups, and don't outlive these."""
+        self._watched = {} if self.is_sharded else self.named_parameters()
+        self._versions: list[int] = []
+        self._offsets: dict[str, dict[str, list[int]]] = {}
+        self._committed_steps: dict[str, int] = {}
+        self._backup: list[tuple[nn.Parameter, torch.Tensor]] = []
+        self._loaded_into: list[tuple[torch.device, tuple[int, ...]]] | None = None
+        """The devices and strides of the parameters at the last `load`."""
+        self._not_on_gpu_yet: Mapping[str, list[str]] = {}
+        """Loaded tensors that wait for the script to move the models to a GPU."""
+        for _, _, parameter in self._all_parameters():
+            if parameter.requires_grad:
+                parameter.register_post_accumulate_grad_hook(_let_signals_in)
+
+    def models(self) -> Iterator[tuple[str, nn.Module]]:
+        """The models, by name."""
+        return ((name, one) for name, one in self.objects.items() if isinstance(one, nn.Module))
+
+    def optimizers(self) -> Iterator[tuple[str, torch.optim.Optimizer]]:
+        """The optimizers, by name."""
+        return ((name, one) for name, one in self.objects.items() if isinstance(one, torch.optim.Optimizer))
+
+    def of_this_rank(self) -> dict[str, Any]:
+        """The objects that may differ by rank, by name. Each has a ``state_dict``."""
+        alike = torch.optim.Optimizer | LRScheduler | torch.amp.GradScaler
+        return {name: one for name, one in self._stateful.items() if not isinstance(one, alike)} | self._metrics
+
+    def is_tensor_parallel(self) -> bool:
+        """Whether a mesh divides parameters in another way than FSDP2, so that ranks compute on the same batch."""
+        if not self.is_sharded:
+            return False
+        from torch.distributed.fsdp import FSDPModule
+
+        modules = (one for _, model in self.models() for one in model.modules() if isinstance(one, FSDPModule))
+        by_fsdp = {id(parameter) for module in modules for parameter in module.parameters()}
+        return any(
+            id(one) not in by_fsdp or not all(placement.is_replicate() for placement in one.placements[:-1])
+            for one in self.all_parameters()
+            if is_sharded(one)
+        )
+
+    def _find_shard(self) -> tuple[int, ...]:
+        found: dict[str, int] = {}
+        for _, _, parameter in self._all_parameters():
+            if is_sharded(parameter):
+                mesh, placements = parameter.device_mesh, parameter.placements
+                names = mesh.mesh_dim_names or tuple(map(str, range(mesh.ndim)))
+                for dimension, placement in enumerate(placements):
+                    if placement.is_shard():
+                        found[names[dimension]] = mesh.get_local_rank(dimension)
+        return tuple(found[name] for name in sorted(found))
+
+    def undo_forward(self) -> None:
+        """Removes what an interrupted step has left: gradients, changed buffers, and the stages of a GradScaler."""
+        for _, _, parameter in self._all_parameters():
+            parameter.grad = None
+        self.buffers.put_back()
+        for one in self.objects.values():
+            if isinstance(one, torch.amp.GradScaler) and one.is_enabled():
+                one._per_optimizer_states.clear()
+
+    def back_up_parameters(self) -> None:
+        """Copies the parameters into the host's memory, until all ranks have made a step with them.
+
+        DDP's constructor overwrites them with those of rank 0. If NCCL aborts that broadcast, they get wrong values.
+        """
+        whole = (one for one in self.all_parameters() if not is_sharded(one))
+        self._backup = [(one, one.detach().to("cpu", copy=True)) for one in whole]
+
+    def restore_parameters(self) -> None:
+        """Puts the backup back, if there is one, and frees it: an update may follow, which it must not undo."""
+        for parameter, values in self._backup:
+            parameter.data.copy_(values)
+        self.drop_backup()
+
+    def drop_backup(self) -> None:
+        """Frees the backup."""
+        self._backup = []
+
+    # --- changes at the wrong place ------------------------------------------------------------------------
+
+    def begin_step(self) -> None:
+        """From now on, parameters may change only by a commit."""
+        self._committed_steps = dict(self.steps_of_optimizers)
+        self._versions = [one._version for one in self._watched.values()]
+
+    def changed_parameter(self) -> str:
+        """A parameter whose version has changed since the step began; empty if there is none."""
+        for (name, one), version in zip(self._watched.items(), self._versions, strict=False):
+            if one._version != version:
+                return name
+        return ""
+
+    def stepped_optimizer(self) -> str:
+        """An optimizer that has made a step since then. The versions show neither a fused nor a sharded one."""
+        counts = self.steps_of_optimizers.items()
+        return next((name for name, count in counts if count != self._committed_steps.get(name, 0)), "")
+
+    def checksums(self) -> dict[str, int]:
+        """Those of this rank's parameters, by their full names."""
+        return {name: checksum(local(one)) for name, one in self.named_parameters().items()}
+
+    def gradients(self) -> list[torch.Tensor]:
+        """The gradients that backward passes have left."""
+        return [one.grad for _, _, one in self._all_parameters() if one.grad is not None]
+
+    @property
+    def optimizer_steps(self) -> int:
+        """How many steps all optimizers have made in this process."""
+        return self.steps_of_optimizers.total()
+
+    def has(self, one: object) -> bool:
+        """Whether the state of this object is a part of this one. DDP has the model as its module."""
+        if {id(one), id(getattr(one, "module", None))} & set(map(id, self.objects.values())):
+            return True
+        known = set(map(id, self.all_parameters()))
+        return isinstance(one, nn.Module) and {id(parameter) for parameter in one.parameters()} <= known
+
+    def all_parameters(self) -> Iterator[nn.Parameter]:
+        """The parameters of all models and optimizers."""
+        return (one for _, _, one in self._all_parameters())
+
+    def named_parameters(self) -> dict[str, nn.Parameter]:
+        """The same by their full names."""
+        return {f"{name}.{key}": one for name, key, one in self._all_parameters()}
+
+    def stable_addresses(self) -> set[int]:
+        """Where the tensors on GPUs are that only the step of an optimizer changes, unless the script does."""
+        if not torch.cuda.is_initialized():
+            return set()
+        tensors = [parameter for parameter in self.all_parameters() if not parameter.requires_grad]
+        for _, optimizer in self.optimizers():
+            tensors += parameters_of(optimizer)
+            tensors += [leaf for leaf in tree_leaves(list(optimizer.state.values())) if isinstance(leaf, torch.Tensor)]
+        # An average of the weights is frozen too, but may change at any time.
+        trained = {id(parameter) for _, optimizer in self.optimizers() for parameter in parameters_of(optimizer)}
+        idle = [found.values() for found in self.parameters.values() if trained.isdisjoint(map(id, found.values()))]
+        unknown = {id(parameter) for parameters in idle for parameter in parameters}
+        return {local(tensor).data_ptr() for tensor in tensors if tensor.is_cuda and id(tensor) not in unknown}
+
+    def _all_parameters(self) -> Iterator[tuple[str, str, nn.Parameter]]:
+        return ((name, key, one) for name, parameters in self.parameters.items() for key, one in parameters.items())
+
+    def tensors(self) -> Iterator[torch.Tensor]:
+        """All tensors that `load` replaces."""
+        for _, model in self.models():
+            yield from model.buffers()
+        for _, _, parameter in self._all_parameters():
+            yield parameter
+        for one in self._stateful.values():
+            yield from (leaf for leaf in tree_leaves(one.state_dict()) if isinstance(leaf, torch.Tensor))
+
+    # --- packing -------------------------------------------------------------------------------------------
+
+    def packed(self, *, is_committed: bool = True) -> dict[str, Any]:
+        """The state as tensors and plain data. The tensors are not copied.
+
+        Args:
+            is_committed: whether the buffers are those of the last commit, or the present ones.
+        """
+        state: dict[str, Any] = self.memory() | self.other_states() | entries(flags=self.settings.changed_flags())
+        state |= entries(first_settings=self.settings.first)
+        # For sharded tensors, they take longer than all the rest.
+        self._offsets = self._offsets or {name + OFFSETS: offsets(found) for name, found in self.parameters.items()}
+        state |= self._offsets
+        for name, one in self.objects.items():
+            if isinstance(one, nn.Module):
+                state[name + BUFFERS] = self.buffers.packed(name) if is_committed else self.buffers.present(name)
+            elif name not in state:
+                state[name] = to_builtin(one.state_dict())
+            if isinstance(one, torch.optim.Optimizer):
+                names = {id(parameter): [model, key] for model, key, parameter in self._all_parameters()}
+                state[name + OPTIMIZED] = [names.get(id(parameter), ["", ""]) for parameter in parameters_of(one)]
+        paths = {name: found for name in (*self._in_modules, *self._stateful) if (found := on_gpu(state[name]))}
+        if paths or self._not_on_gpu_yet:
+            state |= entries(on_a_GPU={**paths, **self._not_on_gpu_yet})
+        return state
+
+    def other_states(self, but: Container[str] = ()) -> dict[str, Any]:
+        """The packed states of all objects but models, optimizers and schedules, and the extra states of modules."""
+        return {
+            name: to_builtin(one.state_dict())
+            for name, one in (self._stateful | self._in_modules).items()
+            if name not in but and not isinstance(one, torch.optim.Optimizer | LRScheduler)
+        }
+
+    def memory(self) -> dict[str, dict[str, torch.Tensor]]:
+        """The memory of the parameters, by their keys in a packed state."""
+        return {
+            name: {key: local(one).detach() for key, one in parameters.items()}
+            for name, parameters in self.parameters.items()
+        }
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        """Takes over a packed state. Parameters may have arrived in their own `memory`.
+
+        An error of an object's ``load_state_dict`` has the object's name as its last note.
+        """
+        if "flags" not in metadata(state):
+            # An earlier Seamark has saved neither flags nor the parameters without a model.
+            state = {**{name: one for name, one in self.memory().items() if name.endswith(WITHOUT_MODEL)}, **state}
+        self.load_models(state, {name: state[name + BUFFERS] for name, _ in self.models()})
+        self._load_others(state)
+        self.settings.set_flags(metadata(state).get("flags", {}))
+        self.settings.keep()
+        self.settings.first = metadata(state).get("first_settings") or self.settings.described()
+
+    def load_models(self, memory: Mapping[str, Any], buffers: Mapping[str, Any]) -> None:
+        """Takes over the parameters and buffers of the models, by their names."""
+        with torch.no_grad():
+            for name, key, parameter in self._all_parameters():
+                if memory[name][key].data_ptr() != local(parameter).data_ptr():
+                    local(parameter).copy_(memory[name][key])
+        for name, _ in self.models():
+            self.buffers.load(name, buffers[name])
+
+    def follow_models(self) -> None:
+        """Moves the loaded states after their models, if the script has changed their device or layout since."""
+        if self._loaded_into not in (None, self._layouts()):
+            self._load_others(self.packed())
+
+    def _load_others(self, state: Mapping[str, Any]) -> None:
+        """Loads all but parameters and buffers. What was on a GPU goes to that of the models."""
+        self._loaded_into, paths = self._layouts(), metadata(state).get("on_a_GPU", {})
+        moved = {name: to_gpu(state[name], paths[name], device) for name in paths if (device := self._gpu_for(name))}
+        state, self._not_on_gpu_yet = {**state, **moved}, {name: paths[name] for name in paths if name not in moved}
+        # A training may continue in another precision, and then the optimizers follow the parameters.
+        saved = (state.get(name, {}).get(key, one) for name, key, one in self._all_parameters())
+        same_types = [one.dtype for one in saved] == [one.dtype for one in self.all_parameters()]
+        for name in self._stateful:
+            try:
+                self._load_object(name, state, types=same_types, devices=name in moved)
+            except Exception as error:
+                error.add_note(name)
+                raise
+        # An earlier Seamark has not saved all of them.
+        for name in self._in_modules.keys() & state.keys():
+            self._in_modules[name].load_state_dict(state[name])
+
+    def on_devices(self, name: str, value: Any, state: Mapping[str, Any]) -> Any:
+        """The value of an object in a packed state, with its tensors on the models' GPU if they were on one."""
+        device = self._gpu_for(name)
+        return value if device is None else to_gpu(value, metadata(state).get("on_a_GPU", {}).get(name, []), device)
+
+    def _gpu_for(self, name: str) -> torch.device | None:
+        """That of the models. If they are on none, as with offloading, only optimizers stay with them."""
+        device = next((parameter.device for parameter in self.all_parameters() if parameter.is_cuda), None)
+        if device or isinstance(self.objects.get(name), torch.optim.Optimizer) or (own := gpu.own()) is None:
+            return device
+        return torch.device("cuda", own)
+
+    def _load_object(self, name: str, state: Mapping[str, Any], *, types: bool, devices: bool) -> None:
+        thing = self._stateful[name]
+        if isinstance(thing, torch.optim.Optimizer) and has_torch_format(state[name]):
+            # The script may have added groups during the training.
+            for group in state[name]["param_groups"][len(thing.param_groups) :]:
+                names = [state[name + OPTIMIZED][index] for index in group["params"]]
+                thing.add_param_group({"params": [self.parameters[model][key] for model, key in names]})
+            load_exactly(thing, state[name], types=types, devices=devices)
+        else:
+            thing.load_state_dict(from_builtin(state[name], thing.state_dict()))
+            for parameter, entry in thing.state.items() if isinstance(thing, torch.optim.Optimizer) else ():
+                entry.update(sharded_as(entry, parameter))
+
+    def _layouts(self) -> list[tuple[torch.device, tuple[int, ...]]]:
+        return [(one.device, one.stride()) for one in self.all_parameters()]
+
+
+def _check(objects: object, given_by: str) -> None:
+    """Raises a TypeError if the script has handed over something that can't be continued after a fault."""
+    if not isinstance(objects, Mapping):
+        kind = type(objects).__name__
+        raise TypeError(f'build() returned a {kind}: return a dict, as {{"model": model, "optimizer": optimizer}}')
+    for name, one in objects.items():
+        if isinstance(one, nn.parallel.DistributedDataParallel):
+            raise TypeError(
+                f"build() returned {name!r} in DistributedDataParallel, which communicates: return the model itself, "
+                f"and wrap live.{name} after call.live()"
+            )
+        if type(one).__name__ == "ZeroRedundancyOptimizer":
+            raise TypeError(
+                f"build() returned {name!r}, a ZeroRedundancyOptimizer, whose step communicates and so can't be "
+                "committed: use a plain optimizer, and fully_shard() to divide its state among the ranks"
+            )
+        if (
+            given_by == BUILD
+            and as_value(one)
+            and name in ("state", "step", "steps", "data", "commit", "update", "report")
+        ):
+            raise TypeError(f"build() returned {name!r}, but live.{name} is Seamark's own: give it another name")
+        leaves = [leaf for leaf in tree_leaves(one) if not isinstance(leaf, dict | list) and leaf is not one]
+        if as_value(one) and any(hasattr(leaf, "state_dict") or as_value(leaf) for leaf in leaves):
+            raise TypeError(
+                f"{given_by} {name!r}, a {type(one).__name__} with a model, optimizer or generator in it: hand over "
+                "each of these under its own name"
+            )
+        if not hasattr(one, "state_dict") and not as_value(one):
+            raise TypeError(
+                f"{given_by} {name!r}, a {type(one).__name__} without state_dict(): put numbers and tensors into "
+                f'a dict, as {{"{name}": ...}}, and change them there. Use a list in place of a deque or set, and a '
+                "tensor in place of an array"
+            )
+
+
+def _let_signals_in(_: torch.Tensor) -> None:
+    """A fault interrupts the main thread by a signal, which Python handles where Python code runs.
+
+    The backward pass has none. With a large model it would go on for seconds, while the other ranks wait.
+    """

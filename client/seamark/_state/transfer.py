@@ -1,0 +1,216 @@
+"""Sends a packed state from one rank to another: in large messages with a checksum, or by memory on the same host.
+
+Tensors may be on any device, and arrive in the host's memory.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import secrets
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import msgpack
+import torch
+import torch.distributed as dist
+
+from seamark._state import process_memory
+from seamark._state.checksums import MASK, _bytes_of, _checksum
+from seamark._state.encoding import pack, unpack
+from seamark._torch.group import host_group
+
+MESSAGE_BYTES = 32 << 20
+"""Large tensors travel in pieces of this size. Smaller tensors travel together: about 100 single messages took 0.1 to
+0.9 s."""
+MESSAGES_TOGETHER = 8
+
+
+class TransferError(RuntimeError):
+    """A state arrived with other bytes than were sent."""
+
+
+def send_state(state: object, to: int, *, reader: int = 0) -> None:
+    """Sends a packed state to a rank, which makes an `Receiver`.
+
+    Args:
+        state: the packed state.
+        to: the rank.
+        reader: its process id, if it is on this host: then it reads the state in the memory of this process.
+    """
+    skeleton, tensors = pack(state)
+    # Only the memory of the host can be read.
+    offer = _ReadableTensors.of(tensors) if reader and all(one.device.type == "cpu" for one in tensors) else None
+    header = torch.frombuffer(bytearray(msgpack.packb((skeleton, offer and offer.place))), dtype=torch.uint8)
+    with process_memory.readable_by(reader):
+        _send_number(len(header), to)
+        _send(header, to)
+        if offer and _receive_number(to):
+            return
+    total = 0
+    for group in _together(_messages(tensors)):
+        messages = [_joined(pieces) for pieces in group]
+        works = [dist.isend(message, to, group=host_group()) for message in messages]
+        # Computed while the messages are on their way.
+        total += sum(map(_checksum, messages))
+        for work in works:
+            work.wait()
+    _send_number(total & MASK, to)
+
+
+class Receiver:
+    """A packed state that another rank sends. It arrives in the background, while this rank builds its objects.
+
+    On the same host, it is read at once from the memory of the other rank, if the kernel allows it.
+
+    Args:
+        source: the rank that sends it.
+        parameters: memory for some of the tensors, by their two keys in the state. It is used where it fits.
+    """
+
+    def __init__(self, source: int, parameters: Mapping[str, Mapping[str, torch.Tensor]] | None = None) -> None:
+        self._source = source
+        header = _receive(torch.empty(_receive_number(source), dtype=torch.uint8, device="cpu"), source)
+        skeleton, place = msgpack.unpackb(header.numpy().tobytes())
+        # The system adds memory to these tensors where it is written to.
+        tensors: list[torch.Tensor] = []
+        self._state: Any = unpack(skeleton, tensors.append)
+        tensors = self._with_own(tensors, parameters or {})
+        self._is_read = place is not None and _read(tensors, place)
+        if place is not None:
+            _send_number(int(self._is_read), source)
+        self._groups = _together(_messages([] if self._is_read else tensors))
+        self._under_way = self._expect_next()
+
+    def _with_own(
+        self, tensors: list[torch.Tensor], parameters: Mapping[str, Mapping[str, torch.Tensor]]
+    ) -> list[torch.Tensor]:
+        """Puts tensors of this rank into the state, in place of those that were to be filled."""
+        own: dict[int, torch.Tensor] = {}
+        for name, given in parameters.items():
+            for key, tensor in given.items():
+                empty = self._state[name][key]
+                fits = (tensor.dtype, tensor.shape, tensor.device) == (empty.dtype, empty.shape, empty.device)
+                if fits and tensor.is_contiguous():
+                    own[id(empty)] = self._state[name][key] = tensor
+        return [own.get(id(tensor), tensor) for tensor in tensors]
+
+    def state(self) -> Any:
+        """The whole state.
+
+        Raises:
+            TransferError: it arrived with other bytes than were sent.
+        """
+        if self._is_read:
+            return self._state
+        total = 0
+        while self._under_way:
+            for pieces, message, work in self._under_way:
+                work.wait()
+                total += _checksum(message)
+                for piece, received in zip(pieces, message.split([len(piece) for piece in pieces]), strict=True):
+                    if piece.data_ptr() != received.data_ptr():
+                        piece.copy_(received)
+            self._under_way = self._expect_next()
+        if _receive_number(self._source) != total & MASK:
+            raise TransferError(f"the state of rank {self._source} arrived with other bytes than were sent")
+        return self._state
+
+    def _expect_next(self) -> list[tuple[list[torch.Tensor], torch.Tensor, Any]]:
+        """The next messages: their pieces, their memory, and the transfers."""
+        group = [(pieces, _arriving(pieces)) for pieces in next(self._groups, [])]
+        return [(pieces, message, dist.irecv(message, self._source, group=host_group())) for pieces, message in group]
+
+
+class _ReadableTensors(NamedTuple):
+    """Tensors that another process of this host may read."""
+
+    place: tuple[int, ...]
+    """The process, a secret, and the address of the secret and of each tensor."""
+    contents: list[torch.Tensor]
+
+    @classmethod
+    def of(cls, tensors: list[torch.Tensor]) -> _ReadableTensors:
+        # A process of this number may be another one, if the ranks are in different containers: it has no such secret.
+        secret = torch.tensor([secrets.randbits(62)], device="cpu")
+        contents = [secret, *(tensor.contiguous() for tensor in tensors if tensor.numel())]
+        return cls((os.getpid(), int(secret), *(one.data_ptr() for one in contents)), contents)
+
+
+def _read(tensors: list[torch.Tensor], place: Sequence[int]) -> bool:
+    """Fills the tensors from the memory of another process, if that is possible."""
+    pid, expected, *addresses = place
+    secret = torch.zeros(1, dtype=torch.int64, device="cpu")
+    contents = [secret, *(tensor for tensor in tensors if tensor.numel())]
+    try:
+        for address, content in zip(addresses, contents, strict=True):
+            process_memory.read(pid, address, content)
+            if int(secret) != expected:
+                return False
+    except OSError:
+        return False
+    return True
+
+
+def broadcast(tensors: list[torch.Tensor], source: int) -> None:
+    """Gives all ranks the content of one rank's tensors, in one message."""
+    pieces = [_bytes_of(tensor) for tensor in tensors]
+    message = _joined(pieces)
+    dist.broadcast(message, source, group=host_group())
+    # One copy to the GPU costs less than one for each tensor.
+    arrived = message.to(tensors[0].device)
+    for tensor, received in zip(tensors, arrived.split([len(piece) for piece in pieces]), strict=True):
+        tensor.copy_(received.clone().view(tensor.dtype).view(tensor.shape))
+
+
+def _send(tensor: torch.Tensor, to: int) -> None:
+    dist.send(tensor, to, group=host_group())
+
+
+def _receive(into: torch.Tensor, source: int) -> torch.Tensor:
+    dist.recv(into, source, group=host_group())
+    return into
+
+
+def _send_number(number: int, to: int) -> None:
+    _send(torch.tensor([number], device="cpu"), to)
+
+
+def _receive_number(source: int) -> int:
+    return int(_receive(torch.empty(1, dtype=torch.int64, device="cpu"), source))
+
+
+def _joined(pieces: list[torch.Tensor]) -> torch.Tensor:
+    """One message in the host's memory. A single piece that is there already is not copied."""
+    if len({piece.device for piece in pieces}) > 1:
+        pieces = [piece.cpu() for piece in pieces]
+    return (pieces[0] if len(pieces) == 1 else torch.cat(pieces)).cpu()
+
+
+def _arriving(pieces: list[torch.Tensor]) -> torch.Tensor:
+    """Memory for a message: that of its tensor, if it has only one."""
+    return pieces[0] if len(pieces) == 1 else torch.empty(sum(map(len, pieces)), dtype=torch.uint8, device="cpu")
+
+
+def _messages(tensors: list[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
+    """The bytes of all tensors, as the pieces that each message consists of."""
+    small: list[torch.Tensor] = []
+    for tensor in tensors:
+        if not tensor.numel():
+            continue
+        data = _bytes_of(tensor)
+        if len(data) >= MESSAGE_BYTES // 8:
+            yield from ([piece] for piece in data.split(MESSAGE_BYTES))
+            continue
+        small.append(data)
+        if sum(map(len, small)) >= MESSAGE_BYTES:
+            yield small
+            small = []
+    if small:
+        yield small
+
+
+def _together(messages: Iterator[list[torch.Tensor]]) -> Iterator[list[list[torch.Tensor]]]:
+    """Groups of messages that are under way at the same time."""
+    while group := list(itertools.islice(messages, MESSAGES_TOGETHER)):
+        yield group

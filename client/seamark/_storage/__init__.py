@@ -1,0 +1,1 @@
+"""Where a state outlives its process: in the hosts' ``memory`` and on the ``disk``, which have one ``interface``."""

@@ -1,0 +1,205 @@
+"""Gets a state back from the memory of the hosts.
+
+A tensor is looked for by its checksum, in all snapshots of the step: in the rank's own one, in that of a neighbour
+which has kept it for both, or on another host. One that does not match its checksum counts as missing.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple, cast
+
+import torch
+
+from seamark._base.environment import NODE
+from seamark._state.checksums import Content, bytes_of, matches
+from seamark._state.encoding import unpack
+from seamark._state.layout import check_divisible, layout_of, similar_rank
+from seamark._state.resharding import NewPart
+from seamark._state.schema import Shard
+from seamark._state.transfer import Receiver, send_state
+from seamark._storage.memory.retention import Kept, StoredSnapshot, Version, kept_after_fault, restorable
+from seamark._storage.memory.sharing import RankHost
+from seamark._storage.memory.slots import ELSEWHERE, Description, Entry, SnapshotSlot, decode, slots_in
+from seamark._torch.group import gather, own_rank
+from seamark._worker.host_memory import HostMemory
+from seamark._worker.notices import tell_user
+
+log = logging.getLogger("seamark.snapshots")
+
+Wanted = Content | int
+"""A tensor, or the description of a rank's snapshot."""
+
+
+class Found(NamedTuple):
+    """A packed state, and where it is from, as in ``CallWrapper.state_source``."""
+
+    step: int
+    state: dict[str, Any]
+    source: str
+
+
+class OnHost:
+    """What this host has of one version."""
+
+    def __init__(self, slots: Iterable[SnapshotSlot], version: Version) -> None:
+        self._descriptions: dict[int, Description] = {}
+        self._places: dict[Content, list[tuple[SnapshotSlot, int]]] = {}
+        self.is_damaged = False
+        for slot in slots:
+            if (description := slot.description) and description.version == version:
+                self._descriptions[description.rank] = description
+                for entry in description.entries.values():
+                    for content, offset in zip(entry.contents, entry.offsets, strict=True):
+                        if offset != ELSEWHERE and offset + content.size <= description.size:
+                            self._places.setdefault(content, []).append((slot, offset))
+
+    def unchecked(self, content: Content) -> torch.Tensor:
+        """The bytes of a tensor that the host is known to have."""
+        slot, offset = self._places[content][0]
+        return slot.data(offset, content.size)
+
+    def read(self, wanted: Wanted) -> torch.Tensor | None:
+        """Its bytes, which are not copied; None if they are missing or damaged."""
+        if isinstance(wanted, int):
+            found = self._descriptions.get(wanted)
+            return torch.frombuffer(bytearray(found.encode()), dtype=torch.uint8) if found else None
+        for slot, offset in self._places.get(wanted, ()):
+            if matches(data := slot.data(offset, wanted.size), wanted):
+                return data
+            self.is_damaged = True
+        return None if wanted.size else torch.empty(0, dtype=torch.uint8, device="cpu")
+
+
+def state_of(entries: Mapping[str, Entry], fill: Callable[[torch.Tensor, Content], object]) -> dict[str, Any]:
+    """The packed state. ``fill`` gives an empty tensor its content."""
+    state: dict[str, Any] = {}
+    for entry in entries.values():
+        contents = iter(entry.contents)
+
+        def fill_next(tensor: torch.Tensor) -> None:
+            fill(tensor, next(contents))  # noqa: B023 - it is called in this turn of the loop
+
+        state |= cast(dict[str, Any], unpack(entry.skeleton, fill_next))
+    return state
+
+
+class SnapshotIndex:
+    """The snapshots that the hosts of all ranks have. All ranks make it, and call its methods, together.
+
+    Attributes:
+        places: by rank.
+        outlives: whether the memory of all ranks outlives their processes.
+    """
+
+    def __init__(self, memory: HostMemory, *, outlives: bool) -> None:
+        self._rank = own_rank()
+        self._slots = [slot for slots in slots_in(memory).values() for slot in slots]
+        place = RankHost(os.environ.get(NODE) or socket.gethostname(), memory.id)
+        described = (slot.description for slot in self._slots if slot.description)
+        told = gather((place, outlives, [StoredSnapshot(found.version, found.rank, place.host) for found in described]))
+        self.places: list[RankHost] = [place for place, _, _ in told]
+        self.outlives = all(outlives for _, outlives, _ in told)
+        self._held: set[StoredSnapshot] = {held for _, _, of_host in told for held in of_host}
+        self._neighbours = [rank for rank, other in enumerate(self.places) if other.memory == place.memory]
+        self._has_received = False
+
+    def newest(self, until: int) -> Version | None:
+        """The newest version that seems complete, up to this step."""
+        return next((version for version in restorable(self._held) if version.step <= until), None)
+
+    def restore(
+        self, shards: Sequence[Shard], wanted: Callable[[], Mapping[str, Any]]
+    ) -> tuple[Version, Found] | tuple[None, None]:
+        """The newest version that all ranks can restore, and this rank's state.
+
+        Args:
+            shards: by rank, the part of the model that it has now.
+            wanted: returns the packed state of the new objects, for the case that the model is divided in another way.
+        """
+        for version in restorable(self._held):
+            on_host, self._has_received = OnHost(self._slots, version), False
+            state = self._state(on_host, version, shards, wanted)
+            if on_host.is_damaged:
+                tell_user(
+                    f"a snapshot in the memory of {self.places[self._rank].host} does not match its checksum, and is "
+                    "not used. If this happens again, check that host's memory"
+                )
+            if state is not None:
+                return version, Found(version.step, state, "other host" if self._has_received else "memory")
+            log.warning("the snapshot of step %d is left out: a part of it is missing or damaged", version.step)
+        return None, None
+
+    def go_on_from(self, version: Version | None) -> Kept:
+        """Drops the snapshots that are not kept. No rank may take a new one before the next collective."""
+        kept = kept_after_fault(self._held, version)
+        if self._rank == self._neighbours[0]:
+            for slot in self._slots:
+                if slot.version and slot.version not in kept.versions():
+                    slot.clear()
+        return kept
+
+    def _state(
+        self, on_host: OnHost, version: Version, shards: Sequence[Shard], wanted: Callable[[], Mapping[str, Any]]
+    ) -> dict[str, Any] | None:
+        """This rank's state; None on all ranks if one of them can't get its own."""
+        if version.ranks == len(shards):
+            if not (own := self._descriptions(on_host, [self._rank])):
+                return None
+            if all(gather(own[0].shard == shards[self._rank])):
+                return self._entries(on_host, own[0].entries)
+        if not (before := self._descriptions(on_host, range(version.ranks))):
+            return None
+        old_shards = [description.shard for description in before]
+        fingerprints = [{name: entry.fingerprint() for name, entry in old.entries.items()} for old in before]
+        layout = layout_of(old_shards, fingerprints)
+        check_divisible(layout.differing, version.ranks, len(shards))
+        if set(old_shards) == set(shards):
+            alike = [rank for rank, shard in enumerate(old_shards) if shard == shards[self._rank]]
+            return self._entries(on_host, before[similar_rank(self._rank, alike)].entries)
+        new = NewPart(wanted())
+        for shard in dict.fromkeys(old_shards):
+            if (part := self._entries(on_host, before[old_shards.index(shard)].entries)) is None:
+                return None
+            new.add(part)
+        entries = before[similar_rank(self._rank, range(version.ranks))].entries
+        by_rank = self._entries(on_host, {name: entries[name] for name in layout.by_rank & entries.keys()})
+        return None if by_rank is None else new.state() | by_rank
+
+    def _descriptions(self, on_host: OnHost, ranks: Collection[int]) -> list[Description]:
+        found = self._obtain(on_host, ranks)
+        return [] if found is None else [*filter(None, (decode(bytes(found[rank].numpy())) for rank in ranks))]
+
+    def _entries(self, on_host: OnHost, entries: Mapping[str, Entry]) -> dict[str, Any] | None:
+        found = self._obtain(on_host, {content for entry in entries.values() for content in entry.contents})
+        if found is None:
+            return None
+        return state_of(entries, lambda tensor, content: bytes_of(tensor).copy_(found[content]))
+
+    def _obtain(self, on_host: OnHost, needed: Collection[Wanted]) -> dict[Wanted, torch.Tensor] | None:
+        """The bytes of all these; None on all ranks if no host has something that one of them needs."""
+        found = {wanted: data for wanted in needed if (data := on_host.read(wanted)) is not None}
+        missing: list[list[Wanted]] = gather([wanted for wanted in needed if wanted not in found])
+        if not any(missing):
+            return found
+        # The ranks of a host take turns, so that each rank that asks has one there that answers.
+        served = (rank for rank in range(len(missing)) if self._neighbours[rank % len(self._neighbours)] == self._rank)
+        asked = {wanted for rank in served for wanted in missing[rank]}
+        offered = {wanted: data for wanted in asked if (data := on_host.read(wanted)) is not None}
+        offers: list[set[Wanted]] = gather(set(offered))
+        transfers: dict[tuple[int, int], list[Wanted]] = {}
+        for rank, of_rank in enumerate(missing):
+            for wanted in of_rank:
+                if not (sources := [source for source, offer in enumerate(offers) if wanted in offer]):
+                    return None
+                transfers.setdefault((rank, sources[rank % len(sources)]), []).append(wanted)
+        for (rank, source), pieces in sorted(transfers.items()):
+            if self._rank == source:
+                send_state([offered[wanted] for wanted in pieces], rank)
+            elif self._rank == rank:
+                found |= zip(pieces, Receiver(source).state(), strict=True)
+                self._has_received = True
+        return found

@@ -1,0 +1,120 @@
+"""The process group in which the ranks agree, vote and send states: always Gloo, with tensors in the host's memory.
+
+Over NCCL, a second fault would block the ranks while they make a communicator, and an abort would leave wrong bytes
+without an error. NCCL would also need ``torch.cuda.set_device``.
+"""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from seamark._torch import communicators, nccl
+
+DESCRIPTION = "seamark"
+BACKGROUND = "seamark snapshots"
+TIMEOUT = timedelta(days=1)
+"""A rank may evaluate for hours while the others wait for its vote. Hangs are found in another way."""
+
+_owners: dict[str, weakref.ref[object]] = {}
+"""By the name of a group."""
+
+
+def own_rank() -> int:
+    """0 in a script without a process group."""
+    return int(dist.get_rank()) if dist.is_initialized() else 0
+
+
+def world_size() -> int:
+    """1 in a script without a process group."""
+    return int(dist.get_world_size()) if dist.is_initialized() else 1
+
+
+def host_group() -> Any:
+    """The default group if it takes tensors on the CPU, otherwise one of Seamark's own. All ranks make it together."""
+    if "cpu:" in dist.get_backend_config() and dist.get_debug_level() != dist.DebugLevel.DETAIL:
+        return dist.group.WORLD
+    return next((group for group in _groups() if group.group_desc == DESCRIPTION), None) or _new_group(DESCRIPTION)
+
+
+def group_for(owner: object) -> Any:
+    """A new group for a thread in the background; None for a single rank. All ranks make it together.
+
+    Once its owner is freed, the next call destroys it.
+    """
+    for group in _groups():
+        if group.group_desc == BACKGROUND and _owners[group.group_name]() is None:
+            dist.destroy_process_group(group)
+    if world_size() == 1:
+        return None
+    group = _new_group(BACKGROUND)
+    _owners[group.group_name] = weakref.ref(owner)
+    return group
+
+
+def foreground_groups() -> list[Any]:
+    """All process groups but those of `group_for`."""
+    return [group for group in _groups() if group.group_desc != BACKGROUND]
+
+
+def _groups() -> list[Any]:
+    return list(dist.distributed_c10d._world.pg_map)
+
+
+def _new_group(description: str) -> Any:
+    # At the level DETAIL, torch compares the ranks' counts of operations, which differ once two have sent a state.
+    level = dist.get_debug_level()
+    try:
+        dist.set_debug_level(dist.DebugLevel.INFO if level == dist.DebugLevel.DETAIL else level)
+        return dist.new_group(backend="gloo", timeout=TIMEOUT, group_desc=description)
+    finally:
+        dist.set_debug_level(level)
+
+
+def gather(value: Any, group: Any = None) -> list[Any]:
+    """The value of each rank, by rank."""
+    found: list[Any] = [value] * world_size()
+    if len(found) > 1:
+        dist.all_gather_object(found, value, group=group or host_group())
+    return found
+
+
+def totals(numbers: Sequence[int], group: Any = None) -> list[int]:
+    """The sum of each number over all ranks, in 64 bits."""
+    sums = torch.tensor(numbers, dtype=torch.int64, device="cpu")
+    if world_size() > 1:
+        dist.all_reduce(sums, group=group or host_group())
+    return list(sums.tolist())
+
+
+def total(number: int) -> int:
+    """The same for one number."""
+    return totals([number])[0]
+
+
+def on_all_ranks(holds: bool) -> bool:
+    """Whether it is true on all ranks."""
+    return not total(int(not holds))
+
+
+def connect_ahead(parameters: Iterable[Any], given_up: Callable[[], bool]) -> None:
+    """Makes the NCCL communicators that these parameters need. All ranks call this together.
+
+    Otherwise DDP or FSDP2 would make them, and a fault at that moment would block this process with its state for good.
+    """
+    on_gpu = [parameter for parameter in parameters if parameter.is_cuda]
+    if not all(gather(bool(on_gpu))):
+        return
+    meshes = dict.fromkeys(parameter.device_mesh for parameter in on_gpu if hasattr(parameter, "device_mesh"))
+    groups = [group for mesh in meshes for group in mesh.get_all_groups()] or [dist.group.WORLD]
+    number = torch.zeros(1, device=on_gpu[0].device)
+    for group in dict.fromkeys(groups):
+        if group in nccl.groups() and group.size() > 1:
+            first_collective = functools.partial(dist.all_reduce, number, group=group)
+            communicators.connect(nccl.backend_of(group), number.device, first_collective, given_up)

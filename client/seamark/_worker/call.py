@@ -1,0 +1,120 @@
+"""What a training tells its worker. ``CallWrapper`` adds what only a script uses."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Protocol
+
+from seamark._worker.fence import Fence
+from seamark._worker.interrupt import Interrupter
+from seamark._worker.progress import Phase, ProgressPage
+from seamark._worker.progress_signs import signs_of
+
+_calls = itertools.count()
+
+
+class KeptState(Protocol):
+    """A training state that stays in the process through a restart."""
+
+    step: int
+
+    @property
+    def is_in_step(self) -> bool:
+        """Whether a step has begun and is not committed yet."""
+
+    def close_loaders(self) -> None:
+        """Lets go of the loaders of the interrupted function, which makes new ones."""
+
+
+class Call:
+    """One call of a training function, with all its iterations. The agent learns of its progress through this."""
+
+    iteration: int
+    ping: Callable[[], None]
+
+    def __init__(self, interrupter: Interrupter, page: ProgressPage) -> None:
+        self._interrupter = interrupter
+        self._page = page
+        self._number = next(_calls)
+        """How many wrapped calls of the script came before this one."""
+        self._signs = signs_of(page)
+        self._signs.begin(self._number)
+        self.restarts = 0
+        """How often the job has begun this call before."""
+        self._trainings = (-1, 0)
+        """An iteration, and how often the function has called ``live`` in it."""
+        self.fence = Fence(interrupter, 0)
+        """Keeps the results of this iteration's aborted collectives from being saved."""
+        self.kept_live: KeptState | None = None
+        """The training state of the last iteration, if this process has one."""
+        self.stamps: dict[str, float] = {}
+        """When the phases of the last restart ended, by the names in ``Stamps``."""
+        self.training = 0
+        """The number of the latest ``track`` or ``live`` in the job. Each one counts its steps from 0."""
+        self.repeated_steps = -1
+        """The committed steps that the ranks repeat after the last fault; -1: not known."""
+        self.state_source = ""
+        """Where the state has come from after the last fault: "ranks", "memory", "other host", "disk" or "new"."""
+
+    def stamp(self, phase: str) -> None:
+        """Notes that a phase of the restart has ended now."""
+        self.stamps[phase] = time.monotonic()
+
+    def next_place(self) -> tuple[int, int]:
+        """Where the script calls ``live`` now: the number of this wrapped call, and that of the ``live`` in it."""
+        earlier = self._trainings[1] if self._trainings[0] == self.iteration else 0
+        self._trainings = self.iteration, earlier + 1
+        return self._number, earlier
+
+    def committed(self, step: int) -> None:
+        """Counts a committed step as progress, as a checkpoint does."""
+        self.finished(step)
+        self.saved(step)
+
+    def finished(self, step: int) -> None:
+        """Notes that so many steps are done, although a fault may still undo the last ones."""
+        self._page.step = step
+        self.ping()
+
+    def saved(self, step: int) -> None:
+        """Notes that the state of this step is saved, which shows that the job gets further."""
+        self._page.training = self.training
+        self._page.saved(step)
+
+    @property
+    def is_given_up(self) -> bool:
+        """Whether this iteration has ended by a fault, and the function will be interrupted."""
+        return self._interrupter.aborted(self.iteration)
+
+    @contextmanager
+    def atomic(self) -> Iterator[None]:
+        """Delay a restart until the end of this block, for example while you write a file.
+
+        The block does not begin once a fault has ended the iteration. Over NCCL it begins when the GPU has finished its
+        work. A collective inside the block that the fault hits ends the block.
+        """
+        with self.fence.atomic():
+            yield
+            # In the block, because an interrupt may wait for its end.
+            self._page.has_saved = True
+        self._signs.saved()
+
+    @contextmanager
+    def saving(self) -> Iterator[None]:
+        """Count the time of this block as that of a checkpoint (``seamark report``), if you don't save with Seamark."""
+        with self._page.saving():
+            yield
+        self._signs.saved()
+
+    @contextmanager
+    def disable_hang_protection(self) -> Iterator[None]:
+        """Suspend all timeouts in this block, for example while a model compiles or a large checkpoint is written."""
+        phase = self._page.phase
+        self._page.enter(Phase.OUTSIDE)
+        try:
+            yield
+        finally:
+            self._page.enter(phase)

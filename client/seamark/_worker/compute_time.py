@@ -1,0 +1,212 @@
+"""Measures how long a rank computes in a step: the time between two steps of an optimizer, without its waits.
+
+All ranks of a job need the same time for a step, because the fast ones wait for the slow one. So the waits are timed,
+with CUDA events if the rank uses a GPU. Nothing here waits for the GPU: events are read some steps later. The results
+go to the progress page, and the coordinator compares them (``seamarkd.coordinator.model.pace``).
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch.autograd.graph import get_gradient_edge
+
+from seamark._base.background import Background
+from seamark._torch import gpu
+from seamark._worker.progress import ProgressPage
+
+SHARE = 0.0015
+"""Steps are left out so that measuring takes less than this share of the time."""
+MARK_SECONDS = 15e-6
+"""What it costs to make, record and read a CUDA event."""
+LEAST_INTERVAL = 0.15
+"""Seconds between the beginnings of two measured steps. The page then has room for all since the agent's last look."""
+MOST_MARKS = 4_000
+"""A step with more marks, such as one with an evaluation, is not measured to its end."""
+MOST_UNREAD = 4
+_COLLECTIVE = re.compile(r"_?(all_?(reduce|gather|to)|reduce|broadcast|gather|scatter|barrier)")
+F = TypeVar("F", bound=Callable[..., Any])
+_never_compiled: Callable[[F], F] = torch._disable_dynamo
+_after_backward = torch.autograd.Variable._execution_engine.queue_callback
+
+
+class TimedStep:
+    """The marks of one step: its beginning, the beginning and end of each wait, and its end."""
+
+    def __init__(self, device: int | None) -> None:
+        self.stream: Any = None if device is None else torch.cuda.current_stream(device)
+        self.thread = threading.get_ident()
+        self.began = time.monotonic()
+        self.marks: list[Any] = []
+        self.waits = 0
+        """How many waits are open, one inside the other."""
+        self.is_spoilt = False
+        self.hooks: list[Any] = []
+        self.mark()
+
+    def mark(self) -> None:
+        count = len(self.marks)
+        if count < MOST_MARKS and self.stream is None:
+            self.marks.append(time.perf_counter())
+        elif count < MOST_MARKS:
+            with suppress(RuntimeError):  # The script finds an error of the GPU by itself.
+                if not torch.cuda.is_current_stream_capturing():
+                    self.marks.append(self.stream.record_event(torch.cuda.Event(enable_timing=True)))
+        self.is_spoilt |= len(self.marks) == count
+
+    def begin_wait(self) -> None:
+        self.waits += 1
+        if self.waits == 1:
+            self.mark()
+
+    def end_wait(self) -> None:
+        self.waits -= 1
+        if self.waits == 0:
+            self.mark()
+
+    @property
+    def is_readable(self) -> bool:
+        return self.stream is None or bool(self.marks[-1].query())
+
+    def seconds(self) -> tuple[float, float]:
+        """How long the step took, and how much of that the rank computed."""
+        first = self.marks[0]
+        times = self.marks if self.stream is None else [0.0, *(first.elapsed_time(at) / 1e3 for at in self.marks[1:])]
+        return times[-1] - times[0], sum(times[1::2]) - sum(times[::2])
+
+
+class ComputeTimer:
+    """Times the steps of one process."""
+
+    def __init__(self, page: ProgressPage) -> None:
+        self._page = page
+        self.step: TimedStep | None = None
+        """The present step, if it is measured."""
+        self._unread: deque[TimedStep] = deque()
+        self._next_at = 0.0
+        self._stepped: set[int] = set()
+        """The optimizers that have made a step in the present one. A GAN has two."""
+        self._untimed = list(_waiting_methods())
+
+    def before_update(self, optimizer: Any) -> None:
+        """Called at the beginning of each step of each optimizer."""
+        if id(optimizer) in self._stepped:
+            self._stepped.clear()
+        if not self._stepped and (self.step or time.monotonic() >= self._next_at):
+            with suppress(Exception):  # A measurement never ends a training.
+                self._end_and_begin(optimizer)
+        self._stepped.add(id(optimizer))
+
+    def forget(self) -> None:
+        """Drops the steps that a fault may have interrupted."""
+        self._close()
+        self._unread.clear()
+        self._stepped.clear()
+
+    def _close(self) -> TimedStep | None:
+        step, self.step = self.step, None
+        for hook in step.hooks if step else ():
+            hook.remove()
+        return step
+
+    @_never_compiled
+    def _end_and_begin(self, optimizer: Any) -> None:
+        while self._untimed:
+            owner, name = self._untimed.pop()
+            setattr(owner, name, _TimedMethod(self, owner, vars(owner)[name]))
+        if step := self._close():
+            self._next_at = step.began + max(LEAST_INTERVAL, len(step.marks) * MARK_SECONDS / SHARE)
+            step.mark()
+            if not step.is_spoilt and not step.waits:
+                self._unread.append(step)
+        # While a CUDA graph is captured, asking for an event is an error.
+        if gpu.is_used() and torch.cuda.is_current_stream_capturing():
+            return
+        while self._unread and self._unread[0].is_readable:
+            self._page.add_step_time(*self._unread.popleft().seconds())
+        if time.monotonic() >= self._next_at and len(self._unread) < MOST_UNREAD:
+            self.step = TimedStep(gpu.own())
+            self.step.hooks = [node.register_prehook(self._time_end_of_backward) for node in _gradient_nodes(optimizer)]
+
+    @_never_compiled
+    def timed(self, step: TimedStep, method: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+        step.begin_wait()
+        result = method(*arguments, **named)
+        # After an exception the wait stays open, so that the step does not count.
+        step.end_wait()
+        return result
+
+    @_never_compiled
+    def _time_end_of_backward(self, _: object) -> None:
+        """DDP waits for the gradients of the others in a callback that it queues later than this one."""
+        if self.step:
+            _after_backward(functools.partial(self._mark_callbacks, self.step, is_before=True))
+
+    @_never_compiled
+    def _mark_callbacks(self, step: TimedStep, *, is_before: bool) -> None:
+        if is_before:
+            step.begin_wait()
+            _after_backward(functools.partial(self._mark_callbacks, step, is_before=False))
+        else:
+            step.end_wait()
+
+
+class _TimedMethod:
+    """Takes the place of a method in its class. Outside of measured steps, callers get the method itself."""
+
+    def __init__(self, timer: ComputeTimer, owner: type, method: Any) -> None:
+        self._timer, self._owner, self._method = timer, owner, method
+        # torch.compile would take a call of __get__ for a part of the model. This is faster than its decorator.
+        torch._dynamo.eval_frame.skip_code(_TimedMethod.__get__.__code__)
+
+    def __get__(self, instance: Any, kind: type | None = None) -> Any:
+        method, step = self._method.__get__(instance, kind), self._timer.step
+        # For a subclass in Python, torch's C++ would take any other function for an override, and call it without end.
+        if step is None or step.is_spoilt or type(instance) is not self._owner:
+            return method
+        # On a GPU, another thread runs the backward pass.
+        trains = threading.get_ident() == step.thread or torch._C._current_graph_task_id() >= 0
+        if not trains or (self._owner is torch.cuda.Stream and instance != step.stream):
+            return method
+        return functools.partial(self._timer.timed, step, method)
+
+
+def _waiting_methods() -> Iterator[tuple[type, str]]:
+    """The methods in which a rank waits for others, or lets its GPU wait."""
+    methods: list[tuple[type, str]] = [
+        (torch.cuda.Stream, "wait_event"),  # FSDP and DeepSpeed communicate in other streams
+        (torch.nn.parallel.DistributedDataParallel, "_distributed_broadcast_coalesced"),
+        (Background, "result"),  # the ranks vote on each snapshot
+    ]
+    if dist.is_available():
+        # NCCL runs a collective without async_op in the caller's stream, and there is no Work to wait for.
+        methods += [(dist.ProcessGroup, name) for name in vars(dist.ProcessGroup) if _COLLECTIVE.match(name)]
+        methods.append((dist.Work, "wait"))
+    return ((owner, name) for owner, name in methods if name in vars(owner))
+
+
+def _gradient_nodes(optimizer: Any) -> list[Any]:
+    """Autograd's nodes for the first and the last parameter. They outlive this call only if DDP holds them.
+
+    Activation checkpointing may run several backward passes in one, and DDP waits in that of the first layer.
+    """
+    # Compiled autograd would compile the hooks, again for each step.
+    if torch._dynamo.config.compiled_autograd or torch._dynamo.compiled_autograd.compiled_autograd_enabled:
+        return []
+    groups = [group["params"] for group in optimizer.param_groups]
+    nodes = []
+    for order in (iter, reversed):
+        trained = (each for group in order(groups) for each in order(group) if each.grad is not None)
+        if type(parameter := next(trained, None)) is torch.nn.Parameter:
+            with suppress(RuntimeError, AssertionError, AttributeError), torch.enable_grad():  # as in inference mode
+                nodes.append(get_gradient_edge(parameter).node)
+    return nodes

@@ -1,0 +1,77 @@
+"""Turns the exception of a failed iteration into text and clears its frames.
+
+A stored traceback keeps every frame that the exception passed through, and with them a DistributedDataParallel, its
+reducer, its threads and a socket. This would leak three threads and a socket per restart.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import traceback
+from contextlib import suppress
+
+from seamark._base.environment import ERROR_FILE
+from seamark._base.passwords import without_passwords
+from seamark._base.shortening import shortened
+from seamark.failures.repeats import after
+from seamark.protocol.messages import Cause
+
+TEXT_LIMIT = 8_000
+OWN_DIRECTORY = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
+_PEER_WENT_AWAY = re.compile(
+    r"gloo/transport|Connection closed by peer|Connection reset by peer|Broken pipe|"
+    r"connection was closed|Socket is not connected|NCCL communicator was aborted|remote process exited"
+)
+
+
+def describe(error: BaseException, steps: int | None = None) -> Cause:
+    """Describe an exception, without passwords, and note whether it only says that a peer went away.
+
+    ``steps``: how many the function had made; None if this failure never counts as a repeated one.
+    """
+    told = traceback.TracebackException.from_exception(error, compact=True)
+    while len(told.stack) > 1 and told.stack[0].filename.startswith(OWN_DIRECTORY):
+        # The wrapper's own frames say nothing about the script.
+        del told.stack[0]
+    text = "".join(told.format())
+    summary = "".join(told.format_exception_only()).strip()
+    text = shortened(without_passwords(f"{summary}\n{text}"), TEXT_LIMIT).rstrip()
+    return Cause(
+        kind="exception",
+        text=text if steps is None else f"{text}\n{after(steps)}",
+        communication=is_communication_error(error),
+    )
+
+
+def is_communication_error(error: BaseException) -> bool:
+    """Whether this is an error by which torch.distributed says that another rank is gone."""
+    kinds = {kind.__name__ for kind in type(error).__mro__}
+    if kinds & {"DistNetworkError", "DistStoreError", "IterationAborted", "StoreUnreachableError"}:
+        return True
+    return isinstance(error, RuntimeError) and _PEER_WENT_AWAY.search(str(error)) is not None
+
+
+def forget_recorded_error() -> None:
+    """Remove the exception that torch's ``record`` has written in an earlier iteration: it does not end this one."""
+    path = os.environ.get(ERROR_FILE, "")
+    if os.path.isfile(path):
+        with suppress(OSError):
+            os.unlink(path)
+
+
+def clear_frames(error: BaseException) -> None:
+    """Clear the frames of an exception and of its causes, and drop their tracebacks."""
+    seen: set[int] = set()
+    waiting: list[BaseException | None] = [error]
+    while waiting:
+        one = waiting.pop()
+        if one is None or id(one) in seen:
+            continue
+        seen.add(id(one))
+        if one.__traceback__ is not None:
+            traceback.clear_frames(one.__traceback__)
+        one.__traceback__ = None
+        waiting += [one.__cause__, one.__context__]
+        if isinstance(one, BaseExceptionGroup):
+            waiting += one.exceptions

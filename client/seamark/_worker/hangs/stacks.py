@@ -1,0 +1,198 @@
+"""What a rank reports before a hang ends its iteration: the stacks of its threads, and where it stands.
+
+The monitor thread starts this, whatever the main thread does. Another thread writes the stacks, and the monitor thread
+waits for it only briefly, so that a blocked log or driver does not delay the restart.
+
+While native code holds the interpreter's lock, no Python runs. For that case ``faulthandler`` is registered for a
+signal. Its handler is written in C and writes the stacks to a file in memory, which the agent reads
+(``seamarkd.agent.actions.hang_stacks``).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import faulthandler
+import fcntl
+import json
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable
+from types import FrameType
+from typing import Any
+
+from seamark._base.system_calls import memfd_create
+from seamark._worker.hangs.callstack import Call, collective, in_users_code
+from seamark._worker.hangs.frames import main_frame
+from seamark._worker.progress import ProgressPage
+from seamark.protocol.messages import Joined, Whereabouts
+
+STACKS_SIGNAL = signal.SIGRTMIN + 8
+PATIENCE = 0.25
+"""Seconds that the caller of ``explain`` waits."""
+MAX_CALLS = 20
+MAX_GROUPS = 200
+STDERR = 2
+
+
+class StacksOnSignal:
+    """Lets the agent get this process's stacks by a signal, unless the script uses that signal itself.
+
+    Args:
+        page: this worker's page, which names the signal and the file.
+    """
+
+    def __init__(self, page: ProgressPage) -> None:
+        self._page = page
+        self._file = -1
+        if page.shared and not _is_handled(STACKS_SIGNAL):
+            self._file = memfd_create("seamark-stacks")
+            fcntl.fcntl(self._file, fcntl.F_SETFL, os.O_APPEND)
+            faulthandler.register(STACKS_SIGNAL, file=self._file, all_threads=True, chain=False)
+            page.stacks = (STACKS_SIGNAL, self._file)
+
+    @property
+    def registered(self) -> bool:
+        """Whether the signal was free."""
+        return self._file >= 0
+
+    def check(self) -> None:
+        """Withdraw the offer if the script has set a handler of its own for the signal since."""
+        if self._file >= 0 and signal.getsignal(STACKS_SIGNAL) is not signal.SIG_DFL:
+            self._page.stacks = (0, 0)
+
+    def close(self) -> None:
+        """Release the signal, if this object still has it."""
+        self.check()
+        if self._file < 0:
+            return
+        if self._page.stacks[0]:
+            self._page.stacks = (0, 0)
+            faulthandler.unregister(STACKS_SIGNAL)
+        os.close(self._file)
+        self._file = -1
+
+
+def log_crashes() -> None:
+    """Let a crash in native code write its line to the log, unless the script handles such signals itself."""
+    if not (_is_handled(signal.SIGSEGV) or _is_handled(signal.SIGABRT)):
+        faulthandler.enable(STDERR, all_threads=False)
+
+
+def offer_stacks(page: ProgressPage) -> None:
+    """Do the same without the wrapper. A thread takes the signal, so it interrupts no system call of the script."""
+    if StacksOnSignal(page).registered:
+        threading.Thread(target=_take_signal, args=(page,), name="seamark-stacks-signal", daemon=True).start()
+
+
+def _take_signal(page: ProgressPage) -> None:
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - {STACKS_SIGNAL})
+    page.turn(threading.get_native_id(), uses_gpu=False)
+    os.read(os.eventfd(0, os.EFD_CLOEXEC), 8)
+
+
+def explain(why: str, rank: int, tell: Callable[[Whereabouts], None]) -> None:
+    """Write the stacks of all threads to this rank's log, and report where it stands.
+
+    It takes ``PATIENCE`` at most, so ``tell`` may be called after it has returned.
+    """
+
+    def run() -> None:
+        calls = _calls()
+        tell(_whereabouts(rank, calls))
+        _write("".join([f"seamark: rank {rank}: {why}; all threads, innermost calls first:\n", *map(_printed, calls)]))
+
+    thread = threading.Thread(target=run, name="seamark-stacks", daemon=True)
+    thread.start()
+    thread.join(PATIENCE)
+
+
+def in_collective() -> bool:
+    """Whether the main thread is within a function of ``torch.distributed``."""
+    return bool(collective(_calls_of(main_frame())))
+
+
+def _calls() -> list[tuple[threading.Thread | None, list[Call]]]:
+    """The calls of each thread except Seamark's own, the main thread first."""
+    threads = {thread.ident: thread for thread in threading.enumerate()}
+    main = threading.main_thread()
+    found = []
+    for ident, frame in sys._current_frames().items():
+        thread = threads.get(ident)
+        if thread is not None and thread.name.startswith("seamark-"):
+            continue
+        found.append((thread, _calls_of(frame)))
+    return sorted(found, key=lambda one: one[0] is not main)
+
+
+def _calls_of(frame: FrameType | None) -> list[Call]:
+    calls = []
+    while frame is not None:
+        code = frame.f_code
+        calls.append(Call(code.co_filename, frame.f_lineno or code.co_firstlineno, code.co_qualname))
+        frame = frame.f_back
+    return calls
+
+
+def _printed(one: tuple[threading.Thread | None, list[Call]]) -> str:
+    thread, calls = one
+    name = thread.name if thread is not None else "a thread that Python did not start"
+    lines = [f'  File "{call.file}", line {call.line}, in {call.function}\n' for call in calls]
+    return "".join([f"Thread {name}:\n", *lines])
+
+
+def _whereabouts(rank: int, calls: list[tuple[threading.Thread | None, list[Call]]]) -> Whereabouts:
+    main = next((each for thread, each in calls if thread is threading.main_thread()), [])
+    here = os.getcwd()
+    stack = [call.told(here) for call in in_users_code(main)]
+    return Whereabouts(rank, stack[:MAX_CALLS], collective(main), _last_collectives())
+
+
+def _last_collectives() -> dict[str, Joined]:
+    """The last collective of each process group of this rank."""
+    c10d: Any = sys.modules.get("torch.distributed.distributed_c10d")
+    if c10d is None:
+        return {}
+    names = _names_of_collectives()
+    found = {}
+    for group, name in list(c10d._world.pg_names.items())[:MAX_GROUPS]:
+        try:
+            number = int(group._get_sequence_number_for_group())
+        except (AttributeError, RuntimeError):
+            # Some backends don't count.
+            continue
+        found[name] = Joined(number, names.get((name, number), ""))
+    return found
+
+
+def _names_of_collectives() -> dict[tuple[str, int], str]:
+    """The names of the collectives of each group by their numbers, from torch's flight recorder.
+
+    Not used while a GPU is in use: the recorder asks the driver about each collective, and may wait for it forever.
+    """
+    torch: Any = sys.modules.get("torch")
+    dump = getattr(torch._C._distributed_c10d, "_dump_fr_trace_json", None) if torch is not None else None
+    if dump is None or torch.cuda.is_initialized():
+        return {}
+    entries = json.loads(dump(True, False)).get("entries", [])
+    return {
+        (one["process_group"][0], one["collective_seq_id"]): one["profiling_name"].rpartition(":")[2]
+        for one in entries
+        if not one["is_p2p"]
+    }
+
+
+def _write(text: str) -> None:
+    data = text.encode(errors="backslashreplace")
+    # If the disk is full or the pipe closed, the restart goes on without the stacks in the log.
+    with contextlib.suppress(OSError):
+        while data:
+            data = data[os.write(STDERR, data) :]
+
+
+def _is_handled(signum: int) -> bool:
+    """Whether the process handles or ignores the signal, also from C."""
+    with open("/proc/self/status") as status:
+        masks = [int(line.split()[1], 16) for line in status if line.startswith(("SigCgt:", "SigIgn:"))]
+    return any(mask >> (signum - 1) & 1 for mask in masks)

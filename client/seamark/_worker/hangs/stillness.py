@@ -1,0 +1,81 @@
+"""Whether the main thread is blocked in native code, where no interrupt reaches it.
+
+Cutting a group's connections usually ends its collectives. But Gloo does not wake an operation whose message was half
+transferred when the peer died (``Pair::signalException`` in gloo/transport/tcp/pair.cc), and that one waits until the
+group's timeout, which is half an hour. The main thread then sleeps and never runs a signal handler. This alone proves
+nothing, because it may wait for another thread that works. So all threads must be asleep: one that computes or waits
+for a disk is a sign of life.
+
+A GPU works while all threads sleep, so a process that uses one has more time. NCCL waits busily for the peers of a new
+communicator, which can't be aborted, and any native code may make one. So with NCCL, processor time is no sign of life:
+the main thread has to run Python, take new memory or wait for a disk, or the backward pass has to run Python.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from pathlib import Path
+
+from seamark._base.proc import stat_fields
+from seamark._worker.hangs.frames import Places, places_in_backward
+from seamark._worker.hangs.thread_times import name_gloo_threads, spent, thread_times
+
+WORKING_SHARE = 0.005
+"""Of a processor. A thread that works in short turns uses more, and all waiting threads together use less."""
+STUCK_AFTER = 1.0
+GPU_STUCK_AFTER = 10.0
+"""Seconds."""
+LEAST_WORK = 0.002
+"""Seconds of processor time that always count as a sign of life."""
+
+
+class Stillness:
+    """How long the process has been asleep. Only the interrupting thread may ask, because it does not count itself.
+
+    ``thread_id`` is the native id of the thread that is interrupted.
+    """
+
+    def __init__(self, thread_id: int) -> None:
+        self._thread_id = thread_id
+        self._stat = Path(f"/proc/self/task/{thread_id}/stat")
+        self._sign: tuple[int, int] | None = None
+        self._times: dict[int, float] = {}
+        self._since = 0.0
+        self._busy_sign: tuple[int, int, Places] | None = None
+        self._busy_since = 0.0
+
+    def restart(self) -> None:
+        """Forget what was seen so far."""
+        self._sign = self._busy_sign = None
+
+    def is_blocked(self, handled: int, *, uses_gpu: bool, uses_nccl: bool) -> bool:
+        """Whether the thread will never be free. ``handled``: how many signals its handler has answered so far."""
+        still = max(self.lasted(handled), self._spun(handled) if uses_nccl else 0.0)
+        return still >= (GPU_STUCK_AFTER if uses_gpu else STUCK_AFTER)
+
+    def _spun(self, handled: int) -> float:
+        """Seconds in which the thread has done nothing but sleep or use the processor."""
+        fields = self._fields()
+        now, sign = time.monotonic(), (handled, int(fields[7]) + int(fields[9]), places_in_backward())
+        if sign != self._busy_sign or fields[0] == "D":
+            self._busy_sign, self._busy_since = sign, now
+        return now - self._busy_since
+
+    def _fields(self) -> list[str]:
+        """From proc_pid_stat(5): 0 is the state, 7 and 9 count page faults, 11 and 12 ticks of the processor."""
+        return stat_fields(self._stat)
+
+    def lasted(self, handled: int) -> float:
+        """Seconds that the process has been asleep at every look; 0 at the first look and after a sign of life."""
+        fields = self._fields()
+        asleep, processor_ticks = fields[0] == "S", int(fields[11]) + int(fields[12])
+        name_gloo_threads()
+        times, disk = thread_times(os.getpid(), {self._thread_id, threading.get_native_id()})
+        now = time.monotonic()
+        others_work = disk or spent(self._times, times) > max(LEAST_WORK, WORKING_SHARE * (now - self._since))
+        if others_work or not asleep or self._sign != (handled, processor_ticks):
+            self._sign = (handled, processor_ticks) if asleep else None
+            self._times, self._since = times, now
+        return now - self._since

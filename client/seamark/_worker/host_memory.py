@@ -1,0 +1,167 @@
+"""The memory of a job on one host, which outlives its workers.
+
+It is one sparse file in memory (a memfd), which the keeper holds and each worker inherits. So it does not count against
+``/dev/shm``, and the kernel frees it when the last process of the job has ended.
+
+The file is divided into windows of equal size, of which only the written pages take memory. The first window lists the
+names of the others. Each of these is an `Area`: a note that is replaced as a whole, and room for bulk data.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import errno
+import fcntl
+import mmap
+import os
+import secrets
+import struct
+import zlib
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from seamark._base.environment import MEMORY_FD
+from seamark._base.system_calls import memfd_create
+
+MEMFD_NAME = "seamark-memory"
+
+_WINDOW = 1 << 41
+_DATA = _WINDOW // 2
+_NOTES = (0, _DATA // 2)
+"""A note is written to these two places in turn, so that a kill in the middle leaves the one before."""
+_NOTE_HEAD = struct.Struct("=QQQ")
+"""How many notes were written so far, and the length and the checksum of this one."""
+_NAME_BYTES = 64
+_FREE_PAGES = 3
+"""The mode of fallocate(2) that punches a hole and keeps the size."""
+
+_fallocate = ctypes.CDLL(None, use_errno=True).fallocate
+_fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
+
+
+class Area(NamedTuple):
+    """One window. Only one process at a time writes it. Writing raises an OSError if the host has no memory left."""
+
+    fd: int
+    start: int
+
+    def read_header(self) -> bytes:
+        """The last note that was written whole; empty if there is none."""
+        for (_, length, checksum), place in sorted(self._heads(), reverse=True):
+            note = os.pread(self.fd, length, place + _NOTE_HEAD.size) if length < 1 << 31 else b""
+            if zlib.crc32(note) == checksum:
+                return note
+        return b""
+
+    def write_header(self, note: bytes) -> None:
+        """Replaces the note."""
+        (_, older), ((count, _, _), _) = sorted(self._heads())
+        if os.pwrite(self.fd, note, older + _NOTE_HEAD.size) < len(note):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        os.pwrite(self.fd, _NOTE_HEAD.pack(count + 1, len(note), zlib.crc32(note)), older)
+
+    def allocated(self) -> int:
+        """The size of the data."""
+        return int.from_bytes(os.pread(self.fd, 8, self.start + _DATA - 8), "little")
+
+    def allocate(self, size: int) -> None:
+        """Gives the data this size. Without that, a lack of memory would end the process when it writes (SIGBUS)."""
+        os.posix_fallocate(self.fd, self.start + _DATA, size)
+        _fallocate(self.fd, _FREE_PAGES, self.start + _DATA + size, _DATA - size)
+        os.pwrite(self.fd, size.to_bytes(8, "little"), self.start + _DATA - 8)
+
+    def map(self, size: int) -> mmap.mmap:
+        """The first bytes of the data."""
+        mapping = mmap.mmap(self.fd, size, mmap.MAP_SHARED | mmap.MAP_POPULATE, offset=self.start + _DATA)
+        mapping.madvise(mmap.MADV_DONTDUMP)
+        return mapping
+
+    def free(self) -> None:
+        """Gives the memory of the note and the data back."""
+        _fallocate(self.fd, _FREE_PAGES, self.start, _WINDOW)
+
+    def _heads(self) -> Iterator[tuple[tuple[int, ...], int]]:
+        for place in (self.start + offset for offset in _NOTES):
+            yield _NOTE_HEAD.unpack(os.pread(self.fd, _NOTE_HEAD.size, place).ljust(_NOTE_HEAD.size, b"\0")), place
+
+
+class HostMemory:
+    """The areas in a file whose names begin with a prefix.
+
+    Attributes:
+        id: equal for all processes that have this file.
+    """
+
+    def __init__(self, fd: int, prefix: str = "") -> None:
+        self._fd = fd
+        self._prefix = prefix
+        with self._locked():
+            self.id = (self._names() or [self._add(secrets.token_hex(8), 0)])[0]
+
+    @classmethod
+    def private(cls) -> HostMemory:
+        """A new file, which ends with this process."""
+        return cls(memfd_create(MEMFD_NAME))
+
+    def within(self, name: str) -> HostMemory:
+        """A group of areas, like a directory."""
+        return HostMemory(self._fd, f"{self._prefix}{name}/")
+
+    def area(self, name: str) -> Area:
+        """The area of this name, which is empty at first."""
+        with self._locked():
+            names, wanted = self._names(), self._prefix + name
+            if wanted not in names:
+                names.append(self._add(wanted, len(names)))
+        return Area(self._fd, (1 + names.index(wanted)) * _WINDOW)
+
+    def areas(self, prefix: str = "") -> dict[str, Area]:
+        """By name, those that were ever used and whose names begin so."""
+        return {
+            name.removeprefix(self._prefix): Area(self._fd, (1 + number) * _WINDOW)
+            for number, name in enumerate(self._names())
+            if number and name.startswith(self._prefix + prefix)
+        }
+
+    def used_bytes(self) -> int:
+        """The data of all these areas."""
+        return sum(area.allocated() for area in self.areas().values())
+
+    def _names(self) -> list[str]:
+        names: list[str] = []
+        while len(names) % 64 == 0 and (page := os.pread(self._fd, 64 * _NAME_BYTES, len(names) * _NAME_BYTES)):
+            if not page[0]:
+                break
+            cells = (page[at : at + _NAME_BYTES].rstrip(b"\0") for at in range(0, len(page), _NAME_BYTES))
+            names += [cell.decode() for cell in cells if cell]
+        return names
+
+    def _add(self, name: str, number: int) -> str:
+        assert len(name.encode()) <= _NAME_BYTES
+        os.pwrite(self._fd, name.encode().ljust(_NAME_BYTES, b"\0"), number * _NAME_BYTES)
+        return name
+
+    @contextlib.contextmanager
+    def _locked(self) -> Iterator[None]:
+        # All workers have inherited the same open file, and a lock on that one would belong to all of them.
+        with open(f"/proc/self/fd/{self._fd}", "rb", buffering=0) as own:
+            fcntl.flock(own, fcntl.LOCK_EX)
+            try:
+                yield
+            finally:
+                # A process that another thread has forked meanwhile would keep the lock.
+                fcntl.flock(own, fcntl.LOCK_UN)
+
+
+def host_memory() -> HostMemory | None:
+    """The memory that this worker has got from its keeper; None if it has none, or can't write it."""
+    number = os.environ.get(MEMORY_FD, "")
+    with contextlib.suppress(OSError, ValueError):
+        # Programs that the worker starts inherit the variable, and there the number may belong to another file.
+        if os.readlink(f"/proc/self/fd/{int(number)}").startswith(f"/memfd:{MEMFD_NAME}"):
+            memory = HostMemory(int(number))
+            # A limit on the size of files (ulimit -f) shows here.
+            memory.area("probe").write_header(b"")
+            return memory
+    return None

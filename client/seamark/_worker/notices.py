@@ -1,0 +1,152 @@
+"""What a rank says through ``seamark run`` and ``seamark status``: notes, and what becomes of its saves."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import json
+import logging
+import os
+import secrets
+import sys
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+from seamark._base.environment import WorkerEnvironment
+from seamark._base.exceptions import MissingEnvironmentError
+from seamark._base.passwords import without_passwords
+from seamark._base.shortening import shortened
+
+log = logging.getLogger("seamark")
+
+LONGEST_TEXT = 2_000
+MOST_NAMES = 8
+ANSWER_TIMEOUT_MS = 1_000
+AWAY_TIMEOUT_MS = 20
+"""For the report of a save if the last message got no answer: a missing agent must not slow the training down."""
+
+_agent_is_away = False
+_failing: set[str] = set()
+"""The directories in which the last save of this process has failed."""
+
+
+@functools.cache
+def tell_user(text: str) -> None:
+    """Say something on the terminal, and log it as a warning. The agent has it when this returns.
+
+    A text is printed once in a job, however many processes tell it. A job has room for only a few dozen texts, so don't
+    tell a new one at each step.
+    """
+    _warn(text)
+    _send(notice=without_passwords(text))
+
+
+def abort_job(reason: str) -> None:
+    """Say why the job can't go on, and have it ended without a restart."""
+    from seamark.protocol.messages import AbortJob
+
+    if not hand_over(AbortJob, _sendable(reason)):
+        _warn(reason)
+
+
+def blame_host(evidence: str) -> None:
+    """Report something that points to the hardware of this rank's host. A host with several such faults is left."""
+    from seamark.protocol.messages import SharedState
+
+    hand_over(SharedState, 0, "", "", _sendable(evidence))
+
+
+def some(texts: Sequence[str], between: str) -> str:
+    """The first few, and how many more there are."""
+    more = len(texts) - MOST_NAMES
+    return between.join(texts[:MOST_NAMES]) + (f" and {more} more" if more > 0 else "")
+
+
+def report_save(
+    directory: Path | None, step: int, error: str = "", *, part: int = 0, parts: int = 1, attempt: str = ""
+) -> None:
+    """Report that a step is on the disk, or why it is not. A failure is a problem of the job until a save succeeds.
+
+    Args:
+        directory: where the step belongs; None if only the script knows that.
+        step: its number.
+        error: why it is not saved.
+        part: the number of the part that this process has written.
+        parts: how many parts the step has.
+        attempt: a text that all parts of the step have in common.
+    """
+    name = _name(directory)
+    if not error:
+        _failing.discard(name)
+    elif name in _failing:
+        log.info("step %d is not saved: %s", step, error)
+    else:
+        _failing.add(name)
+        _warn(f"step {step} is not saved: {error}")
+    _send(directory=name, step=step, error=_sendable(error), part=part, parts=parts, attempt=attempt)
+
+
+def report_found(directory: Path | None, step: int | None) -> None:
+    """Report the newest complete step in a directory, which an earlier run may have saved; None if it has none."""
+    _send(directory=_name(directory), step=-1 if step is None else step, found=True)
+
+
+def _name(directory: Path | None) -> str:
+    return _sendable(os.path.abspath(directory)) if directory else ""
+
+
+def _sendable(text: str) -> str:
+    """A text for a report. The name of a file may have bytes that are no characters."""
+    return shortened(without_passwords(text), LONGEST_TEXT).encode(errors="replace").decode()
+
+
+def _warn(text: str) -> None:
+    """Logs a warning, and writes it to stderr, the terminal of a job without daemons, if the logging does not."""
+    log.warning("%s", text)
+    handlers: list[object] = [*log.handlers, *(logging.root.handlers if log.propagate else [])]
+    streams = [one for one in handlers or [logging.lastResort] if isinstance(one, logging.StreamHandler)]
+    levels = [one.level for one in streams if one.stream is sys.stderr]
+    if not (log.isEnabledFor(logging.WARNING) and any(level <= logging.WARNING for level in levels)):
+        with contextlib.suppress(OSError, ValueError):
+            print(f"seamark: {text}", file=sys.stderr, flush=True)
+
+
+def _send(notice: str = "", **save: Any) -> None:
+    """Sends a note or the fields of a ``SaveReport`` to the coordinator, if there is one, from any thread."""
+    from seamark.protocol.messages import SharedState
+
+    # Version 0 changes no shared state, also in a coordinator that knows no notices.
+    hand_over(SharedState, 0, json.dumps(save) if save else "", notice, may_hurry=bool(save))
+
+
+def hand_over(kind: Callable[..., Any], *fields: object, may_hurry: bool = False) -> bool:
+    """Sends a message of this worker to the agent, with the fields after its names. Returns whether it has arrived."""
+    global _agent_is_away
+    try:
+        worker = WorkerEnvironment.read()
+    except MissingEnvironmentError:
+        return False
+    if worker.alone:
+        return False
+    # Imported only here: a script that saves checkpoints without daemons needs no sockets.
+    import zmq
+
+    from seamark.protocol.codec import encode
+    from seamark.protocol.messages import WorkerHello
+    from seamark.protocol.sockets import check_address, make_socket
+
+    me = worker.job, worker.member, worker.incarnation
+    with (
+        contextlib.suppress(zmq.ZMQError, ValueError),
+        zmq.Context() as context,
+        contextlib.closing(make_socket(context, zmq.DEALER, identity=secrets.token_hex(8).encode())) as socket,
+    ):
+        socket.connect(check_address(worker.address))
+        socket.send_multipart(encode(kind(*me, *fields)), zmq.NOBLOCK)
+        # An agent of any release answers a greeting, and this one has no other effect, because it is not from the
+        # worker's own socket. After the answer, neither a later message nor the end of this process can overtake it.
+        socket.send_multipart(encode(WorkerHello(*me, os.getpid(), wrapped=False)), zmq.NOBLOCK)
+        _agent_is_away = not socket.poll(AWAY_TIMEOUT_MS if may_hurry and _agent_is_away else ANSWER_TIMEOUT_MS)
+        return not _agent_is_away
+    return False

@@ -1,0 +1,153 @@
+"""The handler of SIGTERM, and the function of ``seamark.on_preemption``."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from types import FrameType
+
+from seamark._base.exceptions import RestartInterrupt
+from seamark._worker.notices import tell_user
+
+EXIT_CODE = 143
+"""128 + SIGTERM, as a shell reports it."""
+
+log = logging.getLogger("seamark")
+_sigterm_received = False
+_handler_installed = False
+_fork_hook_installed = False
+_save: Callable[[], object] | None = None
+_call_at_ping: Callable[[Callable[[], None]], None] | None = None
+_atomic: Callable[[], AbstractContextManager[None]] = nullcontext
+_handler_before: Callable[[int, FrameType | None], object] | None = None
+_entered: list[AbstractContextManager[None]] = []
+"""The atomic block in which the process saves and exits. It is never left, so that no restart interrupts the exit."""
+
+
+def on_preemption(save: Callable[[], object]) -> None:
+    """Save an emergency checkpoint when this process's host goes away.
+
+    ``save`` is called once, in the main thread, at the first ``call.ping()`` after SIGTERM. Then the process exits with
+    code 143. No restart interrupts it, but the agent kills the process after 30 s, or as a cloud's notice allows.
+
+    A rank that waits in a collective for a rank that has left can't save. If your state is spread over ranks, let them
+    decide together: share ``preempted()`` with an ``all_reduce``.
+
+    Call this in the main thread. A second call replaces ``save``. If the script has its own handler for SIGTERM, that
+    one runs first.
+
+    Args:
+        save: writes the checkpoint, for example with ``seamark.checkpoints.save``.
+
+    Raises:
+        RuntimeError: this is not the main thread.
+    """
+    global _save
+    _install_handler()
+    _save = save
+    _schedule()
+
+
+def preempted() -> bool:
+    """Whether this process has received SIGTERM, for a loop that saves and ends by itself.
+
+    Call it once before the loop: from the first call on, SIGTERM does not end the process any more.
+
+    Raises:
+        RuntimeError: the first call was not made in the main thread.
+    """
+    _install_handler()
+    return _sigterm_received
+
+
+def has_sigterm() -> bool:
+    """The same as ``preempted()``, but it does not change what SIGTERM does."""
+    return _sigterm_received
+
+
+def take_sigterm_back() -> None:
+    """Handles SIGTERM as after ``preempted()`` again, when a framework has replaced the handler by its own."""
+    if _handler_installed:
+        signal.signal(signal.SIGTERM, _on_sigterm)
+
+
+def end_at_sigterm() -> None:
+    """Undoes ``preempted()``: SIGTERM ends this process at once again, also one that it has received already.
+
+    If the script has called ``on_preemption``, nothing changes.
+    """
+    if _save is None and _handler_installed and threading.current_thread() is threading.main_thread():
+        _remove_handler()
+        if _sigterm_received:
+            os.kill(os.getpid(), signal.SIGTERM)
+
+
+def attach(
+    ping_hook: Callable[[Callable[[], None]], None] | None, atomic: Callable[[], AbstractContextManager[None]]
+) -> None:
+    """For the wrapper: ``ping_hook`` has its argument called at the next ping, ``atomic`` delays restarts."""
+    global _call_at_ping, _atomic
+    _call_at_ping, _atomic = ping_hook, atomic
+    _schedule()
+
+
+def _install_handler() -> None:
+    global _handler_installed, _handler_before, _fork_hook_installed
+    if _handler_installed:
+        return
+    if threading.current_thread() is not threading.main_thread():
+        raise RuntimeError("call seamark.on_preemption() or preempted() in the main thread first: signals arrive there")
+    handler = signal.signal(signal.SIGTERM, _on_sigterm)
+    _handler_before = handler if callable(handler) else None
+    _handler_installed = True
+    # A forked child with this handler could not be terminated.
+    if not _fork_hook_installed:
+        os.register_at_fork(after_in_child=_remove_handler)
+        _fork_hook_installed = True
+
+
+def _remove_handler() -> None:
+    global _handler_installed
+    if _handler_installed and signal.getsignal(signal.SIGTERM) is _on_sigterm:
+        signal.signal(signal.SIGTERM, _handler_before or signal.SIG_DFL)
+    _handler_installed = False
+
+
+def _on_sigterm(number: int, frame: FrameType | None) -> None:
+    global _sigterm_received
+    _sigterm_received = True
+    _schedule()
+    if _handler_before is not None:
+        _handler_before(number, frame)
+
+
+def _schedule() -> None:
+    if _sigterm_received and _save is not None and _call_at_ping is not None:
+        _call_at_ping(_save_and_exit)
+
+
+def _save_and_exit() -> None:
+    if threading.current_thread() is not threading.main_thread():
+        _schedule()
+        return
+    block = _atomic()
+    try:
+        block.__enter__()
+    except BaseException:
+        # A fault has ended the iteration, and its state may be wrong. The next one saves.
+        _schedule()
+        raise
+    _entered.append(block)
+    log.warning("this host goes away (SIGTERM): saving a checkpoint")
+    try:
+        assert _save is not None
+        _save()
+    except (Exception, RestartInterrupt) as error:
+        log.exception("the checkpoint could not be saved")
+        tell_user(f"the function of on_preemption() has failed, and its state is not saved: {error!r}")
+    sys.exit(EXIT_CODE)

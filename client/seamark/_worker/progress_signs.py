@@ -1,0 +1,110 @@
+"""Notes how far a training function gets, also if it never calls ``ping()``.
+
+The worker writes these signs to its progress page. After a fault its agent reports them, and the coordinator decides
+whether restarts still help (``seamarkd.coordinator.model.restart_limits``).
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+import zlib
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from seamark._base.environment import TIME_STEPS
+from seamark._torch import gpu
+from seamark._worker.progress import ProgressPage
+
+# A keeper imports torch and this module ahead. Then no replacement has to import the timer.
+if TYPE_CHECKING or "torch" in sys.modules:
+    from seamark._worker.compute_time import ComputeTimer
+
+SUMMED = 8
+"""Parameters whose sums stand for the weights of a model."""
+
+
+class ProgressSigns:
+    """The signs of one worker.
+
+    A save alone proves nothing, because a script that does not resume writes the same checkpoints after each restart.
+    So a save comes with a checksum of the weights with which the function began.
+    """
+
+    def __init__(self, page: ProgressPage) -> None:
+        self._page = page
+        self._sums: list[Any] = []
+        """Of parameters at the first optimizer step. They stay on their GPU until a save, so that no step waits."""
+        self._timer: ComputeTimer | None = None
+        if page.shared and "torch" in sys.modules:
+            self._watch_torch(sys.modules["torch"])
+
+    def _watch_torch(self, torch: Any) -> None:
+        from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+        from seamark._worker.compute_time import ComputeTimer
+
+        if os.environ.get(TIME_STEPS) != "0":
+            self._timer = ComputeTimer(self._page)
+
+        def before_step(optimizer: Any, *_: object) -> None:
+            # A counter in compiled code would have it compiled again for each step.
+            if not torch.compiler.is_compiling():
+                self._count_step(optimizer)
+
+        register_optimizer_step_pre_hook(before_step)
+        # torch.save asks this function for the device of each tensor, and then asks the next one.
+        torch.serialization.register_package(-71, lambda storage: self.saved(), lambda storage, location: None)
+
+    def begin(self, call: int) -> None:
+        """The function is entered; ``call`` counts the wrapped calls of the script."""
+        page = self._page
+        page.call, page.pings_at_entry, self._sums = call + 1, page.pings, []
+        page.optimizer_steps = page.collectives = page.saved_step = page.weights = page.error = 0
+        page.has_saved = page.interrupted = False
+        if self._timer:
+            self._timer.forget()
+
+    def _count_step(self, optimizer: Any) -> None:
+        if self._timer:
+            self._timer.before_update(optimizer)
+        self._page.optimizer_steps += 1
+        if self._page.optimizer_steps <= 2:
+            # Many scripts save the step at which they resume once more, before or after they make it.
+            self._page.has_saved = False
+        if self._page.optimizer_steps == 1:
+            trained = [each for group in optimizer.param_groups for each in group["params"] if each.grad is not None]
+            # A tensor of another library may have no sum.
+            with suppress(Exception):
+                self._sums = [_local(parameter.detach()).sum() for parameter in trained[-SUMMED:]]
+
+    def saved(self) -> None:
+        """The script has saved something, and has not said at which step."""
+        self._page.has_saved = True
+        if self._sums and not self._page.weights and self._page.shared:
+            with suppress(Exception):
+                if any(total.is_cuda for total in self._sums):
+                    # Reading a tensor would wait for the GPU with the interpreter's lock held.
+                    gpu.synchronize()
+                self._page.weights = checksum([total.item() for total in self._sums])
+
+    def fault(self, error: str, collectives: int, *, interrupted: bool) -> None:
+        """A fault has ended the function; ``error`` is the exception of this rank, or of the one that interrupts it."""
+        self._page.error = checksum(error.partition("\n")[0])
+        self._page.collectives, self._page.interrupted = collectives, interrupted
+
+
+@functools.cache
+def signs_of(page: ProgressPage) -> ProgressSigns:
+    """The signs that go to this page. All calls in a process share them, because torch keeps their hooks."""
+    return ProgressSigns(page)
+
+
+def checksum(value: object) -> int:
+    """A positive number that stands for numbers and texts."""
+    return zlib.crc32(ascii(value).encode()) + 1
+
+
+def _local(tensor: Any) -> Any:
+    return tensor.to_local() if hasattr(tensor, "to_local") else tensor

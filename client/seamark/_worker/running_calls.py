@@ -1,0 +1,120 @@
+"""Connects the loops of `seamark.track` with the agent, inside a wrapped function or without one.
+
+Inside ``seamark.Wrapper`` the wrapper does everything. Any other loop is *unwrapped*: a fault restarts all its
+processes, and ``unwrapped_loops`` talks to the agent.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from seamark._base.environment import GENERATION, INCARNATION
+from seamark._worker import preemption
+from seamark._worker.call import Call
+from seamark._worker.canaries import worker_page
+from seamark._worker.interrupt import Interrupter
+
+if TYPE_CHECKING:
+    from seamark._worker.unwrapped_loops import UnwrappedLoops
+
+
+class UnwrappedCall(Call):
+    """A call without restarts in process. It needs no signal, so any thread can make it."""
+
+    def __init__(self) -> None:
+        self.page = worker_page(os.environ.get(INCARNATION, ""))
+        super().__init__(Interrupter(None), self.page)
+        counts = (os.environ.get(name, "") for name in (GENERATION, "TORCHELASTIC_RESTART_COUNT"))
+        self.restarts = max(int(count) if count.isdecimal() else 0 for count in counts)
+        self.iteration, self.ping = 0, self._ping_and_report
+        self._has_stepped = False
+
+    def handle_preemption(self) -> None:
+        """From now on, the function of ``seamark.on_preemption`` runs at this call's ``ping()``."""
+        preemption.attach(self._call_at_ping, self._interrupter.atomic)
+
+    def _call_at_ping(self, action: Callable[[], None]) -> None:
+        self.page.at_ping = action
+
+    def _ping_and_report(self) -> None:
+        if not self._has_stepped:
+            self._has_stepped = True
+            self.stamp("first_step")
+            if self.state_source and (loops := _unwrapped_loops(self)):
+                loops.report(self)
+        self.page.ping()
+
+
+class _Calls:
+    """The calls of this process."""
+
+    def __init__(self) -> None:
+        self.running: list[Call] = []
+        self.whole: UnwrappedCall | None = None
+        """The call of loops that are in no function of Seamark."""
+        self.loops: UnwrappedLoops | None = None
+
+
+_process = _Calls()
+# A forked child has neither the threads nor the progress page of its parent.
+os.register_at_fork(after_in_child=_process.__init__)  # type: ignore[misc]
+
+
+def current_call() -> Call:
+    """The call of the wrapped function that runs. Without one, a call that stands for the whole process.
+
+    Raises:
+        ValueError: a variable that sets a timeout is not valid.
+    """
+    if not _process.running and _process.whole is None:
+        _process.whole = UnwrappedCall()
+    call = _process.running[-1] if _process.running else _process.whole
+    assert call is not None
+    worker_page(os.environ.get(INCARNATION, "")).tracked = True
+    if isinstance(call, UnwrappedCall) and (loops := _unwrapped_loops(call)):
+        loops.hold_back_errors_about_peers()
+    return call
+
+
+@contextmanager
+def running(call: Call) -> Iterator[None]:
+    """Within the block, `current_call` is this call."""
+    # Later loops outside of functions get a new call, so that the places of all trainings rise in the script's order.
+    _process.whole = None
+    if _process.loops is not None:
+        _process.loops.forget()
+    _process.running.append(call)
+    try:
+        yield
+    finally:
+        if call in _process.running:
+            _process.running.remove(call)
+
+
+@contextmanager
+def watched(call: Call) -> Iterator[None]:
+    """Within the block, the agent looks for hangs as in a wrapped function. Blocks may be nested, and end late."""
+    if not isinstance(call, UnwrappedCall) or not all(isinstance(other, UnwrappedCall) for other in _process.running):
+        yield
+        return
+    call.handle_preemption()
+    loops = _unwrapped_loops(call)
+    if loops is None:
+        yield
+        return
+    loops.report(call)
+    with loops.watched():
+        yield
+
+
+def _unwrapped_loops(call: UnwrappedCall) -> UnwrappedLoops | None:
+    """The connection to the agent; None without an agent."""
+    if _process.loops is None and call.page.shared:
+        # Imported only here: a script without an agent needs no sockets.
+        from seamark._worker.unwrapped_loops import UnwrappedLoops
+
+        _process.loops = UnwrappedLoops(call.page)
+    return _process.loops

@@ -1,0 +1,169 @@
+"""What a worker does for its agent in loops of `seamark.track` outside of ``seamark.Wrapper``.
+
+The agent finds hangs by the progress page. A thread of the worker shows signs of life there, says where the rank is
+when the agent asks, and reports where the state has come from. Its socket has an identity of its own, so that the
+script can also call wrapped functions.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from types import TracebackType
+
+import zmq
+
+from seamark._base.environment import IDLE_TIMEOUT, PLAIN_LOOP_ROUTE, STEP_TIMEOUT, WorkerEnvironment
+from seamark._base.timers import next_beat
+from seamark._worker import preemption, timeouts
+from seamark._worker.call import Call
+from seamark._worker.error_report import is_communication_error
+from seamark._worker.hangs.signs_of_life import Signs, interval
+from seamark._worker.hangs.stacks import StacksOnSignal, explain, log_crashes
+from seamark._worker.progress import ProgressPage, Timeouts
+from seamark.protocol.codec import ProtocolError, decode, encode
+from seamark.protocol.messages import FailureEvent, Stamps, Timeline, Whereabouts
+from seamark.protocol.sockets import check_address, make_socket, receive_with_frame
+
+PEER_PATIENCE = 2.0
+"""Seconds that a rank holds back an error which only says that another rank is gone."""
+LOOK_INTERVAL = 0.01
+
+
+def timeouts_from(environ: Mapping[str, str]) -> Timeouts:
+    """The wrapper's default timeouts, with those that the environment sets.
+
+    Raises:
+        ValueError: a variable is neither a number above 0 nor ``none``.
+    """
+    idle = _seconds(environ, IDLE_TIMEOUT, timeouts.IDLE)
+    return timeouts.timeouts(
+        soft=...,
+        hard=(idle or 0.0) + timeouts.HARD - timeouts.IDLE,
+        grace=timeouts.GRACE,
+        initial=None,
+        outside=None,
+        idle=idle,
+        step=_seconds(environ, STEP_TIMEOUT, timeouts.STEP),
+    )
+
+
+def _seconds(environ: Mapping[str, str], name: str, default: float) -> float | None:
+    text = environ.get(name, "").strip()
+    if text.lower() == "none":
+        return None
+    with suppress(ValueError):
+        if 0 < (seconds := float(text or default)) < 1e9:
+            return seconds
+    raise ValueError(f"{name}={text} is no timeout: set it to seconds above 0, or to none")
+
+
+class UnwrappedLoops:
+    """The plain loops of a worker whose agent reads this page."""
+
+    def __init__(self, page: ProgressPage) -> None:
+        self._page = page
+        self._worker = WorkerEnvironment.read()
+        self._timeouts = timeouts_from(os.environ)
+        self._open: set[object] = set()
+        self._outgoing: deque[Timeline] = deque()
+        self._reported = Stamps()
+        self._holds_back = False
+        self._wake = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self._signs = Signs(page, self._timeouts.idle)
+        self._stacks = StacksOnSignal(page)
+        log_crashes()
+        address = check_address(self._worker.address)
+        threading.Thread(target=self._serve, args=(address,), name="seamark-loops", daemon=True).start()
+
+    @contextmanager
+    def watched(self) -> Iterator[None]:
+        """The timeouts count while any such block is open."""
+        block = object()
+        if not self._open:
+            self._page.timeouts = self._timeouts
+            self._page.watch_plain_loop(True)
+        self._open.add(block)
+        try:
+            yield
+        finally:
+            if self._open == {block}:
+                self._page.watch_plain_loop(False)
+            self._open.discard(block)
+
+    def forget(self) -> None:
+        """Ends all open blocks. The generator of a loop that was left early may be closed much later."""
+        if self._open:
+            self._open.clear()
+            self._page.watch_plain_loop(False)
+
+    def report(self, call: Call) -> None:
+        """Tells the coordinator where the state has come from, until this process has made its first step."""
+        stamps = Stamps(**call.stamps, repeated_steps=call.repeated_steps, state_source=call.state_source)
+        if self._reported.first_step < 0 and stamps != self._reported:
+            self._reported = stamps
+            self._outgoing.append(self._timeline(stamps))
+            os.eventfd_write(self._wake, 1)
+
+    def hold_back_errors_about_peers(self) -> None:
+        """Lets the script wait before it ends with an error like "connection closed by peer".
+
+        The rank that has caused it is then reported first, and the restart ends this one before it prints a traceback
+        that would only mislead. If no restart comes, the error is a cause of its own, and is printed.
+        """
+        if self._holds_back:
+            return
+        self._holds_back = True
+        print_error, pid = sys.excepthook, os.getpid()
+
+        def excepthook(kind: type[BaseException], error: BaseException, frames: TracebackType | None) -> None:
+            if os.getpid() == pid and is_communication_error(error):
+                deadline = time.monotonic() + PEER_PATIENCE
+                while time.monotonic() < deadline:
+                    if preemption.has_sigterm():
+                        return
+                    time.sleep(LOOK_INTERVAL)
+            print_error(kind, error, frames)
+
+        sys.excepthook = excepthook
+
+    def _timeline(self, stamps: Stamps, whereabouts: Whereabouts | None = None) -> Timeline:
+        who = self._worker
+        return Timeline(who.job, who.member, who.incarnation, -1, 0, stamps, whereabouts, plain_loop=True)
+
+    def _serve(self, address: str) -> None:
+        identity = f"{self._worker.incarnation}{PLAIN_LOOP_ROUTE}".encode()
+        socket = make_socket(zmq.Context(), zmq.DEALER, identity=identity)
+        socket.connect(address)
+        poller = zmq.Poller()
+        poller.register(socket, zmq.POLLIN)
+        poller.register(self._wake, zmq.POLLIN)
+        turn = interval(self._timeouts.idle)
+        while True:
+            now = time.monotonic()
+            poller.poll(math.ceil((next_beat(now, turn) - now) * 1_000))
+            self._stacks.check()
+            if self._open:
+                self._signs.ask()
+            with suppress(BlockingIOError):
+                os.eventfd_read(self._wake)
+            while (received := receive_with_frame(socket)) is not None:
+                with suppress(ProtocolError):
+                    if isinstance(decode(received[0]), FailureEvent):
+                        self._explain()
+            while self._outgoing:
+                with suppress(zmq.Again):
+                    socket.send_multipart(encode(self._outgoing.popleft()), zmq.NOBLOCK)
+
+    def _explain(self) -> None:
+        def tell(whereabouts: Whereabouts) -> None:
+            self._outgoing.append(self._timeline(Stamps(), whereabouts))
+
+        # The agent ends this process when it has the answer, which is therefore sent after the stacks are in the log.
+        explain("ended, because the job hangs", self._worker.rank, tell)

@@ -1,0 +1,254 @@
+"""The attributes of a trainer and its callbacks, most of which have no ``state_dict``.
+
+One rule covers counters, histories, sums of metrics and averages of weights: an attribute that consists of plain data
+and tensors is saved once it differs from what it was at the begin of the training. What has stayed as it was is left
+to the new process, which may have another file descriptor there, or another start time. Any other attribute that
+changes is named on the terminal when the training continues.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
+
+from seamark._checks.loop_source import is_of_script
+from seamark._state.state_dicts import local, unprepared
+from seamark._state.stateful import as_value
+from seamark._worker.notices import some, tell_user
+
+MOST_VALUES = 10_000
+"""An attribute with more values takes too long in each step. A hundred numbers in a list count as one."""
+SCALARS = {type(None), bool, int, float, str, bytes}
+SEQUENCES = {kind.__name__: kind for kind in (list, tuple, set, deque)}
+MAPPINGS = {kind.__name__: kind for kind in (dict, OrderedDict, Counter, defaultdict)}
+FACTORIES = {kind.__name__: kind for kind in (list, set, dict, int, float)}
+LOST = " lost"
+
+
+class Holder(NamedTuple):
+    """An object whose attributes belong to the state.
+
+    Attributes:
+        thing: the object.
+        always: attributes that are saved also if they have not changed, because a checkpoint may have set them.
+        never: attributes that are saved in another way, or that the framework manages.
+    """
+
+    thing: Any
+    always: Collection[str] = ()
+    never: Collection[str] = ()
+
+
+class AttributeState:
+    """The attributes of some objects, and of the objects of the script's own classes that these have.
+
+    Args:
+        holders: by name.
+        tracked: the objects that are saved in any case.
+
+    Attributes:
+        objects: the further models, optimizers and schedules among the attributes, by name.
+    """
+
+    def __init__(self, holders: Mapping[str, Holder], tracked: Iterable[Any]) -> None:
+        self.objects: dict[str, Any] = {}
+        self._holders: dict[str, Holder] = {}
+        self._seen = {id(holder.thing) for holder in holders.values()}
+        for thing in tracked:
+            self._is_new(thing)
+        for name, holder in holders.items():
+            self._add(name, holder)
+        self._first = {path: _looked_at(value) for path, _, value in self._attributes()}
+        self._lost: list[str] = []
+
+    def state_dict(self) -> dict[str, Any]:
+        """The attributes that have changed, by their paths."""
+        state: dict[str, Any] = {LOST: [*self._lost]}
+        for path, is_wanted, value in self._attributes():
+            first = self._first.get(path)
+            # A large object is not gone through again in each step.
+            now = _opaque(value) if first and first.is_opaque and first.thing is value else _looked_at(value)
+            if not now.is_opaque:
+                if is_wanted or now.has_tensors or first is None or first.has_tensors or now.value != first.value:
+                    state[path] = now.value
+            elif (first is None or now.value != first.value) and path not in self._lost:
+                state[LOST].append(path)
+        return state
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Takes them over. Containers and tensors are changed in place, because others may refer to them."""
+        self._lost = list(state[LOST])
+        # A hook that runs again may have changed an attribute which had its first value when the state was saved.
+        firsts = ((path, self._first.get(path), value) for path, _, value in self._attributes())
+        unchanged = {
+            path: first.value
+            for path, first, value in firsts
+            if first and not first.is_opaque and not first.has_tensors and path not in self._lost
+            if _looked_at(value).has_tensors or _looked_at(value).value != first.value
+        }
+        for path, saved in (unchanged | dict(state)).items():
+            owner, _, name = path.rpartition(".")
+            if owner in self._holders:
+                attributes = vars(self._holders[owner].thing)
+                attributes[name] = decoded(saved, attributes.get(name))
+
+    def name_losses(self) -> None:
+        """Tells the user what the loaded state does not have."""
+        if self._lost:
+            tell_user(
+                f"the training goes on, but these attributes have their first values again: {some(self._lost, ', ')}. "
+                "If the result depends on them, make them plain data or tensors, or create them before the first step"
+            )
+
+    def _add(self, owner: str, holder: Holder) -> None:
+        self._holders[owner] = holder
+        for name, value in list(vars(holder.thing).items()):
+            if name in holder.never:
+                continue
+            if issubclass(type(value), nn.Module | torch.optim.Optimizer | LRScheduler):
+                if self._is_new(value):
+                    self.objects[f"{owner}.{name}"] = value
+            elif _is_of_scripts_class(value) and self._is_new(value):
+                self._add(f"{owner}.{name}", Holder(value))
+
+    def _is_new(self, thing: Any) -> bool:
+        """Notes an object. Returns whether it has a state that no earlier one had, as a wrapper has not."""
+        thing = unprepared(thing)
+        parts = [*thing.parameters(), *thing.buffers()] if isinstance(thing, nn.Module) else [thing]
+        new = set(map(id, parts)) - self._seen
+        self._seen |= new
+        return bool(new)
+
+    def _attributes(self) -> Iterator[tuple[str, bool, Any]]:
+        for owner, holder in self._holders.items():
+            for name, value in vars(holder.thing).items():
+                if name not in holder.never:
+                    yield f"{owner}.{name}", name in holder.always, value
+
+
+def _is_of_scripts_class(value: object) -> bool:
+    kind = type(value)
+    return any(map(is_of_script, vars(kind).values())) and hasattr(value, "__dict__")
+
+
+class _Reading(NamedTuple):
+    """An attribute at one moment. For an opaque one, ``value`` only tells whether it was replaced or has grown."""
+
+    thing: Any
+    value: Any
+    has_tensors: bool = False
+    is_opaque: bool = False
+
+
+def _looked_at(thing: Any) -> _Reading:
+    if type(thing) in SCALARS:
+        return _Reading(thing, thing)
+    encoder = _Encoder()
+    try:
+        return _Reading(thing, encoder.encoded(thing), encoder.has_tensors)
+    except (_NotPlain, RecursionError):
+        return _opaque(thing)
+
+
+def _opaque(thing: Any) -> _Reading:
+    is_container = type(thing) in (*SEQUENCES.values(), *MAPPINGS.values())
+    return _Reading(thing, (id(thing), len(thing) if is_container else 0), is_opaque=True)
+
+
+class _NotPlain(Exception):
+    """A value has other objects in it, or is too large."""
+
+
+class _Encoder:
+    """Turns a value into scalars, and tuples that begin with the name of a type. Tensors are not copied."""
+
+    def __init__(self) -> None:
+        self.has_tensors = False
+        self._room = float(MOST_VALUES)
+
+    def encoded(self, value: Any) -> Any:
+        kind = type(value)
+        self._use(1)
+        if kind in SCALARS:
+            return value
+        if kind in SEQUENCES.values():
+            self._use(len(value) / 100)
+            items = list(value) if set(map(type, value)) <= SCALARS else [self.encoded(item) for item in value]
+            return kind.__name__, items, getattr(value, "maxlen", None)
+        if kind in MAPPINGS.values():
+            pairs = [[self.encoded(key), self.encoded(item)] for key, item in value.items()]
+            return kind.__name__, pairs, getattr(getattr(value, "default_factory", None), "__name__", None)
+        if issubclass(kind, np.generic | np.ndarray) and value.dtype.kind in "biufc":
+            self._use(value.size / 100)
+            return "numpy", value.tobytes(), (value.dtype.str, value.shape, issubclass(kind, np.generic))
+        if issubclass(kind, torch.Tensor) and not issubclass(kind, nn.Parameter) and _is_dense(value):
+            self.has_tensors = True
+            return "tensor", local(value), None
+        if kind.__name__ in ("Generator", "Random", "RandomState") and (generator := as_value(value)):
+            return "generator", self.encoded(generator.state_dict()), None
+        raise _NotPlain
+
+    def _use(self, room: float) -> None:
+        self._room -= room
+        if self._room < 0:
+            raise _NotPlain
+
+
+def _is_dense(tensor: torch.Tensor) -> bool:
+    return tensor.layout is torch.strided and not (tensor.is_meta or tensor.is_nested or tensor.is_quantized)
+
+
+def decoded(saved: Any, present: Any = None) -> Any:
+    """The value that was encoded. If ``present`` is of the same kind, it is filled and returned."""
+    if type(saved) in SCALARS:
+        return saved
+    kind, content, detail = saved
+    if kind in SEQUENCES:
+        return _sequence(SEQUENCES[kind], content, detail, present)
+    if kind in MAPPINGS:
+        if type(present) is not MAPPINGS[kind]:
+            present = defaultdict(FACTORIES.get(detail)) if kind == "defaultdict" else MAPPINGS[kind]()
+        before = copy.copy(present)
+        present.clear()
+        for encoded_key, item in content:
+            key, inner = decoded(encoded_key), None
+            # A defaultdict makes the inner container as the script wants it.
+            with contextlib.suppress(KeyError):
+                inner = before[key]
+            present[key] = decoded(item, inner)
+        return present
+    if kind == "numpy":
+        dtype, shape, is_scalar = detail
+        array = np.frombuffer(content, dtype).reshape(shape).copy()
+        return array[()] if is_scalar else array
+    if kind == "tensor":
+        own = local(present) if isinstance(present, torch.Tensor) else None
+        if own is None or (own.shape, own.dtype) != (content.shape, content.dtype) or 0 in own.stride():
+            return content.clone()
+        if not torch.equal(own, content.to(own.device)):
+            own.copy_(content)
+        return present
+    if generator := as_value(present):
+        generator.load_state_dict(decoded(content))
+    return present
+
+
+def _sequence(kind: Any, content: list[Any], maxlen: int | None, present: Any) -> Any:
+    is_alike = type(present) is kind
+    before = list(present) if is_alike and kind is not set and len(present) == len(content) else []
+    # [0.0] * 3 has one object three times, and so may a list of tensors.
+    before = before if len(set(map(id, before))) == len(content) else [None] * len(content)
+    items = list(map(decoded, content, before))
+    if not is_alike or kind is tuple:
+        return deque(items, maxlen) if kind is deque else kind(items)
+    present.clear()
+    (present.update if kind is set else present.extend)(items)
+    return present

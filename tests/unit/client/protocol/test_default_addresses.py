@@ -1,0 +1,113 @@
+"""The default addresses of a suite, whichever release started it, and which user owns a listener."""
+
+from __future__ import annotations
+
+import os
+import socket
+from pathlib import Path
+
+import pytest
+
+from seamark.protocol.default_addresses import own_lighthouse
+from seamarkd.config.default_suite import (
+    TCP_OF_0_1_0,
+    default_addresses,
+    held_by_others,
+    is_of_suite,
+    lasting_name,
+    never_had_suite,
+)
+from seamarkd.config.loading import load
+
+OF_0_1_0 = {"SUPERVISOR_ENABLED": "1", "SEAMARK_RUN": "/run/seamark", "SEAMARK_STATE": "/var/lib/seamark"}
+"""What release 0.1.0's `seamark up` gives its daemons."""
+HEAD = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n"
+
+
+def test_a_daemon_keeps_the_default_address_of_the_release_that_started_it() -> None:
+    assert default_addresses(Path("/run/seamark"), OF_0_1_0) == TCP_OF_0_1_0
+    assert load(None, OF_0_1_0, {}).coordinator.address == "tcp://127.0.0.1:29712"
+    later = load(None, OF_0_1_0 | {"SEAMARK_SOCKETS": "private"}, {})
+    assert later.coordinator.address == "ipc:///run/seamark/suite/coordinator"
+
+
+def test_an_agent_finds_its_records_again_once_its_suite_is_on_sockets() -> None:
+    run = Path("/run/seamark")
+    assert lasting_name("ipc:///run/seamark/suite/coordinator", run) == "tcp://127.0.0.1:29712"
+    for address in ("tcp://127.0.0.1:29712", "tcp://head:29712", "ipc:///srv/coordinator"):
+        assert lasting_name(address, run) == address
+
+
+def test_an_earlier_suite_on_the_host_is_detected_from_its_files(tmp_path: Path) -> None:
+    run, own = Path("/run/seamark"), "ipc:///run/seamark/suite/coordinator"
+    (tmp_path / "standalone").mkdir()
+    (tmp_path / "lighthouse.epoch").touch()
+    (tmp_path / "log").mkdir()
+    assert never_had_suite(own, run, tmp_path), "neither a lighthouse alone nor seamark doctor is a suite"
+    assert not never_had_suite("tcp://head:29712", run, tmp_path), "the user has configured one"
+    for name in ("log/supervisord.log", "coordinator.epoch"):
+        (tmp_path / name).touch()
+        assert not never_had_suite(own, run, tmp_path), "its jobs may still run"
+        (tmp_path / name).unlink()
+
+
+def test_the_supervisord_of_a_suite_is_recognized_by_its_directories() -> None:
+    run, state = Path("/tmp/seamark-7"), Path("/home/u/.local/state/seamark")
+    assert is_of_suite({"SEAMARK_RUN": str(run)}, run, state)
+    assert not is_of_suite({"SEAMARK_RUN": "/tmp/seamark-8", "SEAMARK_STATE": str(state)}, run, state)
+    in_session = {"SEAMARK_RUN": "/run/user/7/seamark", "SEAMARK_STATE": str(state)}
+    assert is_of_suite(in_session, run, state)
+    assert not is_of_suite(in_session, run, None)
+    assert not is_of_suite({}, run, state)
+
+
+def test_a_port_counts_as_foreign_only_if_another_user_listens_on_it(tmp_path: Path) -> None:
+    own, other = os.geteuid(), os.geteuid() + 1
+
+    def held(*rows: tuple[str, int]) -> bool:
+        lines = [f"   0: 0100007F:7410 00000000:0000 {state} 0:0 00:0 0 {uid} 0 4711 1\n" for state, uid in rows]
+        (tmp_path / "tcp").write_text(HEAD + "".join(lines))
+        return held_by_others(0x7410, (tmp_path / "tcp", tmp_path / "absent"))
+
+    assert held(("0A", other))
+    assert not held(("0A", own))
+    assert not held(("01", other)), "a connection is no listener"
+    assert not held()
+
+
+def test_an_own_listener_is_not_foreign_in_the_real_tcp_table() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        assert not held_by_others(listener.getsockname()[1])
+
+
+def test_the_run_directory_is_created_at_once_in_a_world_writable_parent(tmp_path: Path) -> None:
+    for name, mode in (("open", 0o1777), ("closed", 0o755)):
+        (tmp_path / name).mkdir()
+        (tmp_path / name).chmod(mode)
+        load(None, {"XDG_RUNTIME_DIR": str(tmp_path / name)}, {})
+    assert (tmp_path / "open/seamark").stat().st_mode & 0o777 == 0o700
+    assert not (tmp_path / "closed/seamark").exists()
+
+
+def test_a_client_without_an_address_finds_the_lighthouse_of_its_user(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("seamark.protocol.default_addresses.SHARED", tmp_path / "shared")
+    environ = {"XDG_RUNTIME_DIR": str(tmp_path)}
+    assert own_lighthouse(environ) == ("", "")
+    place = tmp_path / "seamark/suite"
+    place.mkdir(parents=True)
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(str(place / "lighthouse"))
+        listener.listen()
+        assert own_lighthouse(environ) == (f"ipc://{place}/lighthouse", f"ipc://{place}/events")
+        suite = load(None, environ, {}).lighthouse
+        assert own_lighthouse(environ) == (suite.address, suite.events), "as the daemons have it"
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to make a directory of another user's")
+def test_a_client_does_not_speak_to_the_lighthouse_of_another_user(tmp_path: Path) -> None:
+    (tmp_path / "seamark").mkdir()
+    os.chown(tmp_path / "seamark", 61_001, 61_001)
+    with pytest.raises(PermissionError, match="belongs to user 61001"):
+        own_lighthouse({"XDG_RUNTIME_DIR": str(tmp_path)})

@@ -1,0 +1,130 @@
+"""Who keeps which tensor, how much memory and time snapshots get, and which parts a saved state has."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+
+from seamark._state.checksums import bytes_of, content_of, content_of_sums, row_sums
+from seamark._state.layout import SMALL, Fingerprint, check_divisible, layout_of
+from seamark._storage.memory.limits import CREDIT, MEMORY_SETTING, Allowance, Need, allowed_bytes, free_bytes, room_for
+from seamark._storage.memory.sharing import RankHost, TensorKey, balance, receivers, roles_of
+from seamark.inprocess.exceptions import RestartAbort
+
+KEYS = [TensorKey("model", number, 1 << 20) for number in range(40)]
+TWO_HOSTS = [RankHost("a", "1"), RankHost("a", "1"), RankHost("b", "2"), RankHost("b", "2")]
+
+
+def roles(values):
+    checksums = [dict.fromkeys(KEYS, value) for value in values]
+    return [roles_of(rank, checksums, TWO_HOSTS) for rank in range(len(values))]
+
+
+def test_equal_tensors_are_kept_once_on_each_host_and_are_not_sent() -> None:
+    found = roles([7, 7, 7, 7])
+    assert all(found[0][key].stores != found[1][key].stores for key in KEYS)
+    assert all(10 < sum(role.stores for role in of_rank.values()) < 30 for of_rank in found), "all ranks help"
+    assert not any(role.mirrors for of_rank in found for role in of_rank.values())
+
+
+def test_what_only_one_host_has_is_sent_once() -> None:
+    found = roles([1, 1, 2, 3])
+    assert [sum(found[rank][key].mirrors for rank in range(4)) for key in KEYS] == [3] * len(KEYS)
+
+
+@pytest.mark.parametrize(("now", "is_equal"), [([8, 8, 8, 9], True), ([8, 9, 8, 9], False), ([9, 8, 8, 9], False)])
+def test_the_vote_shows_whether_shared_tensors_are_still_equal(now, is_equal) -> None:
+    found = roles([7, 7, 7, 1])
+    total = sum(balance(rank, found[rank], dict.fromkeys(KEYS, 5) | {KEYS[3]: now[rank]}) for rank in range(4))
+    assert (total % 2**64 == 0) == is_equal
+
+
+def test_copies_go_to_the_next_host() -> None:
+    assert receivers(["a", "a", "b", "b"]) == [2, 3, 0, 1]
+    assert receivers(["a", "a", "b", "c"]) == [2, 2, 3, 0]
+    assert receivers(["a", "a"]) == []
+
+
+@pytest.mark.parametrize(
+    ("megabytes", "slots", "mirrors", "warning"),
+    [
+        (10_000, 5, True, ""),
+        (500, 3, True, ""),
+        (499, 4, False, "which need 500 MB: a lost host goes back to the disk"),
+        (200, 2, False, "a lost host goes back to the disk"),
+        (199, 0, False, "which need 200 MB: none are taken"),
+    ],
+)
+def test_less_memory_gives_less_protection_and_one_warning(megabytes, slots, mirrors, warning) -> None:
+    needs = [Need("large", 10**12, 100 << 20, 100 << 20), Need("small", megabytes << 20, 100 << 20, 100 << 20)]
+    room = room_for(needs, [1, 0])
+    assert (room.slots, room.mirrors, bool(room.warning)) == (slots, mirrors, bool(warning))
+    assert warning in room.warning
+    assert "the host large" not in room.warning
+
+
+def test_snapshots_get_their_share_of_the_time() -> None:
+    allowance, taken = Allowance(0.02), []
+    for _ in range(10_000):
+        taken.append(not allowance.is_used_up)
+        allowance.step(1.0 + 0.1 * taken[-1], 0.1 * taken[-1])
+    assert all(taken[: int(CREDIT / 0.1)])
+    assert sum(taken[-5_000:]) == pytest.approx(1_000, abs=1)
+
+
+def test_the_limit_of_a_container_counts_and_its_page_cache_is_free(tmp_path: Path) -> None:
+    (tmp_path / "own").write_text("0::/job/step\n")
+    (tmp_path / "job/step").mkdir(parents=True)
+    (tmp_path / "job/step/memory.max").write_text("max\n")
+    for name, text in {"max": "1000", "current": "900", "stat": "active_file 30\ninactive_file 20\nshmem 5"}.items():
+        (tmp_path / f"job/memory.{name}").write_text(text)
+    assert free_bytes(tmp_path, tmp_path / "own") == 150
+
+
+def test_a_wrong_setting_is_named(monkeypatch) -> None:
+    monkeypatch.setenv(MEMORY_SETTING, "4G")
+    with pytest.raises(ValueError, match=f"{MEMORY_SETTING} must be a whole number of megabytes, not '4G'"):
+        allowed_bytes(0)
+
+
+def as_a_gpu_does(tensor):
+    return content_of_sums(tensor.nbytes, row_sums([bytes_of(tensor.contiguous())]))
+
+
+@pytest.mark.parametrize("checksum", [content_of, as_a_gpu_does])
+def test_tensors_that_a_sum_would_confuse_have_different_checksums(checksum) -> None:
+    values = torch.randn(4096, dtype=torch.float64)
+    tensors = [values, -values, values.flip(0), values.roll(512), torch.eye(1024), torch.eye(1024).roll(1, 0)]
+    assert len({checksum(tensor) for tensor in tensors}) == len(tensors)
+    assert checksum(values.view(64, 64).t()) == checksum(values.view(64, 64).t().clone())
+
+
+def layout(shards, **by_name):
+    by_name = {"model offsets": shards, "model": shards, **by_name}
+    sizes = {"totals": 10}
+    return layout_of(
+        shards,
+        [
+            {name: Fingerprint(sizes.get(name, SMALL + 1), hash(values[rank])) for name, values in by_name.items()}
+            for rank in range(len(shards))
+        ],
+    )
+
+
+def test_replicas_are_saved_once_with_the_small_objects_of_each_rank() -> None:
+    assert layout([()] * 3, totals=[1, 2, 3]) == ([()] * 3, {"totals"}, [])
+    assert layout([(0,), (1,)] * 2) == ([(0,), (1,)] * 2, set(), [])
+
+
+def test_stages_get_parts_of_their_own_and_cannot_be_divided_again() -> None:
+    found = layout([(0,), (1,)] * 2, model=[1, 2, 3, 4])
+    assert found == ([(0, 0), (1, 1), (0, 2), (1, 3)], set(), ["model"])
+    with pytest.raises(RestartAbort) as raised:
+        check_divisible(found.differing, 4, 2)
+    assert "each had its own model" in raised.value.reason
+
+
+def test_a_large_object_of_each_rank_is_not_taken_for_a_shard() -> None:
+    assert layout([(0,), (1,)], replay=[1, 2]) == ([(0,), (1,)], set(), ["replay"])
