@@ -69,7 +69,7 @@ def measure_snapshots() -> None:
     ended = time.process_time()
     for step in state.steps(10**9):
         # The vote belongs to the snapshot. Without this wait, its thread's time would count for the step.
-        state._stepping.snapshots.last_vote()
+        state._run.snapshots.last_vote()
         began = time.process_time()
         train()
         trained = time.process_time()

@@ -280,7 +280,7 @@ def test_a_script_that_writes_to_a_weight_during_the_copy_gets_its_state_back_on
 
 TIMES_OUT = """
 from datetime import timedelta
-from seamark._storage.memory.slots import Slot
+from seamark._storage.memory.slots import SnapshotSlot
 
 # With this setting, the watchdog aborts the collective and lets the process live.
 os.environ |= {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "2", "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "10"}
@@ -291,13 +291,13 @@ dist.all_reduce(torch.ones(1, device=GPU))
 is_first = not (OUT / "failed").exists()
 dist.barrier()
 
-def publish(slot, description, original=Slot.publish):
+def publish(slot, description, original=SnapshotSlot.publish):
     say("published", description.version.step)
     original(slot, description)
     (OUT / f"published_{RANK}_{description.version.step}").touch()
 
 if is_first:
-    Slot.publish = publish
+    SnapshotSlot.publish = publish
 totals = {"sum": torch.zeros(4, device=GPU) if sys.argv[1] == "tensor" else 0.0}
 # The test names the steps that are published, so no snapshot may be left out.
 state = seamark.track(OUT / "saved", max_overhead=None, totals=totals)

@@ -45,6 +45,10 @@ class Background(Generic[T]):
         _running.add(self._done)
         self._tasks.put(([function], self._outcome, self._done))
 
+    def hold_exit(self) -> None:
+        """Keeps Python from ending before the function has returned, however long that takes."""
+        threading.Thread(target=self.result, name="seamark-exit").start()
+
     @property
     def is_busy(self) -> bool:
         """Whether the function has not returned yet."""

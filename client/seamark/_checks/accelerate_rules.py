@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-
 import torch
 import torch.distributed as dist
 from torch.optim.lr_scheduler import LRScheduler
@@ -32,26 +29,27 @@ class AccelerateRules:
     Attributes:
         is_ported: the state is from ``live_state``. A script that has it from ``call.live`` may follow the manual of
             release 0.2.0, which said not to prepare a schedule.
+        settings: those of Accelerate at the last commit.
     """
 
     def __init__(self, state: TrainingState) -> None:
         self.is_ported = False
         self._state = state
-        self._settings: frameworks.Settings = {}
+        self.settings: frameworks.Settings = {}
         self._optimizer_steps = 0
         self._stages: list[tuple[torch.amp.GradScaler, object]] = []
 
     def before_commit(self, step: int) -> None:
         """Ends the job if the updates would not do what they do without Seamark, or if a fault would undo them."""
-        self._settings = frameworks.accelerate_settings()
-        if not (accelerator := self._settings.get("AcceleratorState")):
+        self.settings = frameworks.accelerate_settings()
+        if not (accelerator := self.settings.get("AcceleratorState")):
             return
         if (kind := accelerator["distributed_type"].value) in SHARDING and not self._state.is_sharded:
             raise WrongAccelerateLoop(
                 f"Accelerate's {kind} replaces the parameters that build() has returned, so a fault would lose the "
                 "training: turn it off. Live state works with DDP, and with torch's fully_shard in build()"
             )
-        if not self._settings["GradientState"].get("sync_gradients", True):
+        if not self.settings["GradientState"].get("sync_gradients", True):
             raise WrongAccelerateLoop(
                 f"step {step} ends while accelerator.accumulate() adds up gradients, which a fault would delete: take "
                 "batches in one step until accelerator.sync_gradients is true, and then call live.commit()"
@@ -71,7 +69,7 @@ class AccelerateRules:
 
     def after_commit(self, step: int) -> None:
         """Ends the job, before anything is saved, if an optimizer has stepped without a GradScaler of the state."""
-        accelerator = self._settings.get("AcceleratorState", {})
+        accelerator = self.settings.get("AcceleratorState", {})
         if accelerator.get("_mixed_precision") != "fp16" or accelerator["device"].type == "cpu":
             return
         # GradScaler.update() replaces the record of its stages. A scaler that is turned off has none.
@@ -81,13 +79,3 @@ class AccelerateRules:
                 f"with fp16, accelerator.backward() scales the gradients, but the optimizer of step {step} has not "
                 f"used a GradScaler that survives a fault: {PORT}"
             )
-
-    @contextmanager
-    def as_at_the_commit(self) -> Iterator[None]:
-        """For updates that are completed after a restart. A prepared schedule must see the old number of ranks."""
-        now = frameworks.accelerate_settings()
-        frameworks.set_accelerate_settings(self._settings)
-        try:
-            yield
-        finally:
-            frameworks.set_accelerate_settings(now)

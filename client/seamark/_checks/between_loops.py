@@ -8,7 +8,6 @@ from typing import Any
 from seamark._checks.commits import ChangeOutsideCommit
 from seamark._checks.loop_source import ForStatement
 from seamark._checks.untracked import name_what_begins_anew
-from seamark._state.own_state import OwnState
 from seamark._state.training_state import TrainingState
 from seamark._torch.group import gather
 from seamark._worker.notices import tell_user
@@ -46,33 +45,22 @@ class IdleParameters:
             )
 
 
-class Resumption:
+class RepeatedSetup:
     """A training that goes on at a later step, while the script's function has begun again.
 
     Args:
-        state, own: the objects of the training, and this rank's copies.
+        state: the objects of the training.
         step: the next step.
         is_first_of_run: whether the job has found this step saved, and not committed a later one.
         has_ended_step: whether the code after the last commit has run on all ranks.
     """
 
-    def __init__(
-        self, state: TrainingState, own: OwnState, step: int, *, is_first_of_run: bool, has_ended_step: bool
-    ) -> None:
+    def __init__(self, state: TrainingState, step: int, *, is_first_of_run: bool, has_ended_step: bool) -> None:
         self._state = state
-        self._own = own
         self._step = step
-        self._is_first_of_run = is_first_of_run
+        self.is_first_of_run = is_first_of_run
         self._has_ended_step = has_ended_step
         self._has_passed_a_loop = False
-
-    def undo_setup(self) -> None:
-        """Undoes what the code before the loop has done a second time."""
-        self._own.put_back_values()
-        self._state.buffers.put_back()
-        # At the begin of a run, the script may override a saved setting.
-        if not self._is_first_of_run:
-            self._state.settings.put_back()
 
     def name_losses(self, until: int, loop: ForStatement, variables: Mapping[str, Any]) -> None:
         """Tells the user what the function does not get back, as it comes to a loop that ends at this step."""
@@ -82,7 +70,7 @@ class Resumption:
                 f"the state is that of step {self._step}, later than the end of live.steps({until}): that loop makes "
                 "no step, and the code after it runs with the later weights"
             )
-        elif self._step == until and self._is_first_of_run:
+        elif self._step == until and self.is_first_of_run:
             tell_user(f"this run makes no step in live.steps({until}), because the saved training is that far already")
         if self._step <= until and not self._has_ended_step and loop.has_code_after_commit:
             tell_user(

@@ -57,6 +57,25 @@ class UntrackedObjects:
         return [one for one in tensors if id(one) not in known and not one.is_meta and not _is_lazy(one)]
 
 
+class UntrackedVariables:
+    """The models, optimizers and schedules that these variables lead to, and that are not tracked."""
+
+    def __init__(self, state: TrainingState, variables: Mapping[str, Any]) -> None:
+        self._outsiders = UntrackedObjects(state, variables.values())
+        self._names = {id(thing): name for name, thing in variables.items()}
+        for name, thing in variables.items():
+            is_accelerator = type(thing).__name__ == "Accelerator" and id(thing) not in map(id, state.also_restored)
+            if is_accelerator and thing.gradient_accumulation_steps > 1:
+                tell_user(f"{name} counts the steps until an update, which a fault resets: give it to seamark.track()")
+
+    def name_changes(self) -> None:
+        """Names those that have changed since."""
+        for thing in self._outsiders.changed():
+            kind = with_article(type(thing).__name__)
+            what = f"{self._names[id(thing)]}, {kind}," if id(thing) in self._names else kind
+            tell_user(f"the loop changes {what} that is not tracked, so a fault resets it: give it to seamark.track()")
+
+
 def name_what_begins_anew(loop: ForStatement, variables: Mapping[str, Any], state: TrainingState, cure: str) -> None:
     """Tells the user what a loop does not get back when it goes on after a fault. ``cure`` is for its variables."""
     # Of a model, only parameters and buffers are restored, and the loop assigns neither.
@@ -81,6 +100,24 @@ def name_what_begins_anew(loop: ForStatement, variables: Mapping[str, Any], stat
         )
 
 
+def name_new_count(loop: ForStatement) -> None:
+    """Tells the user if a loop that goes on in the middle numbers its items itself."""
+    if loop.counts_by_enumerate:
+        tell_user(
+            "the training goes on, but enumerate() counts from 0 again. If the result depends on that number, use "
+            "state.batch_index or state.step"
+        )
+
+
+def name_lost_attributes(saved: Mapping[str, str], now: Mapping[str, str]) -> None:
+    """Names the attributes of modules that had changed before a fault, unless the script has set them again."""
+    if lost := [path for path, _ in sorted(saved.items() - now.items())]:
+        tell_user(
+            f"the training goes on, but these attributes have their first values again: {some(lost, ', ')}. If the "
+            "result depends on them, make them buffers, or set them from the step"
+        )
+
+
 def with_article(kind: str) -> str:
     """The name of a class in a sentence."""
     return f"an {kind}" if kind[0] in "AEIOU" else f"a {kind}"
@@ -88,22 +125,3 @@ def with_article(kind: str) -> str:
 
 def _is_lazy(parameter: torch.Tensor) -> bool:
     return isinstance(parameter, torch.nn.parameter.UninitializedTensorMixin)
-
-
-class UntrackedVariables:
-    """The models, optimizers and schedules that these variables lead to, and that are not tracked."""
-
-    def __init__(self, state: TrainingState, variables: Mapping[str, Any]) -> None:
-        self._outsiders = UntrackedObjects(state, variables.values())
-        self._names = {id(thing): name for name, thing in variables.items()}
-        for name, thing in variables.items():
-            is_accelerator = type(thing).__name__ == "Accelerator" and id(thing) not in map(id, state.also_restored)
-            if is_accelerator and thing.gradient_accumulation_steps > 1:
-                tell_user(f"{name} counts the steps until an update, which a fault resets: give it to seamark.track()")
-
-    def name_changes(self) -> None:
-        """Names those that have changed since."""
-        for thing in self._outsiders.changed():
-            kind = with_article(type(thing).__name__)
-            what = f"{self._names[id(thing)]}, {kind}," if id(thing) in self._names else kind
-            tell_user(f"the loop changes {what} that is not tracked, so a fault resets it: give it to seamark.track()")

@@ -1,6 +1,14 @@
-"""What happens between two steps of a training: snapshots, writes to the disk, and the stop at SIGTERM.
+"""`TrainingRun`, which alone orders the sources of a state, decides when to save, and stops at SIGTERM.
 
-The loops of ``seamark.track`` use it, and so do the hooks in the loops of frameworks.
+Each entry begins with `open` and `restore`. Then it calls the methods for its kind of loop:
+
+============================  ========================================  ==============================
+loop                          in each step                              the disk gets
+============================  ========================================  ==============================
+``track``, ``--auto-resume``  `before_step`, `after_step`               a snapshot
+``call.live``                 `begin_step`, `after_commit`, `end_step`  a copy of the committed state
+``fit``, ``train``            also `must_save`, `after_save`            the framework's own checkpoint
+============================  ========================================  ==============================
 """
 
 from __future__ import annotations
@@ -9,184 +17,290 @@ import contextlib
 import logging
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import torch
 
 from seamark._base.exceptions import RestartAbort
 from seamark._engine.bad_steps.guard import StepGuard
+from seamark._engine.save_schedule import SaveSchedule, SinceSave, patience
 from seamark._engine.snapshots import Snapshots
 from seamark._engine.trainings import OpenTraining
-from seamark._state.layout import similar_rank
-from seamark._state.random_numbers import get_random_numbers
+from seamark._state.loop_state import CommittedState, LoopState
 from seamark._state.resharding import Indivisible
-from seamark._state.schema import KEYS, Shard, entries, metadata
+from seamark._state.schema import Shard
 from seamark._state.tracked_state import TrackedState
-from seamark._storage.disk.disk_storage import Saves
-from seamark._storage.disk.reader import StateReader
-from seamark._storage.memory.index import Found
+from seamark._storage.disk.directory import Directory
+from seamark._storage.disk.disk_storage import DiskStorage, wait_for_writes
+from seamark._storage.interface import Found as Found
+from seamark._storage.interface import Storage
+from seamark._storage.memory.index import SnapshotIndex
+from seamark._storage.memory.memory_storage import MemoryStorage
 from seamark._storage.memory.retention import Vote
 from seamark._torch import gpu
 from seamark._torch.group import gather, on_all_ranks, own_rank, world_size
 from seamark._worker.call import Call
-from seamark._worker.notices import abort_job, tell_user
+from seamark._worker.notices import abort_job, report_save, tell_user
 from seamark._worker.preemption import EXIT_CODE, end_at_sigterm, preempted
 from seamark._worker.running_calls import watched
+from seamark.checkpointing.marks import CheckpointError
 
-log = logging.getLogger("seamark.track")
+log = logging.getLogger("seamark")
+
+SAVED = "the state is saved"
 
 
-class Stepping:
-    """The steps of one training, in one attempt. All ranks make it, and call its methods, together.
+class Peers(NamedTuple):
+    """What the ranks know of each other at the begin of an attempt.
+
+    Attributes:
+        shards: by rank, its place in the device mesh.
+        finished: the steps that were done before the fault; 0 if that is not known.
+        read: gives all ranks the state of those that have kept it; returns None if a part of it is lost.
+    """
+
+    shards: Sequence[Shard]
+    finished: int
+    read: Callable[[], Found | None]
+
+
+class TrainingRun:
+    """One training, in one attempt. All ranks call its methods together.
+
+    It keeps no reference to the state, so that the models are freed as soon as the script lets go of them.
 
     Args:
         call: the agent learns of the steps through it.
-        training: has the directory and the memory.
-        objects: the state.
-        beside: returns what else belongs to the packed state, such as the position in the data.
-        save_every, max_overhead, bad_steps: as in `seamark.track`.
+        schedule: says when to save; None if a framework decides that.
 
     Attributes:
+        training: after `open`, its directory and its memory.
         step: the number of steps that are done.
         first_step: the one with which this attempt began.
-        found: the newest saved state, which is not loaded yet; None if there is none.
+        exits: whether this process is ending, because it got SIGTERM and has saved.
     """
 
-    def __init__(
+    def __init__(self, call: Call, schedule: SaveSchedule | None) -> None:
+        self._call, self._schedule = call, schedule
+        self.step = self.first_step = self._saved_step = self._updates_before = 0
+        self.is_in_step = self.exits = self._stops = self._has_hooks = False
+        self._secured = 0
+        """The last step that needs no further snapshot."""
+        self._snapshot_step: int | None = None
+        self._guard: StepGuard | None = None
+
+    # --- the sources of the state --------------------------------------------------------------------------
+
+    def open(self, directory: str, entry: str) -> None:
+        """Finds out which training of the job this is. ``entry`` is what the script has called, for messages."""
+        call = self._call
+        self.training = OpenTraining(call.next_place(), directory, after_restart=call.restarts > 0, call=entry)
+        self._directory = Directory(self.training.directory) if self.training.directory else None
+        call.training = self.training.number
+        if self.training.first_step is None:
+            # The memory of the training before is about to be freed, and a loop that was left early may still save.
+            wait_for_writes()
+
+    def look_for_snapshot(self) -> None:
+        """For a framework, which chooses its checkpoint before it has the objects that `restore` needs."""
+        if on_all_ranks(self.training.memory is not None) and self.training.memory:
+            newest = SnapshotIndex(self.training.memory, outlives=True).newest(sys.maxsize)
+            self._snapshot_step = newest.step if newest else None
+
+    def prefers_snapshot(self, checkpoint_step: int = 0) -> bool:
+        """After that, whether the framework need not load its checkpoint, which a fault may have left half written."""
+        return self._snapshot_step is not None and self._snapshot_step >= checkpoint_step
+
+    def has_state(self) -> bool:
+        """Whether there is a snapshot, or a saved step in the training's directory."""
+        directory = self._directory
+        return self.prefers_snapshot() or any(gather(bool(directory and any(map(directory.steps, directory.parts())))))
+
+    def meet(self, own: Any) -> list[Any]:
+        """Returns what each rank says. With that they have all accepted the directory, and the training begins."""
+        told = gather(own)
+        self._call.stamp("state_agreed")
+        self.training.begin()
+        return told
+
+    def restore(
         self,
-        call: Call,
-        training: OpenTraining,
-        objects: TrackedState,
-        beside: Callable[[], dict[str, Any]],
-        save_every: float,
+        state: LoopState,
+        *,
         max_overhead: float | None,
         bad_steps: str | None = None,
-    ) -> None:
-        self._call, self._training, self._objects, self._beside = call, training, objects, beside
-        call.training = training.number
-        shards, finished = zip(*gather((objects.state.shard, training.noted_steps())), strict=True)
-        training.begin()
-        call.stamp("state_agreed")
-        # Starting a thread takes locks of Python's own, which the interrupt of a restart would leave locked.
-        with call.fence.atomic():
-            self._saves = Saves(training.directory, save_every, shards, training.memory) if training.directory else None
-        self.guard = StepGuard(objects.state, training.memory, shards, bad_steps)
-        self.guard.agree()
-        self.snapshots = Snapshots(training.memory, call, shards, max_overhead, self.guard, self._saves)
-        self.found = found = self.snapshots.restore(objects.packed)
-        if found is None and self._saves:
-            if own_rank() == 0:
-                self._saves.saved.report_newest()
-            self.found = found = read_disk(training.directory, shards, objects)
-        # A new host has no note of finished steps.
-        self._finished = min(filter(None, finished), default=0)
-        self.begin_at(found.step if found else 0, found.source if found else "new")
-        self.is_in_step = self._exits = self._has_hooks = False
-        self._updates_before = 0
+        peers: Peers | None = None,
+        loaded_step: int = 0,
+    ) -> Found | None:
+        """Finds the state to go on from: with the other ranks, in the hosts' memory, or on the disk, in this order.
 
-    def begin_at(self, step: int, source: str) -> None:
-        """Counts on from this step. ``source`` is as in ``CallWrapper.state_source``."""
-        self.step = self.first_step = step
-        self._secured = step
-        """The last step that needs no further snapshot."""
-        self._call.state_source = source
-        self._call.repeated_steps = max(0, self._finished - step) if self._finished else -1
+        Args:
+            state: the new objects. The entry loads what is found, when the script has come far enough.
+            max_overhead, bad_steps: as in `seamark.track`.
+            peers: if ranks keep their objects through a fault. They have called `meet` already.
+            loaded_step: that of a checkpoint which a framework has loaded. An older state does not count.
+        """
+        if peers is None:
+            shards, noted = zip(*self.meet((state.state.shard, self.training.noted_steps())), strict=True)
+            # A new host knows of no finished steps.
+            peers = Peers(shards, min(filter(None, noted), default=0), read=lambda: None)
+        storages = self._open_storages(peers.shards)
+        self._guard = StepGuard(state.state, self.training.memory, peers.shards, bad_steps)
+        self.snapshots = Snapshots(self._call, self._memory, self._disk, self._guard, max_overhead)
 
-    @contextlib.contextmanager
-    def running(self) -> Iterator[None]:
-        """Around a loop. Its end may be a ``break`` or an exception, so nothing there may wait for other ranks."""
-        with explained(), watched(self._call):
-            self._objects.begin_loop()
-            self._training.mark(self.step, has_ended=False)
-            _has_got_sigterm()
-            yield
+        found = peers.read() or next(filter(None, (storage.read(state.packed) for storage in storages)), None)
+        if found and found.step < loaded_step:
+            found = None
+        # Not earlier: a new rank on another host waits for its peer, and would join no collective before that.
+        self._guard.agree()
+        self.step = self.first_step = self._saved_step = self._secured = found.step if found else loaded_step
+        self._call.state_source = found.source if found else "disk" if loaded_step else "new"
+        self._call.repeated_steps = max(0, peers.finished - self.step) if peers.finished else -1
+        return found
 
-    def leave(self) -> None:
-        """After the outermost loop, SIGTERM ends the process at once again."""
-        if not self._exits:
-            end_at_sigterm()
+    def _open_storages(self, shards: Sequence[Shard]) -> list[Storage]:
+        """In the order in which they are read."""
+        memory = self.training.memory
+        self._disk = disk = DiskStorage(self._directory, self._call, shards, memory) if self._directory else None
+        self._memory = MemoryStorage(memory, self._call, shards, disk.is_busy if disk else bool)
+        return [self._memory, disk] if disk else [self._memory]
 
-    def before_step(self) -> None:
-        """Takes a snapshot. If a rank has got SIGTERM, all ranks save, and that one ends."""
-        if self.step != self._secured:
-            self._take_snapshot()
-        self.guard.before_step(self.step)
-        self.is_in_step, self._updates_before = True, self._objects.state.optimizer_steps
+    @property
+    def continues_earlier_run(self) -> bool:
+        """Right after `restore`, whether the state is from another job."""
+        return self._call.state_source == "disk" and self.training.first_step is None
 
-    def after_step(self) -> None:
-        """Counts the step, and tells the agent."""
-        self.close_step()
-        self._training.note_finished(self.step)
-        self._call.finished(self.step)
+    @property
+    def has_left_out(self) -> bool:
+        """Whether `restore` has passed a step on the disk that is not complete."""
+        return self._disk is not None and self._disk.has_left_out
 
-    def close_step(self) -> None:
-        """Counts the step that has begun, also one that a ``break`` has left."""
+    # --- all loops -----------------------------------------------------------------------------------------
+
+    def begin_step(self, state: LoopState) -> None:
+        """Call it when the objects have the state of `step`."""
+        assert self._guard is not None
+        self._guard.before_step(self.step)
+        self.is_in_step, self._updates_before = True, state.state.optimizer_steps
+
+    def count_step(self, state: LoopState) -> None:
+        """Counts the step that has begun, if there is one. A ``break`` may have left it."""
         if self.is_in_step:
             self.is_in_step = False
             self.step += 1
-            self.guard.after_step()
-            self._objects.gradients.after_step()
+            StepGuard.after_step()
+            state.after_step()
 
-    def agree_on_end(self) -> bool:
-        """Checks that the loop has ended on all ranks. Returns whether one of them has got SIGTERM."""
-        self._last_vote()
-        self.snapshots.take(self.step, lambda: None, Vote(loop_ends=True, leaves=_has_got_sigterm()))
-        leaves = self._last_vote().leaves
-        self.check()
-        self._objects.before_snapshot()
-        return bool(leaves)
-
-    def check(self) -> None:
+    def check(self, state: LoopState) -> None:
         """Goes back or ends the job if the state is bad. Call it before the state is saved or handed to the script."""
         # Lightning saves before its step is counted, and may do so while it adds up gradients.
-        has_updated = self.is_in_step and self._objects.state.optimizer_steps != self._updates_before
+        has_updated = self.is_in_step and state.state.optimizer_steps != self._updates_before
         self.snapshots.check(self.step + has_updated)
 
-    def save_now(self) -> str:
-        """Writes the state to the disk. Says what has become of it."""
-        if self._saves is None:
-            return "the state is on no disk, because the training has no directory"
-        with self._call.saving():
-            error = self._saves.save_now(self.step, self._packed())
-        if error and own_rank() == 0:
-            tell_user(f"step {self.step} is not saved, so a later run would go on from an earlier one: {error}")
-        return "the state is not saved" if error else "the state is saved"
+    @property
+    def is_refused(self) -> bool:
+        """Whether a bad step has made the state invalid."""
+        return self._guard is not None and bool(self._guard.refusal)
 
-    def stop(self) -> None:
-        """Keeps this step in memory and on the disk. A rank that has got SIGTERM ends; the others go on."""
-        self.snapshots.secure(self.step, self._packed)
+    def leave(self) -> None:
+        """Outside of the loop, SIGTERM ends the process at once again. A process that exits must not get it twice."""
+        if not self.exits:
+            end_at_sigterm()
+
+    def close(self) -> None:
+        """Frees the threads and the process groups, although a framework may still refer to this object."""
+        self._guard = None
+        del self.snapshots, self._memory
+
+    def _save_is_due(self, step: int, seconds: float = 0.0) -> bool:
+        return self._schedule is not None and self._schedule.is_due(SinceSave(step, self._saved_step, seconds))
+
+    def _secure(self, state: LoopState) -> None:
+        """Keeps this step in the memory of the hosts."""
+        self.snapshots.take_now(self.step, state)
         self._secured = self.step
-        outcome = self.save_now()
-        # If an earlier write to the disk had the last free slot, there is room now.
-        self.snapshots.secure(self.step, self._packed)
-        if _has_got_sigterm():
-            log.warning("step %d: %s, and this process ends, because it got SIGTERM", self.step, outcome)
-            self._exits = True
+
+    def _outcome(self, error: str) -> str:
+        if self._disk is None:
+            return "the state is on no disk, because the training has no directory"
+        return f"the state is not saved ({error})" if error else SAVED
+
+    def _exit_at_sigterm(self, step: int, outcome: str) -> None:
+        """A rank that has got SIGTERM ends, and the others go on."""
+        if has_got_sigterm():
+            log.warning("step %d: %s, and this process ends, because it got SIGTERM", step, outcome)
+            self.exits = True
             sys.exit(EXIT_CODE)
 
-    def _take_snapshot(self) -> None:
-        self._objects.before_snapshot()
-        vote, accumulates = self._last_vote(), not self._objects.gradients.has_updated
-        if vote.leaves and on_all_ranks(not self._objects.gradients.are_hidden):
-            self.check()
-            self.stop()
-            return
-        if vote.disk_is_due and not self.snapshots.has_room and on_all_ranks(not accumulates):
-            self.check()
-            self.save_now()
-        own = Vote(accumulates=accumulates, leaves=_has_got_sigterm())
-        self.snapshots.take(self.step, self._capture, own, self._stable_addresses)
+    # --- a loop without commits: the ranks decide in the vote on each snapshot -----------------------------
 
-    def _stable_addresses(self) -> set[int]:
-        """Lets the optimizers wait for the copy of these tensors. The script may start CUDA only after ``track``."""
-        if gpu.is_used() and not self._has_hooks:
-            self._has_hooks = True
-            # torch.compile must not look into a hook that waits for the GPU.
-            wait = torch._disable_dynamo(lambda *_, snapshots=self.snapshots: snapshots.before_update())
-            for _, optimizer in self._objects.state.optimizers():
-                optimizer.register_step_pre_hook(wait)
-        return self._objects.state.stable_addresses()
+    @contextlib.contextmanager
+    def running(self, state: TrackedState) -> Iterator[None]:
+        """Around the loop. Its end may be a ``break`` or an exception, so nothing there may wait for other ranks."""
+        with explained(), watched(self._call):
+            state.begin_loop()
+            self.training.mark(self.step, has_ended=False)
+            has_got_sigterm()
+            yield
+
+    def before_step(self, state: TrackedState) -> None:
+        """Takes a snapshot. If a rank has got SIGTERM, all ranks save, and that one ends."""
+        if self.step != self._secured:
+            self._take_snapshot(state)
+        self.begin_step(state)
+
+    def after_step(self, state: TrackedState) -> None:
+        """Counts the step, and tells the agent."""
+        self.count_step(state)
+        self.training.note_finished(self.step)
+        self._call.finished(self.step)
+
+    def agree_on_end(self, state: TrackedState) -> None:
+        """Checks that the loop has ended on all ranks, with a good state."""
+        self._last_vote()
+        self.snapshots.take(self.step, None, self._own_vote()._replace(loop_ends=True))
+        self._last_vote()
+        self.check(state)
+        state.before_snapshot()
+
+    def finish(self, state: TrackedState, *, saves: bool) -> None:
+        """After that, for the outermost loop: stops if a rank has got SIGTERM, or else saves if asked to."""
+        if self._last_vote().leaves:
+            self.stop(state)
+        elif saves:
+            self._save_now(state)
+            self.training.mark(self.step, has_ended=True)
+
+    def stop(self, state: TrackedState) -> None:
+        """Keeps a checked state in memory and on the disk. A rank that has got SIGTERM then ends."""
+        self._secure(state)
+        error = self._save_now(state)
+        # If an earlier write to the disk had the last free slot, there is room now.
+        self._secure(state)
+        self._exit_at_sigterm(self.step, self._outcome(error))
+
+    def _take_snapshot(self, state: TrackedState) -> None:
+        state.before_snapshot()
+        vote, accumulates, is_hidden = self._last_vote(), not state.gradients.has_updated, state.gradients.are_hidden
+        if vote.leaves and on_all_ranks(not is_hidden):
+            self.check(state)
+            self.stop(state)
+            return
+        if vote.disk_is_due and not self._memory.has_room and on_all_ranks(not accumulates):
+            self.check(state)
+            self._save_now(state)
+        self._let_optimizers_wait(state)
+        self.snapshots.take(self.step, None if is_hidden else state, self._own_vote()._replace(accumulates=accumulates))
+
+    def _own_vote(self) -> Vote:
+        is_due = False
+        if self._disk and self._schedule:
+            self._disk.report_if_slower(patience(self._schedule))
+            is_due = own_rank() == 0 and self._save_is_due(self.step, time.monotonic() - self._disk.began)
+        return Vote(disk_is_due=is_due, leaves=has_got_sigterm())
 
     def _last_vote(self) -> Vote:
         vote = self.snapshots.last_vote()
@@ -195,17 +309,121 @@ class Stepping:
                 f"the loop has ended on {vote.loop_ends} of {world_size()} ranks, and the others make a further step: "
                 "give all ranks the same number of batches, as a DistributedSampler does"
             )
+        if writing := self._memory.kept.writing:
+            self._saved_step = max(self._saved_step, writing.step)
         return vote
 
-    def _capture(self) -> dict[str, Any] | None:
-        return None if self._objects.gradients.are_hidden else self._packed()
+    def _let_optimizers_wait(self, state: TrackedState) -> None:
+        """A GPU copies their tensors during the step. The script may start CUDA only after the training is opened."""
+        if gpu.is_used() and not self._has_hooks:
+            self._has_hooks = True
+            # torch.compile must not look into a hook that waits for the GPU.
+            wait = torch._disable_dynamo(lambda *_, snapshots=self.snapshots: snapshots.before_update())
+            for _, optimizer in state.state.optimizers():
+                optimizer.register_step_pre_hook(wait)
 
-    def _packed(self) -> dict[str, Any]:
-        generators = own_rank(), world_size(), get_random_numbers()
-        return self._objects.packed() | self._beside() | entries(generators=generators)
+    def _save_now(self, state: TrackedState) -> str:
+        """Returns why the write has failed, if it has."""
+        if self._disk is None:
+            return ""
+        with self._call.saving():
+            error, self._saved_step = self._disk.write(self.step, state.for_snapshot()), self.step
+        if error and own_rank() == 0:
+            tell_user(f"step {self.step} is not saved, so a later run would go on from an earlier one: {error}")
+        return error
+
+    # --- a loop with commits: the ranks have voted before the update ---------------------------------------
+
+    def after_commit(self, state: CommittedState, *, may_change: bool) -> None:
+        """Saves if that is due, and tells the agent. If a rank has got SIGTERM, all ranks save, and that one ends.
+
+        Args:
+            state: of the step that was counted last.
+            may_change: whether the rest of the step may change the state, so that a save waits for `end_step`.
+        """
+        self.training.note_finished(self.step)
+        if state.stops or (self._save_is_due(self.step) and not may_change):
+            self._save_copy(state)
+        if state.stops:
+            self._secure(state)
+        outcome = self._outcome(self._why_missing(state)) if state.stops else ""
+        # This runs the function of seamark.on_preemption, which ends the process. So the save has to come first.
+        self._call.committed(self.step)
+        if state.stops:
+            self._exit_at_sigterm(self.step, outcome)
+            # A signal that comes later finds everything saved.
+            self.leave()
+
+    def end_step(self, state: CommittedState, *, is_last: bool) -> None:
+        """After the script's code behind the commit: saves if that is still due, and takes a snapshot."""
+        if self._save_is_due(self.step):
+            self._save_copy(state)
+        if self.step == self._secured or self.training.memory is None:
+            return
+        # With replicas, a snapshot is only needed when all of them are lost.
+        self.snapshots.names_its_cost &= len(set(state.parts)) == len(state.parts)
+        if is_last and self._disk is None:
+            self.check(state)
+            self._secure(state)
+        else:
+            self.snapshots.take(self.step, state, Vote())
+
+    def save_last_commit(self, state: CommittedState) -> None:
+        """Saves the result, also if a fault has interrupted its first save. Raises a CheckpointError if that fails."""
+        self.snapshots.last_vote()
+        if self.step and self._why_missing(state):
+            self._save_copy(state)
+            if why := self._why_missing(state):
+                raise CheckpointError(f"step {self.step}, the last one, is not saved: {why}")
+
+    def _save_copy(self, state: CommittedState) -> None:
+        self.check(state)
+        # Also without a disk, because the ranks exchange their positions in the data here.
+        packed, self._saved_step = state.for_disk(), self.step
+        # Starting a thread takes locks of Python's own, which the interrupt of a restart would leave locked.
+        with self._call.atomic(), self._call.saving():
+            if self._disk:
+                self._disk.begin_copy(self.step, packed, state.parts)
+
+    def _why_missing(self, state: CommittedState) -> str:
+        return self._disk.why_missing(self.step, state.parts, state.computed_in) if self._disk else ""
+
+    # --- a framework that writes its own checkpoints, and counts the steps in its own way ------------------
+
+    @contextlib.contextmanager
+    def saving_at_sigterm(self) -> Iterator[None]:
+        """Around the framework's loop."""
+        has_got_sigterm()
+        try:
+            yield
+        except SystemExit:
+            self.exits = True
+            raise
+        finally:
+            self.leave()
+
+    def must_save(self, step: int, saved_step: int = 0) -> bool:
+        """Whether the framework has to write a checkpoint: because that is due, or a rank has got SIGTERM."""
+        self._saved_step = saved_step
+        self._stops |= not on_all_ranks(not has_got_sigterm())
+        return self._stops or self._save_is_due(step)
+
+    def after_save(self, step: int, directory: Path) -> None:
+        """Call it when this rank has written its part of a checkpoint. A rank that has got SIGTERM then ends."""
+        self._call.saved(step)
+        if own_rank() == 0:
+            report_save(directory, step)
+        if self._stops:
+            self._stops = False
+            # The end of this rank would interrupt the others while they write.
+            gather(None)
+            if has_got_sigterm():
+                report_save(None, step)
+            self._exit_at_sigterm(step, SAVED)
+            self.leave()
 
 
-def _has_got_sigterm() -> bool:
+def has_got_sigterm() -> bool:
     """From the first call on, SIGTERM does not end the process. Only the main thread can handle signals."""
     return threading.current_thread() is threading.main_thread() and preempted()
 
@@ -221,18 +439,3 @@ def explained() -> Iterator[None]:
     except RestartAbort as abort:
         abort_job(abort.reason)
         raise
-
-
-def read_disk(directory: str, shards: Sequence[Shard], objects: TrackedState) -> Found | None:
-    """This rank's state in the newest checkpoint. All ranks call this together."""
-    found = StateReader(directory, list(shards)).read_newest(objects.packed)
-    if found is None:
-        return None
-    step, state = found
-    if not isinstance(state, dict) or "parts" not in metadata(state):
-        raise RestartAbort(
-            f"{directory} has a checkpoint of step {step} that track() has not written: give track() a directory of "
-            "its own"
-        )
-    by_rank = state.pop(KEYS["by_rank"], {})
-    return Found(step, state | (by_rank and by_rank[similar_rank(own_rank(), sorted(by_rank))]), "disk")

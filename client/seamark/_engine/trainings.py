@@ -215,7 +215,7 @@ class OpenTraining:
 
     def _read(self) -> Known:
         notes = (area.read_header() for area in self._host_memory.areas(LIST).values()) if self._host_memory else ()
-        return max((pickle.loads(note) for note in notes if note), default=Known())
+        return max((pickle.loads(header) for header in notes if header), default=Known())
 
     def _write(self, known: Known) -> None:
         _process.known = known

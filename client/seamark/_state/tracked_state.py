@@ -1,11 +1,11 @@
-"""The state of the objects that a script has given to ``track``."""
+"""The state of the objects that a script has given to ``track``, or that a framework trains."""
 
 from __future__ import annotations
 
 import contextlib
 import copy
 import json
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -20,30 +20,34 @@ from seamark._state.ddp_state import DdpState, is_hook_state
 from seamark._state.encoding import pack
 from seamark._state.gradients import Gradients
 from seamark._state.layout import SMALL
-from seamark._state.module_attributes import ModuleAttributes
-from seamark._state.schema import BUFFERS, entries, metadata
+from seamark._state.loop_state import LoopState
+from seamark._state.random_numbers import get_random_numbers
+from seamark._state.schema import BUFFERS, PackedState, entries, metadata
 from seamark._state.state_dicts import copied, from_builtin, local, on_gpu, to_builtin, unprepared
 from seamark._state.stateful import Value, as_value
 from seamark._state.training_state import TrainingState
 from seamark._torch.ddp import find_earlier_wrappers
-from seamark._torch.group import gather
+from seamark._torch.group import gather, own_rank, world_size
 
 HOOKS = "state of DDP's communication hook"
 
 
-class TrackedState:
+class TrackedState(LoopState):
     """The objects of a training, by the names that the script has given them.
 
     Args:
         given: the objects.
+        position: returns the entries that say where the loop is.
         left_out: the ids of parameters that are no part of the state.
 
     Raises:
         TypeError: one of them can't be saved.
     """
 
-    def __init__(self, given: Mapping[str, Any], left_out: Collection[int] = ()) -> None:
-        self._left_out = left_out
+    def __init__(
+        self, given: Mapping[str, Any], position: Callable[[], PackedState], left_out: Collection[int] = ()
+    ) -> None:
+        self._position, self._left_out = position, left_out
         objects = dict(part for name, thing in given.items() for part in _parts_of(name, thing))
         _reshard(objects)
         hooks = Value(lambda: self._ddp.state_dict(), lambda saved: self._ddp.load_state_dict(saved))
@@ -52,7 +56,7 @@ class TrackedState:
         optimizers = (thing for thing in tree_leaves(dict(given)) if isinstance(thing, torch.optim.Optimizer))
         self.gradients = Gradients(self.state, [thing for thing in optimizers if hasattr(thing, "optim")])
         self._ddp = DdpState(self.state)
-        self._attributes = ModuleAttributes(self.state)
+        self.attributes = ModuleAttributes(self.state)
         find_earlier_wrappers()
         self._described: dict[str, dict[str, Any]] = {
             "objects": {name: _kind_of(thing) for name, thing in objects.items()},
@@ -72,23 +76,25 @@ class TrackedState:
                     "after all other code that adds or replaces layers"
                 )
 
+    def after_step(self) -> None:
+        self.gradients.after_step()
+
     def before_snapshot(self) -> None:
         """All ranks call this together, after each step."""
         self._ddp.after_step()
 
-    def packed(self) -> dict[str, Any]:
-        """The present state, as tensors and plain data. The tensors are not copied."""
+    def packed(self) -> PackedState:
         self.state.settings.keep()
         return self.state.packed(is_committed=False) | entries(
             gradients=self.gradients.packed(),
             buckets=self._ddp.buckets(),
-            attributes=self._attributes.changed(),
+            attributes=self.attributes.changed(),
             objects=self._as_json,
         )
 
-    def unsavable(self) -> str:
-        """What the state has beside tensors and plain data, and where; empty if there is nothing."""
-        return unsavable(self.packed())
+    def for_snapshot(self) -> PackedState:
+        generators = own_rank(), world_size(), get_random_numbers()
+        return self.packed() | entries(generators=generators) | self._position()
 
     def check_fit(self, saved: Mapping[str, Any], where: str) -> None:
         """Ends the job if a packed state is of other objects. All ranks call this together."""
@@ -105,7 +111,6 @@ class TrackedState:
             name = getattr(error, "__notes__", ["a model"])[-1]
             raise does_not_fit(where, f"{name} refuses it ({type(error).__name__}: {error})") from error
         self.gradients.load(metadata(saved).get("gradients", {}))
-        self._attributes.name_losses(metadata(saved).get("attributes", {}))
 
     def preview(self, saved: Mapping[str, Any]) -> None:
         """Takes over the weights, dicts and lists, for the script's code before the loop that goes on."""
@@ -116,12 +121,12 @@ class TrackedState:
 
     def small(self) -> dict[str, Any]:
         """Copies of the small objects, and of the optimizers' settings."""
-        found: dict[str, Any] = entries(on_a_GPU={})
+        found, paths = {}, {}
         for name, thing in self._small_objects().items():
             state = to_builtin(thing.state_dict())
             if sum(leaf.nbytes for leaf in tree_leaves(state) if isinstance(leaf, torch.Tensor)) <= SMALL:
-                found[name], metadata(found)["on_a_GPU"][name] = copied(state), on_gpu(state)
-        return found
+                found[name], paths[name] = copied(state), on_gpu(state)
+        return found | entries(on_a_GPU=paths)
 
     def load_small(self, saved: Mapping[str, Any]) -> None:
         """Takes them over."""
@@ -141,7 +146,7 @@ class TrackedState:
     def _differences(self, saved: Mapping[str, Any]) -> Iterator[str]:
         now = self._described
         # call.live() saves no such description.
-        before = json.loads(metadata(saved)["objects"]) if "objects" in metadata(saved) else now
+        before = json.loads(metadata(saved).get("objects", self._as_json))
         for name, kind in now["objects"].items():
             if name not in saved:
                 yield f"it has no {name}"
@@ -162,6 +167,28 @@ class TrackedState:
                     yield f"{name} had the shape {shape}, and has {list(parameter.shape)} now"
                 elif found.shape != local(parameter).shape:
                     yield f"a rank had {list(found.shape)} of {name}, and has {list(local(parameter).shape)} now"
+
+
+class ModuleAttributes:
+    """The numbers that the modules of the tracked models have as plain attributes, such as a counter.
+
+    They are not restored, because some describe a cache that a new process does not have.
+    """
+
+    def __init__(self, state: TrainingState) -> None:
+        self._first = [
+            (f"{path}.{name}", vars(module), name, value)
+            for owner, model in state.models()
+            for path, module in model.named_modules(prefix=owner)
+            if not hasattr(module, "reducer")
+            for name, value in vars(module).items()
+            if type(value) in (int, float, bool) and name != "training" and name[0] != "_" and "cache" not in name
+        ]
+
+    def changed(self) -> dict[str, str]:
+        """By their full names, those with another value than at first."""
+        now = ((path, values.get(name), first) for path, values, name, first in self._first)
+        return {path: repr(value) for path, value, first in now if type(value) in (int, float, bool) and value != first}
 
 
 def unsavable(state: Mapping[str, Any]) -> str:

@@ -27,7 +27,6 @@ import shutil
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
-from pathlib import Path
 from typing import Any, Self
 
 import torch
@@ -35,25 +34,23 @@ from torch.utils.data import DataLoader
 from torch.utils.data._utils.fetch import _MapDatasetFetcher
 
 from seamark._base.environment import MAX_OVERHEAD
-from seamark._engine.training_run import Stepping, explained
-from seamark._engine.trainings import OpenTraining
+from seamark._engine.save_schedule import EverySeconds
+from seamark._engine.training_run import TrainingRun, explained
 from seamark._state.loaders.batches import Batch, Epoch
+from seamark._state.loop_position import LoopPosition
 from seamark._state.schema import entries, metadata
-from seamark._state.tracked_state import TrackedState
-from seamark._storage.memory.index import SnapshotIndex
-from seamark._storage.memory.packing import Packed
-from seamark._torch.group import gather, on_all_ranks, own_rank
+from seamark._state.tracked_state import TrackedState, unsavable
+from seamark._torch.group import gather, own_rank
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import current_call
 from seamark.integrations import auto_resume
 from seamark.integrations.attributes import AttributeState, Holder
 from seamark.integrations.frozen import FrozenWeights
-from seamark.tracking.pending_state import PendingState, packed_position
+from seamark.tracking.pending_state import PendingState
 
 DIRECTORY = "_seamark"
 """Its name in the framework's output directory. transformers does not upload what begins with an underscore."""
-SAVE_EVERY = 300.0
-HELD = "attributes"
+ATTRIBUTES = "attributes"
 """The name of the `AttributeState` among the objects."""
 
 _has_ended: dict[str, bool] = {}
@@ -71,54 +68,40 @@ class AttachedTraining:
         output: the framework's output directory; that of rank 0 counts. With None, nothing is written to the disk,
             because the framework's own checkpoints are used.
         name: of Seamark's directory in it.
+        run: that of ``fit`` or ``train``, which also use it for the framework's checkpoints.
 
     Attributes:
-        snapshot_step: that of the newest snapshot in memory; None if there is none. If there is one, the framework
-            need not load the checkpoint that the script names, which a fault may have left half written.
         saved: after `begin`, what the framework has added to the state that was found; None if there is none.
         has_ended: whether that state is from after the last step.
     """
 
-    def __init__(self, output: str | os.PathLike[str] | None, name: str = DIRECTORY) -> None:
+    def __init__(
+        self, output: str | os.PathLike[str] | None, name: str = DIRECTORY, run: TrainingRun | None = None
+    ) -> None:
         auto_resume.note_found()
         self._max_overhead = max_overhead_from(os.environ)
-        self._call = call = current_call()
-        directory = gather("" if output is None else os.path.join(output, name))[0]
+        self._call = current_call()
+        self.run = run or TrainingRun(self._call, EverySeconds())
         with explained():
-            self._training = training = OpenTraining(
-                call.next_place(), directory, after_restart=call.restarts > 0, call="the trainer"
-            )
-        self.snapshot_step: int | None = None
-        if on_all_ranks(training.memory is not None) and training.memory:
-            newest = SnapshotIndex(training.memory, outlives=True).newest(sys.maxsize)
-            self.snapshot_step = newest and newest.step
+            self.run.open(gather("" if output is None else os.path.join(output, name))[0], "the trainer")
+        self.run.look_for_snapshot()
         self.saved: dict[str, Any] | None = None
         self.has_ended = False
         self._pending: PendingState | None = None
-        self._epoch: Epoch[Any] | None = None
+        self._position = LoopPosition()
         self._running = contextlib.ExitStack()
-        self._stepping: Stepping | None = None
+        self._state: TrackedState | None = None
+        """None while no snapshots are taken."""
 
     @property
     def directory(self) -> str:
         """Where the state is written; empty if nowhere."""
-        return self._training.directory
+        return self.run.training.directory
 
     @property
     def has_begun(self) -> bool:
         """Whether a process of this job has come to `begin`."""
-        return self._training.first_step is not None
-
-    @property
-    def is_refused(self) -> bool:
-        """Whether a bad step has spoiled the state."""
-        return self._stepping is not None and bool(self._stepping.guard.refusal)
-
-    def has_state(self) -> bool:
-        """Whether there is a snapshot, or a saved step on the disk. All ranks call this together."""
-        place = Path(self.directory)
-        saved = itertools.chain(place.glob("step_*.done"), place.glob("shard-*/step_*.done"))
-        return self.snapshot_step is not None or any(gather(bool(self.directory) and any(saved)))
+        return self.run.training.first_step is not None
 
     def __enter__(self) -> Self:
         return self
@@ -127,10 +110,11 @@ class AttachedTraining:
         try:
             self._running.__exit__(*error)
         finally:
-            # A process that has saved for SIGTERM is exiting, and must not get that signal a second time.
-            if self._stepping and not isinstance(error[1], SystemExit):
-                self._stepping.leave()
-            self._stepping = self._pending = self._epoch = None
+            if self._state:
+                self.run.close()
+                if not isinstance(error[1], SystemExit):
+                    self.run.leave()
+            self._state = self._pending = self._position.epoch = None
 
     def begin(
         self,
@@ -161,25 +145,20 @@ class AttachedTraining:
             Unsupported: an object can't be saved. The other methods then do nothing.
         """
         self._beside, self._frozen = beside, FrozenWeights(frozen)
-        self._held = AttributeState(holders, [*objects.values(), *managed])
-        self._objects = self._tracked(objects, {*self._frozen.ids, *left_out})
+        self._attributes = AttributeState(holders, [*objects.values(), *managed])
+        state, run = self._tracked(objects, {*self._frozen.ids, *left_out}), self.run
         if shard:
-            self._objects.state.shard, self._objects.state.is_sharded = shard, True
+            state.state.shard, state.state.is_sharded = shard, True
         with explained():
-            stepping = Stepping(
-                self._call, self._training, self._objects, self._packed_loop, SAVE_EVERY, self._max_overhead
-            )
-            found, stepping.found = stepping.found, None
-            if found and found.step >= step:
-                self._frozen.check(metadata(found.state).get("frozen_weights"), found.step, self._training.directory)
-                self._pending = PendingState(found, self._objects, self._training)
-                self.has_ended, self.saved = metadata(found.state)["loop"]
-                if found.source == "disk" and self._training.first_step is None and own_rank() == 0:
-                    tell_user(f"an earlier run has left that state: to start again, remove {self._training.directory}")
-            else:
-                stepping.begin_at(step, "disk" if step else "new")
-        self._stepping = stepping
-        self._running.enter_context(stepping.running())
+            if found := run.restore(state, max_overhead=self._max_overhead, loaded_step=step):
+                saved = metadata(found.state)
+                self._frozen.check(saved.get("frozen_weights"), found.step, self.directory)
+                self._pending = PendingState(found, state, run)
+                self.has_ended, self.saved = saved["loop"]
+                if run.continues_earlier_run and own_rank() == 0:
+                    tell_user(f"an earlier run has left that state: to start again, remove {self.directory}")
+        self._state = state
+        self._running.enter_context(run.running(state))
         self._note_end(has_ended=False)
         if name and own_rank() == 0:
             tell_user(f"auto-resume is attached to {name}")
@@ -187,8 +166,10 @@ class AttachedTraining:
     def _tracked(self, objects: Mapping[str, Any], left_out: set[int]) -> TrackedState:
         tracked, problem = None, ""
         try:
-            tracked = TrackedState({**objects, **self._held.objects, HELD: self._held}, left_out)
-            problem = tracked.unsavable()
+            tracked = TrackedState(
+                {**objects, **self._attributes.objects, ATTRIBUTES: self._attributes}, self._packed_loop, left_out
+            )
+            problem = unsavable(tracked.packed())
         except TypeError as error:
             problem = str(error)
         _refuse_together(problem)
@@ -212,7 +193,7 @@ class AttachedTraining:
                 self._pending.load((), None, None)
             self._call.stamp("state_ready")
             if is_last:
-                self._held.name_losses()
+                self._attributes.name_losses()
                 self._pending = None
 
     # --- the loop ------------------------------------------------------------------------------------------
@@ -222,31 +203,30 @@ class AttachedTraining:
 
         Call `before_step` when the first batch of a step has been taken: that batch comes again after a fault.
         """
-        self._epoch = batches = _QuickEpoch(loader, number, own_rank(), "the trainer")
+        self._position.epoch = batches = _QuickEpoch(loader, number, own_rank(), "the trainer")
         again = self._pending.go_to_batch(batches) if self._pending else []
         self.load()
         return itertools.chain((again.pop() for _ in again[:]), batches)
 
     def before_step(self) -> None:
         """Takes a snapshot, unless the step has begun already. After SIGTERM it saves, and ends the process."""
-        stepping = self._stepping
-        if stepping is None or stepping.is_in_step:
+        if self._state is None or self.run.is_in_step:
             return
         try:
-            if stepping.step == stepping.first_step + 1:
-                # Only now has the optimizer a state.
-                _refuse_together(self._objects.unsavable() or self._unsavable_of_loop())
+            if self.run.step == self.run.first_step + 1:
+                # Only now has the optimizer a state. That of a loader may have any objects, too.
+                _refuse_together(unsavable(self._state.for_snapshot()))
         except Unsupported as reason:
             auto_resume.leave_alone(str(reason))
             self.__exit__(None, None, None)
             return
         with explained():
-            stepping.before_step()
+            self.run.before_step(self._state)
 
     def after_step(self) -> None:
         """Call it when the optimizer has made its step."""
-        if self._stepping:
-            self._stepping.after_step()
+        if self._state:
+            self.run.after_step(self._state)
 
     def ping(self) -> None:
         """Shows progress outside of a step, as in a long evaluation."""
@@ -254,9 +234,9 @@ class AttachedTraining:
 
     def check(self) -> None:
         """Call it before the framework writes a checkpoint, which must not have the state of a bad step."""
-        if self._stepping:
+        if self._state:
             with explained():
-                self._stepping.check()
+                self.run.check(self._state)
 
     def saving(self) -> AbstractContextManager[None]:
         """Around the writing of the framework's own checkpoint."""
@@ -264,36 +244,25 @@ class AttachedTraining:
 
     def end(self) -> None:
         """Keeps the final state, so that a fault in the rest of the script does not repeat the training."""
-        if (stepping := self._stepping) and self._training.directory:
+        if self._state and self.directory:
             with explained():
                 if not self.has_ended:
-                    stepping.agree_on_end()
-                    self.has_ended, self._epoch = True, None
-                    stepping.stop()
-            self._training.mark(stepping.step, has_ended=True)
+                    self.run.agree_on_end(self._state)
+                    self.has_ended, self._position.epoch = True, None
+                    self.run.stop(self._state)
+            self.run.training.mark(self.run.step, has_ended=True)
         else:
             self.check()
         # A training that has turned out to be unsupported has a directory too.
         self._note_end(has_ended=True)
 
     def _packed_loop(self) -> dict[str, Any]:
-        return entries(
-            loop=(self.has_ended, self._beside()),
-            position_in_the_epoch=self._epoch and packed_position(self._epoch),
-            frozen_weights=self._frozen.packed(),
-        )
-
-    def _unsavable_of_loop(self) -> str:
-        """A loader's own state may have any objects."""
-        try:
-            Packed(self._packed_loop())
-        except TypeError as error:
-            return str(error).replace("send ", "keep ")
-        return ""
+        own = entries(loop=(self.has_ended, self._beside()), frozen_weights=self._frozen.packed())
+        return own | self._position.packed_epoch()
 
     def _note_end(self, *, has_ended: bool) -> None:
-        if self._training.directory:
-            _has_ended[os.path.abspath(self._training.directory)] = has_ended
+        if self.directory:
+            _has_ended[os.path.abspath(self.directory)] = has_ended
             _remove_at_exit(os.getpid())
 
 

@@ -30,12 +30,14 @@ except ModuleNotFoundError:
 
 from seamark._base.patching import wrapped
 from seamark._checks.callbacks import name_unsaved
+from seamark._engine.save_schedule import EverySteps
+from seamark._engine.training_run import TrainingRun
 from seamark._state.own_state import to_bytes
 from seamark._state.random_numbers import get_random_numbers, set_random_numbers
 from seamark._torch import gpu
 from seamark._torch.group import on_all_ranks
 from seamark._worker.host_memory import host_memory
-from seamark._worker.notices import report_save, tell_user
+from seamark._worker.notices import tell_user
 from seamark._worker.preemption import take_sigterm_back
 from seamark.checkpointing.saving import writing
 from seamark.inprocess.call_wrapper import CallWrapper
@@ -53,7 +55,6 @@ from seamark.integrations.lightning_loop import (
     trained_batches,
 )
 from seamark.integrations.lightning_snapshots import WithSeeds, attach, why_not, with_own_loading
-from seamark.integrations.preemption import a_rank_has_to_end, end_if_told, sigterm_asks_to_save
 
 KEEP = 2
 """The newest checkpoints that are kept."""
@@ -137,29 +138,25 @@ def fit(
     with ExitStack() as stack:
         # What a script takes from a checkpoint by a hook of its own may be in no snapshot.
         can_have = on_all_ranks(host_memory() is not None) and not why_not(trainer) and not with_own_loading(trainer)
-        attached = stack.enter_context(AttachedTraining(None)) if can_have else None
+        run = TrainingRun(call, EverySteps(every))
+        attached = stack.enter_context(AttachedTraining(None, run=run)) if can_have else None
         left_out = None
-        if attached and _is_newer(attached.snapshot_step, newest, model):
+        # With manual optimization, snapshots count batches, and checkpoints count the steps of all optimizers.
+        if run.prefers_snapshot(_step_of(newest) if newest and model.automatic_optimization else 0):
             left_out, options["ckpt_path"], newest = newest or options.get("ckpt_path"), None, None
         elif newest is not None:
             _continue_from(newest, trainer, model, options)
         continues = newest is not None
         callback = SeamarkCallback(call, place, every=every, seed=seed, continues=continues, own_seed=own_seed)
+        callback._run = run
         if attached:
             stack.enter_context(WithSeeds(trainer, attached, callback, left_out).attached())
-        with sigterm_asks_to_save(), callback.attached(trainer):
+        with run.saving_at_sigterm(), callback.attached(trainer):
             trainer.fit(model, *data, **options)
 
 
 def _step_of(checkpoint: Path) -> int:
     return int(checkpoint.stem.removeprefix("step_"))
-
-
-def _is_newer(snapshot_step: int | None, checkpoint: Path | None, model: LightningModule) -> bool:
-    """With manual optimization, snapshots count batches, and checkpoints count the steps of all optimizers."""
-    if snapshot_step is None:
-        return False
-    return checkpoint is None or not model.automatic_optimization or snapshot_step >= _step_of(checkpoint)
 
 
 def _continue_from(checkpoint: Path, trainer: Trainer, model: LightningModule, options: dict[str, Any]) -> None:
@@ -210,7 +207,7 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
     ) -> None:
         self._call = call
         self._directory = directory
-        self._every = every
+        self._run = TrainingRun(call, EverySteps(every))
         self._given_seed = seed
         self._seed = own_seed if seed is None else seed
         self._continues = continues
@@ -255,7 +252,7 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
         """Called before the checkpoint is loaded."""
         fit_loop, hooks = trainer.fit_loop, self._hooks
         hooks.close()
-        hooks.enter_context(wrapped(fit_loop, run=partial(self._run, trainer)))
+        hooks.enter_context(wrapped(fit_loop, run=partial(self._run_loop, trainer)))
         hooks.enter_context(wrapped(fit_loop.epoch_loop, on_advance_end=partial(self._after_batch, trainer)))
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
@@ -285,7 +282,7 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
         sampling = trainer.distributed_sampler_kwargs or {}
         set_random_numbers(self._seed, number, sampling.get("rank", trainer.global_rank))
 
-    def _run(self, trainer: Trainer, run: Callable[[], None]) -> None:
+    def _run_loop(self, trainer: Trainer, run: Callable[[], None]) -> None:
         with second_half_first(trainer, self._loaded):
             run()
 
@@ -366,11 +363,8 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
         # A checkpoint has no gradients that are still being accumulated.
         if trainer.global_step != self._step:
             self._step = trainer.global_step
-            a_host_goes_away = a_rank_has_to_end()
-            if a_host_goes_away or self._step - self._saved >= self._every:
+            if self._run.must_save(self._step, self._saved):
                 self._save(trainer)
-            if a_host_goes_away:
-                end_if_told(self._step)
         self._before_loading(trainer, self._batches)
         on_advance_end(fetcher)
 
@@ -385,29 +379,18 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
             dist.all_gather_object(metrics, metrics[0])
         loop = {"restarting": trainer.fit_loop.restarting, "should_stop": trainer.should_stop}
         self._own = {OWN: {"seed": self._seed, "metrics": metrics, **loop}}
-        with _write_is_no_hang(trainer.strategy):
+        with wrapped(trainer.strategy, save_checkpoint=_write_is_no_hang):
             trainer.save_checkpoint(self._directory / f"step_{self._step:08}.ckpt")
         self._own, self._saved = {}, self._step
-        self._call.saved(self._step)
         if trainer.is_global_zero:
-            report_save(self._directory, self._step)
             with writing():
                 for old in outdated_of_lightning(self._directory, KEEP):
                     trainer.strategy.remove_checkpoint(old)
+        self._run.after_save(self._step, self._directory)
 
 
-@contextmanager
-def _write_is_no_hang(strategy: Any) -> Iterator[None]:
+def _write_is_no_hang(save: Callable[..., None], *args: Any, **kwargs: Any) -> None:
     """Exempts only the strategy's write from the limits for hangs: the script's hooks before it may really hang."""
-    save = strategy.save_checkpoint
-
-    def write(*args: Any, **kwargs: Any) -> None:
-        gpu.synchronize()
-        with writing():
-            save(*args, **kwargs)
-
-    strategy.save_checkpoint = write
-    try:
-        yield
-    finally:
-        strategy.save_checkpoint = save
+    gpu.synchronize()
+    with writing():
+        save(*args, **kwargs)

@@ -144,7 +144,7 @@ class FitLoop:
     def __init__(self, trainer: Any, training: AttachedTraining) -> None:
         self._trainer, self._training = trainer, training
         self._progress, self._loaders = inside.Progress(trainer), Loaders(trainer)
-        self._has_state, self._is_on = training.has_state(), False
+        self._has_state, self._is_on = training.run.has_state(), False
         self._saved: Mapping[str, Any] | None = None
         """What `_beside` has returned for the state that was found, until the loop has come to it."""
         self._epoch_begin: dict[str, Any] = {}
@@ -172,7 +172,7 @@ class FitLoop:
                 yield
             finally:
                 # They may save the state when the exception has left the training.
-                for callback in trainer.checkpoint_callbacks if self._training.is_refused else ():
+                for callback in trainer.checkpoint_callbacks if self._training.run.is_refused else ():
                     callback.on_exception = lambda *_: None
 
     def _next_batch(self) -> Any:

@@ -117,7 +117,7 @@ class TitanLoop:
     def _begin(self, load: Callable[..., bool], step: int = -1) -> bool:
         training = self._training
         # A fault may have torn the newest checkpoint, and that of the last step has only the model.
-        has_snapshot = training.snapshot_step is not None
+        has_snapshot = training.run.prefers_snapshot()
         is_loaded = not has_snapshot and load(step)
         try:
             training.begin(

@@ -19,13 +19,13 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 from transformers.trainer_utils import TrainOutput
 
 from seamark._checks.callbacks import name_unsaved
-from seamark._worker.notices import report_save, tell_user
+from seamark._engine.training_run import TrainingRun
+from seamark._worker.notices import tell_user
 from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.integrations.attached import AttachedTraining
 from seamark.integrations.directories import directory_of, next_training, tell_of_continuing
 from seamark.integrations.first_checkpoint import check_first_checkpoint, has_restarted
 from seamark.integrations.framework_checkpoints import is_torn, newest_of_trainer, remove_torn_random_state
-from seamark.integrations.preemption import a_rank_has_to_end, end_if_told, sigterm_asks_to_save
 from seamark.integrations.transformers_loop import AutoResume as AutoResume
 from seamark.integrations.transformers_loop import TrainerLoop, load_weights, why_not
 
@@ -64,12 +64,10 @@ def train(trainer: Trainer, call: CallWrapper, **options: Any) -> Any:
     trainer.add_callback(callback := SeamarkCallback(call))
     try:
         with contextlib.ExitStack() as stack:
-            snapshot_step = None
             if not why_not(trainer, is_trial=options.get("trial") is not None):
-                attached = stack.enter_context(AttachedTraining(None))
+                attached = stack.enter_context(AttachedTraining(None, run=callback._run))
                 stack.enter_context(TrainerLoop(trainer, attached, is_named=False).attached())
-                snapshot_step = attached.snapshot_step
-            return _train(trainer, call, directory, options, snapshot_step)
+            return _train(trainer, call, directory, options, callback._run)
     finally:
         trainer.remove_callback(callback)
         trainer.args.output_dir = named
@@ -89,9 +87,7 @@ def _newest_before(directory: Path) -> str | None:
     return next((str(found) for found in map(newest_of_trainer, earlier) if found), None)
 
 
-def _train(
-    trainer: Trainer, call: CallWrapper, directory: Path, options: dict[str, Any], snapshot_step: int | None
-) -> Any:
+def _train(trainer: Trainer, call: CallWrapper, directory: Path, options: dict[str, Any], run: TrainingRun) -> Any:
     if is_torn(options.get("resume_from_checkpoint"), directory):
         del options["resume_from_checkpoint"]
     found: tuple[Path | None, bool] = (None, False)
@@ -107,7 +103,7 @@ def _train(
         found = newest, newest is not None and _ended_at(directory) == newest.name
     # All ranks have to begin with the same step, also if a host sees new files late.
     newest, stopped = _as_on_rank_0(found)
-    if snapshot_step is not None and (newest is None or snapshot_step >= int(newest.name.rpartition("-")[2])):
+    if run.prefers_snapshot(int(newest.name.rpartition("-")[2]) if newest else 0):
         options["resume_from_checkpoint"] = None
     elif newest is not None:
         remove_torn_random_state(newest, trainer.args.process_index)
@@ -121,7 +117,7 @@ def _train(
         if stopped or _has_ended(state, trainer.args):
             return _load_trained(trainer, state, newest)
         options["resume_from_checkpoint"] = str(newest)
-    with sigterm_asks_to_save():
+    with run.saving_at_sigterm():
         return trainer.train(**options)
 
 
@@ -160,13 +156,13 @@ class SeamarkCallback(TrainerCallback):  # type: ignore[misc] # transformers has
     """Reports each step, and saves a checkpoint when a host of the job goes away. `train` adds it to the trainer."""
 
     def __init__(self, call: CallWrapper) -> None:
-        self._call = call
+        self._call, self._run = call, TrainingRun(call, schedule=None)
         self._a_host_goes_away = False
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Called after each step of the optimizer."""
         self._call.ping()
-        if a_rank_has_to_end():
+        if self._run.must_save(state.global_step):
             self._a_host_goes_away = True
             # A training that continued from here would leave out the evaluation at the end of this epoch.
             if args.eval_strategy != "epoch" or not float(state.epoch).is_integer():
@@ -178,15 +174,8 @@ class SeamarkCallback(TrainerCallback):  # type: ignore[misc] # transformers has
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Called on each rank when it has written its part of a checkpoint."""
-        self._call.saved(state.global_step)
-        if state.is_world_process_zero:
-            report_save(Path(args.output_dir), state.global_step)
-        if self._a_host_goes_away:
-            self._a_host_goes_away = False
-            if dist.is_initialized():
-                # The end of this rank would interrupt the others while they write.
-                dist.barrier()
-            end_if_told(state.global_step)
+        self._a_host_goes_away = False
+        self._run.after_save(state.global_step, Path(args.output_dir))
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Called after the last step."""

@@ -93,7 +93,7 @@ def attach() -> None:
             AttachedTraining(trainer.args.output_dir) as training,
             TrainerLoop(trainer, training, is_named=True).attached(),
         ):
-            return run(_usable(resume_from_checkpoint, trainer) if training.snapshot_step is None else None)
+            return run(None if training.run.prefers_snapshot() else _usable(resume_from_checkpoint, trainer))
 
     Trainer.train = train
 

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
-import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import EllipsisType, FrameType
 from typing import Any
@@ -13,33 +11,29 @@ from typing import Any
 import torch.distributed as dist
 
 from seamark._base.exceptions import RestartAbort, RestartInterrupt
-from seamark._checks.between_loops import IdleParameters, Resumption
+from seamark._checks.between_loops import IdleParameters, RepeatedSetup
 from seamark._checks.commits import StepChecks, Updates
 from seamark._checks.loop_source import ForStatement
 from seamark._checks.reachable import variables_of
-from seamark._state.encoding import pack
+from seamark._engine.save_schedule import AtMultiples
+from seamark._engine.training_run import TrainingRun, has_got_sigterm
 from seamark._state.loaders.batches import Batch, Batches
 from seamark._state.own_state import Moment
-from seamark._state.schema import entries
-from seamark._storage.memory.retention import Vote
 from seamark._torch import gpu, nccl
 from seamark._torch.ddp import before_each_new_ddp
 from seamark._torch.group import connect_ahead, total
 from seamark._worker.call import Call
 from seamark._worker.notices import tell_user
-from seamark._worker.preemption import EXIT_CODE, end_at_sigterm, preempted
-from seamark.checkpointing.marks import CheckpointError
 from seamark.live import equal_ranks
+from seamark.live.agreement import InMemory
 from seamark.live.live_state import Build, LiveState
 from seamark.live.plan import StatePhase
-
-log = logging.getLogger("seamark.live")
 
 VOTE_BITS = 20
 """For each count in the vote. They are all in one number, because Gloo sends messages for each element."""
 
 
-class Live(LiveState):
+class Live:
     """The state of a training, made by `CallWrapper.live`. The objects of ``build`` are attributes: ``live.model``.
 
     After a fault, the ranks that live keep their objects, and a new process gets the state from another rank. No
@@ -59,28 +53,27 @@ class Live(LiveState):
     ) -> None:
         if every < 1:
             raise ValueError(f"every must be 1 or more, not {every}")
-        super().__init__(call, build, os.fspath(directory or ""), seed, max_overhead, bad_steps)
-        self._every = every
-        self._ends = False
-        """This process ends, because it got SIGTERM and its state is saved."""
-        self._stopped_at = -1
-        """The step that was saved because another rank got SIGTERM."""
+        self._call, self._rank = call, dist.get_rank()
+        self._run = TrainingRun(call, AtMultiples(every))
+        self._run.open(os.fspath(directory or ""), "call.live()")
+        self._kept = LiveState(call, self._run, build, seed, max_overhead, bad_steps)
+        self.state, self.accelerate_rules = self._kept.state, self._kept.accelerate_rules
         self._is_tensor_parallel = self.state.is_tensor_parallel()
-        self._resumption: Resumption | None = None
+        self._setup: RepeatedSetup | None = None
         """Until the script has come to the loop in which the training goes on."""
         if self.step:
-            is_first = self.step == self._training.first_step
-            self._resumption = Resumption(
-                self.state, self._own, self.step, is_first_of_run=is_first, has_ended_step=self._step_has_ended
+            is_first = self.step == self._run.training.first_step
+            self._setup = RepeatedSetup(
+                self.state, self.step, is_first_of_run=is_first, has_ended_step=self._kept.step_has_ended
             )
         self.state.settings.unfreeze()
         self._before_loop: IdleParameters | None = IdleParameters(self.state)
-        self._checks = StepChecks(self.state, self._own)
+        self._checks = StepChecks(self.state, self._kept.own)
         before_each_new_ddp(self._before_new_ddp)
         if nccl.groups():
             self.state.back_up_parameters()
             connect_ahead(self.state.all_parameters(), lambda: call.is_given_up)
-        self._seeding.before_setup(self.step)
+        self._kept.seeding.before_setup(self.step)
         call.stamp("state_ready")
 
     def __getattr__(self, name: str) -> Any:
@@ -90,10 +83,31 @@ class Live(LiveState):
         return state.objects[name]
 
     def __setattr__(self, name: str, value: object) -> None:
-        own = self.__dict__.get("_own")
-        if own and name in own.values and value is not self.state.objects.get(name):
+        kept = self.__dict__.get("_kept")
+        if kept and name in kept.own.values and value is not kept.state.objects.get(name):
             raise AttributeError(f"live.{name} can't be replaced, because a fault would undo that: change it in place")
         super().__setattr__(name, value)
+
+    @property
+    def step(self) -> int:
+        """The next step to compute."""
+        return self._kept.step
+
+    @property
+    def is_in_step(self) -> bool:
+        """Whether a step has begun and is not committed yet."""
+        return self._kept.is_in_step
+
+    # No script needs the next three, but release 0.2.0 has made them public.
+
+    def update(self) -> None:
+        self._kept.update()
+
+    def report(self) -> InMemory:
+        return self._kept.report()
+
+    def close_loaders(self) -> None:
+        self._kept.close_loaders()
 
     # --- the loop ------------------------------------------------------------------------------------------
 
@@ -117,22 +131,20 @@ class Live(LiveState):
         first, skipped = self.step, 0
         try:
             while self.step < until:
-                step = self._open_step = self.step
+                step = self._kept.open_step = self.step
                 is_full_check = self._is_full_check()
-                self._seeding.before_step(step, is_tensor_parallel=self._is_tensor_parallel, is_watched=is_full_check)
-                self._guard.before_step(step)
+                self._kept.seeding.before_step(
+                    step, is_tensor_parallel=self._is_tensor_parallel, is_watched=is_full_check
+                )
+                self._run.begin_step(self._kept)
                 self._checks.begin_step(is_full_check=is_full_check)
                 yield step
                 if self.step == step:
                     skipped += 1
                     self._commit((), skips=True)
                 self._checks.end_step(step)
-                self._own.keep(Moment.BEGIN, self.step)
-                if self._own.values and self.step % self._every == 0 and self.step != self._stopped_at:
-                    # Only now, because an evaluation after the commit may have changed a value.
-                    self._save()
-                if self.step != self._stopped_at:
-                    self._take_snapshot(is_last=self.step == until)
+                self._kept.own.keep(Moment.BEGIN, self.step)
+                self._run.end_step(self._kept, is_last=self.step == until)
             if first == 0 and skipped == until > 0:
                 raise RuntimeError(
                     "each step ended without live.commit(): end a step with the functions that change the state, as "
@@ -142,76 +154,69 @@ class Live(LiveState):
                 self._end_loop(has_computed=first < until)
         except GeneratorExit:
             # A fault also ends the loop so, and then the GPU may not answer.
-            if not self._ends and not self._call.is_given_up and ForStatement(*where).may_be_left_early:
-                self._after_loop = IdleParameters(self.state)
+            if not self._run.exits and not self._call.is_given_up and ForStatement(*where).may_be_left_early:
+                self._kept.after_loop = IdleParameters(self.state)
             raise
         finally:
             # Also if a fault ends the loop: then the other ranks have the state.
-            if not self._ends:
-                end_at_sigterm()
+            self._run.leave()
 
     def _begin_loop(self, until: int, where: tuple[str, int], variables: Mapping[str, Any]) -> None:
         """Checks the script's code before the loop, and undoes what it has done a second time."""
         self.state.follow_models()
         self.state.settings.freeze_again()
-        if self._resumption:
+        if self._setup:
             if self._rank == 0:
-                self._resumption.name_losses(until, ForStatement(*where), variables)
+                self._setup.name_losses(until, ForStatement(*where), variables)
             if self.step <= until:
-                self._resumption.undo_setup()
-                self._resumption = None
+                self._kept.own.put_back_values()
+                self.state.buffers.put_back()
+                # At the begin of a run, the script may override a saved setting.
+                if not self._setup.is_first_of_run:
+                    self.state.settings.put_back()
+                self._setup = None
         elif self.step >= until > 0 and self._rank == 0:
             tell_user(
                 "a live.steps(N) makes no step, because the training is at step N or later. N counts from the begin "
                 "of the training: give each further loop a higher one"
             )
         if self.step < until:
-            idle, self._before_loop, self._after_loop = self._after_loop or self._before_loop, None, None
+            idle, self._before_loop, self._kept.after_loop = self._kept.after_loop or self._before_loop, None, None
             if idle and (self.step or not ForStatement(*where).setup_asks_for_step):
                 idle.check(self.step, self._raise_if_interrupted)
             if idle and self.step == 0:
-                is_seeded = self._seeding.script_has_seed
-                self._give_own_parts(
-                    equal_ranks.make_equal(self.state, self._parts, idle.checksums, is_seeded=is_seeded)
+                is_seeded = self._kept.seeding.script_has_seed
+                self._kept.give_own_parts(
+                    equal_ranks.make_equal(self.state, self._kept.parts, idle.checksums, is_seeded=is_seeded)
                 )
-                self._seeding.before_first_step()
-            self._training.mark(self.step, has_ended=False)
+                self._kept.seeding.before_first_step()
+            self._run.training.mark(self.step, has_ended=False)
         self._checks.begin_loop(variables.values() if self.step < until else ())
 
     def _end_loop(self, *, has_computed: bool) -> None:
         if has_computed:
-            self._snapshots.check(self.step)
+            self._run.check(self._kept)
             self._compare_ranks()
             self._checks.name_what_is_not_restored()
-        self._save_last_step()
+        self._run.save_last_commit(self._kept)
         if self.step:
-            self._after_loop = self._after_loop or self._before_loop or IdleParameters(self.state)
-        self._training.mark(self.step, has_ended=True)
-        self._seeding.after_loop(self.step)
+            self._kept.after_loop = self._kept.after_loop or self._before_loop or IdleParameters(self.state)
+        self._run.training.mark(self.step, has_ended=True)
+        self._kept.seeding.after_loop(self.step)
 
     def _is_full_check(self) -> bool:
         """Whether this step compares values, which takes time: steps 0, 1, 2, 4, 8 and so on of a run do."""
-        done = self.step - (self._training.first_step or 0)
+        done = self.step - (self._run.training.first_step or 0)
         return done & (done - 1) == 0
 
     def _compare_ranks(self) -> None:
-        self._own.compare()
-        self._give_own_parts(
-            equal_ranks.compare_values(self.state, self._parts, self.step, self._checks.large_objects())
+        self._kept.own.compare()
+        self._kept.give_own_parts(
+            equal_ranks.compare_values(self.state, self._kept.parts, self.step, self._checks.large_objects())
         )
 
-    def _take_snapshot(self, *, is_last: bool) -> None:
-        if self._training.memory is None:
-            return
-        # With replicas, a snapshot is only needed when all of them are lost.
-        self._snapshots.names_its_cost &= len(set(self._parts)) == len(self._parts)
-        if is_last and not self._training.directory:
-            self._snapshots.secure(self.step, self._snapshot)
-        else:
-            self._snapshots.take(self.step, self._snapshot, Vote(), self.state.stable_addresses)
-
     def _before_new_ddp(self) -> None:
-        if self._open_step >= 0 and self._after_loop is None and self._phase is StatePhase.WHOLE:
+        if self._kept.open_step >= 0 and self._kept.after_loop is None and self._kept.phase is StatePhase.WHOLE:
             self._checks.before_new_ddp(self.step)
             if nccl.groups():
                 self.state.back_up_parameters()
@@ -229,10 +234,10 @@ class Live(LiveState):
             loader: each rank's own loader. One whose ``state_dict`` restores its order continues at once. With another
                 one, the batches of the epoch are loaded again and left out.
         """
-        if self._open_step >= 0:
+        if self._kept.open_step >= 0:
             raise RuntimeError("call live.data() before the first step")
-        self._seeding.name_difference(has_drawn=True)
-        return self._positions.open(loader, self.step, self._seeding.seed)
+        self._kept.seeding.name_difference(has_drawn=True)
+        return self._kept.positions.open(loader, self.step, self._kept.seeding.seed)
 
     def commit(self, *updates: Callable[[], object]) -> None:
         """Ends the step on all ranks, or on none.
@@ -265,46 +270,34 @@ class Live(LiveState):
         self._checks.before_commit(self.step, updates)
         if not skips:
             self.accelerate_rules.before_commit(self.step)
-        self._seeding.name_difference()
-        self._positions.keep(self.step + 1)
-        self._own.keep(Moment.VOTE, self.step)
+        self._kept.seeding.name_difference()
+        self._kept.positions.keep(self.step + 1)
+        self._kept.own.keep(Moment.VOTE, self.step)
         if self._is_full_check():
             # A flipped bit would be taken for a difference that the script wants.
-            self._snapshots.last_vote()
+            self._run.snapshots.last_vote()
             self._compare_ranks()
-        self._updates = updates
-        all_ready, host_goes_away = self._vote(ready=bool(self._differing) or self.state.buffers.share(), skips=skips)
+        self._kept.updates = updates
+        all_ready, host_goes_away = self._vote(
+            ready=bool(self._kept.differing) or self.state.buffers.share(), skips=skips
+        )
         if not all_ready:
-            self._phase = StatePhase.WHOLE
+            self._kept.phase = StatePhase.WHOLE
             self.state.buffers.share_new_changes()
             _, host_goes_away = self._vote(ready=True, skips=skips)
         self.state.drop_backup()
-        self._snapshots.before_update()
+        self._run.snapshots.before_update()
         with self._call.atomic():
-            self.update()
-        self._guard.after_step()
+            self._kept.update()
+        self._run.count_step(self._kept)
         self._checks.after_commit()
         if not skips:
             self.accelerate_rules.after_commit(self.step - 1)
-        if not self._is_plain and not skips:
-            # Raises a TypeError that names the value. Without this check, the first fault or restart would show it.
-            pack(self.state.packed() | entries(positions=self._positions.plain(self.step)))
-            self._is_plain = True
-        self._training.note_finished(self.step)
-        if host_goes_away or (self.step % self._every == 0 and not self._own.values):
-            self._save(stops=host_goes_away)
-        if host_goes_away:
-            self._snapshots.secure(self.step, lambda: self._snapshot(stops=True))
-        outcome = self._saved.outcome(self.step, self._computed_in) if host_goes_away else ""
-        self._call.committed(self.step)
-        if host_goes_away and preempted():
-            log.warning("step %d: %s, and this process ends, because it got SIGTERM", self.step, outcome)
-            self._ends = True
-            sys.exit(EXIT_CODE)
-        if host_goes_away:
-            self._stopped_at = self.step
-            # A signal that comes later finds everything saved.
-            end_at_sigterm()
+            self._kept.check_savable()
+        self._kept.stops = host_goes_away
+        # An evaluation behind the commit may change a value.
+        self._run.after_commit(self._kept, may_change=bool(self._kept.own.values))
+        self._kept.stops = False
 
     def _vote(self, *, ready: bool, skips: bool) -> tuple[bool, bool]:
         """Waits until all ranks have complete gradients.
@@ -318,9 +311,8 @@ class Live(LiveState):
         """
         self._raise_if_interrupted()
         if ready:
-            self._phase = StatePhase.READY
-        # Signals arrive in the main thread, and only there a handler can be installed.
-        ends = threading.current_thread() is threading.main_thread() and preempted()
+            self._kept.phase = StatePhase.READY
+        ends = has_got_sigterm()
         counts = total(sum(int(yes) << VOTE_BITS * place for place, yes in enumerate((not ready, ends, skips))))
         not_ready, ending, skipping = ((counts >> VOTE_BITS * place) % 2**VOTE_BITS for place in range(3))
         if 0 < skipping < dist.get_world_size():
@@ -336,11 +328,3 @@ class Live(LiveState):
             gpu.synchronize()
             if self._call.is_given_up:
                 raise RestartInterrupt
-
-    def _save_last_step(self) -> None:
-        """Saves the result of the training, also if a fault has interrupted the save of its commit."""
-        self._snapshots.last_vote()
-        if self.step and self._saved.why_missing(self.step, self._computed_in):
-            self._save()
-            if why := self._saved.why_missing(self.step, self._computed_in):
-                raise CheckpointError(f"step {self.step}, the last one, is not saved: {why}")

@@ -7,37 +7,21 @@ from collections.abc import Sequence
 from types import FrameType
 from typing import Any, NamedTuple
 
+from seamark._base.exceptions import RestartAbort
 from seamark._checks.loop_source import ForStatement
 from seamark._checks.reachable import variables_of
-from seamark._checks.untracked import name_what_begins_anew
-from seamark._engine.trainings import OpenTraining
+from seamark._checks.untracked import name_lost_attributes, name_new_count, name_what_begins_anew
+from seamark._engine.training_run import Found, TrainingRun
 from seamark._state.loaders.batches import Batch, Batches, Epoch, Position
-from seamark._state.loaders.positions import Division, fitted
+from seamark._state.loop_position import LoopPlace, unpacked_position
 from seamark._state.random_numbers import put_back_random_numbers
 from seamark._state.schema import metadata
 from seamark._state.settings import name_continuation
 from seamark._state.tracked_state import TrackedState
-from seamark._storage.memory.index import Found
 from seamark._torch.group import on_all_ranks, own_rank, world_size
 from seamark._worker.notices import tell_user
 
 log = logging.getLogger("seamark.track")
-
-
-class LoopPlace(NamedTuple):
-    """Where a training is in its script.
-
-    Attributes:
-        outer: the number of the loop among those that are in no other one, from 1.
-        epoch: the turn of that loop, if it is one of `Tracked.epochs`.
-        inner: the number of the loop in that turn, from 1; 0 outside of one.
-        has_ended: whether the innermost loop has made its last step.
-    """
-
-    outer: int = 0
-    epoch: int = 0
-    inner: int = 0
-    has_ended: bool = False
 
 
 class LoopSite(NamedTuple):
@@ -61,16 +45,21 @@ class PendingState:
         RestartAbort: the state does not fit the objects.
     """
 
-    def __init__(self, found: Found, objects: TrackedState, training: OpenTraining) -> None:
+    def __init__(self, found: Found, objects: TrackedState, run: TrainingRun) -> None:
         self._step, self._state, source = found
+        self._saved = metadata(self._state if isinstance(self._state, dict) else {})
         self._objects = objects
-        self._where = training.directory if source == "disk" else "the memory of the hosts"
-        objects.check_fit(self._state, self._where)
-        self.place = LoopPlace(*metadata(self._state).get("place", (1,)))
-        if own_rank() == 0 and source == "disk" and training.first_step is None:
-            name_continuation(
-                self._step, self._where, objects.state.settings.first, metadata(self._state).get("first_settings", {})
+        self._where = run.training.directory if source == "disk" else "the memory of the hosts"
+        if source == "disk" and "parts" not in self._saved:
+            raise RestartAbort(
+                f"{self._where} has a checkpoint of step {self._step} that track() has not written: give track() a "
+                "directory of its own"
             )
+        objects.check_fit(self._state, self._where)
+        self.place = LoopPlace(*self._saved.get("place", (1,)))
+        if own_rank() == 0 and run.continues_earlier_run:
+            wanted = objects.state.settings.first
+            name_continuation(self._step, self._where, wanted, self._saved.get("first_settings", {}))
         elif own_rank() == 0:
             log.warning("step %d: continued from %s", self._step, self._where)
 
@@ -83,11 +72,11 @@ class PendingState:
                 "again with the later weights. For epochs, write: for epoch in state.epochs(N)"
             )
 
-    def enter_epoch(self, source: LoopSite) -> dict[str, Any] | None:
+    def enter_epoch(self, site: LoopSite) -> dict[str, Any] | None:
         """Prepares the code at the begin of the interrupted epoch. Returns what `EpochBegin` has saved."""
-        self._name_losses(source, has_counted=self.place.epoch > 0)
+        self._name_losses(site, has_counted=self.place.epoch > 0)
         self._objects.preview(self._state)
-        return metadata(self._state).get("begin_of_the_epoch")
+        return self._saved.get("begin_of_the_epoch")
 
     def go_to_batch(self, epoch: Epoch[Batch]) -> list[Batch]:
         """Brings a loader to its position. Returns the batch of the interrupted step, if it has to come again."""
@@ -96,20 +85,21 @@ class PendingState:
 
     def position_in(self, loader: object) -> Position | None:
         """That in the interrupted epoch, for the present ranks."""
-        packed = metadata(self._state).get("position_in_the_epoch")
-        return _position(packed, loader, repeats=1) if packed else None
+        packed = self._saved.get("position_in_the_epoch")
+        return unpacked_position(packed, loader, repeats=1) if packed else None
 
-    def load(self, loaders: Sequence[Batches[Any]], epoch: Epoch[Any] | None, source: LoopSite | None) -> None:
+    def load(self, loaders: Sequence[Batches[Any]], epoch: Epoch[Any] | None, site: LoopSite | None) -> None:
         """Gives the objects, the loaders of ``state.data`` and the generators their states."""
         # call.live() saves the positions of all ranks.
-        _, by_rank = metadata(self._state).get("positions") or (0, [[]])
-        saved: list[tuple[Any, ...]] = metadata(self._state).get("own_positions") or by_rank[own_rank() % len(by_rank)]
+        _, by_rank = self._saved.get("positions") or (0, [[]])
+        saved = self._saved.get("own_positions") or by_rank[own_rank() % len(by_rank)]
         if len(saved) < len(loaders):
             tell_user(f"the state of step {self._step} has no position in a loader of state.data(): it starts again")
         for batches, position in zip(loaders, saved, strict=False):
-            batches.go_to(_position(position, batches.loader, repeats=0), on_all_ranks)
+            batches.go_to(unpacked_position(position, batches.loader, repeats=0), on_all_ranks)
         self._objects.load(self._state, self._where)
-        _, ranks, generators = metadata(self._state).get("generators", (0, world_size(), None))
+        name_lost_attributes(self._saved.get("attributes", {}), self._objects.attributes.changed())
+        _, ranks, generators = self._saved.get("generators", (0, world_size(), None))
         # A further rank keeps those that the script has seeded, or it would draw the same numbers as another.
         if generators and own_rank() < ranks:
             put_back_random_numbers(generators)
@@ -118,34 +108,16 @@ class PendingState:
                 f"the state of {ranks} ranks is divided among {world_size()} now, so from step {self._step} on the "
                 "result differs from that of an undisturbed run"
             )
-        if source:
-            self._name_losses(source, has_counted=epoch is None or epoch.taken > 1)
+        if site:
+            self._name_losses(site, has_counted=epoch is None or epoch.taken > 1)
 
-    def _name_losses(self, source: LoopSite, *, has_counted: bool) -> None:
+    def _name_losses(self, site: LoopSite, *, has_counted: bool) -> None:
         if own_rank() != 0:
             return
         loop, cure = (
-            ForStatement(*source.where),
+            ForStatement(*site.where),
             "keep them in a dict that track() gets; take batches from state.data()",
         )
-        name_what_begins_anew(loop, source.variables, self._objects.state, cure)
-        if has_counted and loop.counts_by_enumerate:
-            tell_user(
-                "the training goes on, but enumerate() counts from 0 again. If the result depends on that number, use "
-                "state.batch_index or state.step"
-            )
-
-
-def packed_position(batches: Batches[Any]) -> tuple[Any, ...]:
-    """The position of a loader, as it is saved."""
-    division = tuple(Division.of(batches.loader, world_size()))
-    return tuple(batches.position()._replace(rank=own_rank(), division=division))
-
-
-def _position(packed: tuple[Any, ...], loader: object, *, repeats: int) -> Position:
-    """A saved position for the present ranks. So many of its last batches are not used yet."""
-    position, now = Position(*packed), Division.of(loader, world_size())
-    if Division(*position.division or now) == now:
-        return position
-    used = position._replace(taken=position.taken - repeats, before_last=None, digests={})
-    return fitted(used, loader, now, "state.epoch()" if repeats else "state.data()")
+        name_what_begins_anew(loop, site.variables, self._objects.state, cure)
+        if has_counted:
+            name_new_count(loop)

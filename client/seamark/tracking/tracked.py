@@ -15,7 +15,6 @@ import functools
 import itertools
 import os
 import sys
-import weakref
 from collections.abc import Callable, Iterable, Iterator, Sized
 from types import FrameType
 from typing import Any, Generic, TypeVar, cast
@@ -24,16 +23,16 @@ import torch.distributed as dist
 
 from seamark._checks.reachable import variables_of
 from seamark._checks.untracked import UntrackedVariables
-from seamark._engine.training_run import Stepping, explained
-from seamark._engine.trainings import OpenTraining
+from seamark._engine.save_schedule import EverySeconds
+from seamark._engine.training_run import TrainingRun, explained
 from seamark._state.loaders.batches import Batch, Batches, Epoch
-from seamark._state.schema import entries
-from seamark._state.tracked_state import TrackedState
+from seamark._state.loop_position import LoopPlace, LoopPosition
+from seamark._state.tracked_state import TrackedState, unsavable
 from seamark._torch.group import own_rank
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import current_call
 from seamark.tracking.epoch_begin import EpochBegin
-from seamark.tracking.pending_state import LoopPlace, LoopSite, PendingState, packed_position
+from seamark.tracking.pending_state import LoopSite, PendingState
 
 T = TypeVar("T")
 
@@ -116,43 +115,35 @@ class Tracked:
         max_overhead: float | None,
         bad_steps: str | None,
     ) -> None:
-        self._call = call = current_call()
-        self._objects = TrackedState(objects)
-        self._check_plain()
-        training = OpenTraining(call.next_place(), directory, after_restart=call.restarts > 0, call="track()")
-        self._training = training
-        # The reference is weak, so that the models are freed as soon as the script lets go of this object.
-        this = weakref.proxy(self)
-        self._stepping = stepping = Stepping(
-            call, training, self._objects, lambda: this._packed_place(), save_every, max_overhead, bad_steps
-        )
-        found, stepping.found = stepping.found, None
-        self._pending = found and PendingState(found, self._objects, training)
+        self._call, self._position = current_call(), LoopPosition()
+        self._objects = TrackedState(objects, self._position.packed)
+        self._check_savable()
+        self._run = run = TrainingRun(self._call, EverySeconds(save_every))
+        run.open(directory, "track()")
+        found = run.restore(self._objects, max_overhead=max_overhead, bad_steps=bad_steps)
+        self._pending = found and PendingState(found, self._objects, run)
         """The state that the script has not come to yet."""
         self.batch_index = 0
-        self._place = LoopPlace()
         self._epochs_frame: FrameType | None = None
         """That of the script's function, inside of `epochs`."""
         self._epoch_begin: EpochBegin | None = None
         self._untracked: UntrackedVariables | None = None
-        self._loaders: list[Batches[Any]] = []
-        self._epoch: Epoch[Any] | None = None
 
     @property
     def step(self) -> int:
         """The number of steps that are done, in all loops together. Inside of a step it is that step's number."""
-        return self._stepping.step
+        return self._run.step
 
     # --- the loops -----------------------------------------------------------------------------------------
 
     def steps(self, until: int) -> Turns[int]:
         """Like ``range(until)``, but it begins at `step`. When the loop ends, its state is on the disk."""
-        source = LoopSite.of(sys._getframe(1))
+        site = LoopSite.of(sys._getframe(1))
 
         def left(_: object = None) -> range:
             return range(self.step, until)
 
-        return Turns(lambda: self._loop(left, source, saves=True), lambda: len(left()))
+        return Turns(lambda: self._loop(left, site, saves=True), lambda: len(left()))
 
     def epochs(self, count: int) -> Turns[int]:
         """Like ``range(count)``, but it begins with the epoch that was interrupted::
@@ -173,8 +164,8 @@ class Tracked:
 
         To get there, a loader without a ``state_dict`` loads the earlier batches of the epoch again.
         """
-        source, batches = LoopSite.of(sys._getframe(1)), functools.partial(self._batches, loader)
-        return Turns(lambda: self._loop(batches, source, saves=False), lambda: len(cast(Sized, loader)))
+        site, batches = LoopSite.of(sys._getframe(1)), functools.partial(self._batches, loader)
+        return Turns(lambda: self._loop(batches, site, saves=False), lambda: len(cast(Sized, loader)))
 
     def data(self, loader: Iterable[Batch]) -> Batches[Batch]:
         """The batches of a loader without end, for `steps`. Each epoch begins with the sampler's ``set_epoch``::
@@ -185,92 +176,95 @@ class Tracked:
 
         Call it before the loop, on all ranks, with the same loaders in the same order.
         """
-        if self._stepping.is_in_step:
+        if self._run.is_in_step:
             raise RuntimeError("call state.data() before the loop, not in a step")
-        self._loaders.append(Batches(loader, None, None, own_rank(), call="state.data()"))
-        return self._loaders[-1]
+        self._position.loaders.append(Batches(loader, None, None, own_rank(), call="state.data()"))
+        return self._position.loaders[-1]
 
     def _loop(
-        self, items_from: Callable[[PendingState | None], Iterable[T]], source: LoopSite, *, saves: bool
+        self, items_from: Callable[[PendingState | None], Iterable[T]], site: LoopSite, *, saves: bool
     ) -> Iterator[T]:
         """A loop whose items are steps. ``items_from`` gets the saved state, if this loop is the interrupted one."""
         is_outer = self._epochs_frame is None
         with self._running(is_outer=is_outer):
             saved = self._pending
-            if saved and (self._place.outer, self._place.inner) < (saved.place.outer, saved.place.inner):
+            if saved and (self._position.place.outer, self._position.place.inner) < (
+                saved.place.outer,
+                saved.place.inner,
+            ):
                 saved.pass_loop()
                 return
             items = items_from(saved)
-            self._load(source)
-            untracked, first = self._look_at(source), self.step
+            self._load(site)
+            untracked, first = self._look_at(site), self.step
             for item in items:
-                if self.step == self._stepping.first_step + 1:
-                    self._check_plain()
-                self._stepping.before_step()
+                if self.step == self._run.first_step + 1:
+                    self._check_savable()
+                self._run.before_step(self._objects)
                 yield item
-                self._stepping.after_step()
-                done = self.step - self._stepping.first_step
+                self._run.after_step(self._objects)
+                done = self.step - self._run.first_step
                 if done & (done - 1) == 0 or self.step == first + 1:
                     untracked.name_changes()
             if self.step == first and saved and saves and is_outer:
                 self._name_end(f"{self.step} steps")
             if self.step > first:
                 untracked.name_changes()
-                self._end_loop(saves=saves and is_outer, may_stop=is_outer)
+                self._end_loop(saves=saves, is_outer=is_outer)
 
-    def _look_at(self, source: LoopSite) -> UntrackedVariables:
+    def _look_at(self, site: LoopSite) -> UntrackedVariables:
         """Takes note of the script's variables at the begin of a loop."""
         if self._epochs_frame and self._epoch_begin:
-            source.variables.update(variables_of(self._epochs_frame) | source.variables)
-            self._epoch_begin.before_loop(self._place.inner, source.variables)
+            site.variables.update(variables_of(self._epochs_frame) | site.variables)
+            self._position.epoch_begin = self._epoch_begin.before_loop(self._position.place.inner, site.variables)
         if self._untracked:
             # A schedule may make its step between two loops.
             self._untracked.name_changes()
-        self._untracked = UntrackedVariables(self._objects.state, source.variables)
+        self._untracked = UntrackedVariables(self._objects.state, site.variables)
         # The script may want to free what its variables have now.
-        source.variables.clear()
+        site.variables.clear()
         return self._untracked
 
     def _name_end(self, length: str) -> None:
         if own_rank() == 0 and self._call.restarts == 0:
             tell_user(
-                f"the loop makes no step, because the training in {self._training.directory} has made {length} "
+                f"the loop makes no step, because the training in {self._run.training.directory} has made {length} "
                 "already. To start again, remove that directory or name another one"
             )
 
-    def _epochs(self, count: int, source: LoopSite, frame: FrameType) -> Iterator[int]:
+    def _epochs(self, count: int, site: LoopSite, frame: FrameType) -> Iterator[int]:
         if self._epochs_frame:
             raise RuntimeError("state.epochs() can't be inside of another state.epochs()")
         with self._running(is_outer=True):
             first, begin = 0, None
             if self._pending:
                 saved = self._pending.place
-                if saved.outer > self._place.outer:
+                if saved.outer > self._position.place.outer:
                     self._pending.pass_loop()
                     return
                 first = saved.epoch
                 if saved.inner and first < count:
-                    begin = self._pending.enter_epoch(source)
+                    begin = self._pending.enter_epoch(site)
                 else:
-                    self._load(source)
+                    self._load(site)
                 if first >= count:
                     self._name_end(f"{first} epochs")
-            source.variables.clear()
+            site.variables.clear()
             self._epochs_frame = frame
             for epoch in range(first, count):
-                self._place = LoopPlace(self._place.outer, epoch)
+                self._position.place = LoopPlace(self._position.place.outer, epoch)
                 self._epoch_begin, begin = EpochBegin(self._objects, variables_of(frame), begin), None
                 yield epoch
-                self._stepping.close_step()
-                self._load(source)
+                self._run.count_step(self._objects)
+                self._load(site)
             if first < count:
-                self._place, self._epoch_begin = LoopPlace(self._place.outer, count), None
-                self._end_loop(saves=True, may_stop=True)
+                self._position.place, self._position.epoch_begin = LoopPlace(self._position.place.outer, count), None
+                self._end_loop(saves=True, is_outer=True)
 
     def _batches(self, loader: Iterable[Batch], saved: PendingState | None) -> Iterator[Batch]:
         """Those of `epoch`. A loader comes back to its position at once, before the generators get their states."""
-        number = self._place.epoch if self._epochs_frame else self._place.outer - 1
-        self._epoch = batches = Epoch(loader, number, own_rank())
+        number = self._position.place.epoch if self._epochs_frame else self._position.place.outer - 1
+        self._position.epoch = batches = Epoch(loader, number, own_rank())
         if saved and saved.place.has_ended:
             return iter(())
         again = saved.go_to_batch(batches) if saved else []
@@ -285,50 +279,40 @@ class Tracked:
     @contextlib.contextmanager
     def _running(self, *, is_outer: bool) -> Iterator[None]:
         """Around a loop."""
-        self._stepping.close_step()
-        place = self._place
-        self._place = LoopPlace(place.outer + 1) if is_outer else place._replace(inner=place.inner + 1)
-        own = self._place
+        self._run.count_step(self._objects)
+        place = self._position.place
+        self._position.place = LoopPlace(place.outer + 1) if is_outer else place._replace(inner=place.inner + 1)
+        own = self._position.place
         try:
-            with self._stepping.running():
+            with self._run.running(self._objects):
                 yield
         finally:
             # If a variable holds the loop, it is closed late, perhaps while the next one runs.
-            if (self._place.outer, 0 if is_outer else self._place.inner) == (own.outer, own.inner):
-                self._stepping.close_step()
+            if (self._position.place.outer, 0 if is_outer else self._position.place.inner) == (own.outer, own.inner):
+                self._run.count_step(self._objects)
                 # So the workers of its loader end, as they would without Seamark.
-                self._epoch = None
+                self._position.epoch = None
                 if is_outer:
-                    self._epochs_frame = self._epoch_begin = None
-                    self._stepping.leave()
+                    self._epochs_frame = self._epoch_begin = self._position.epoch_begin = None
+                    self._run.leave()
 
-    def _end_loop(self, *, saves: bool, may_stop: bool) -> None:
-        leaves, self._epoch = self._stepping.agree_on_end(), None
-        self._place = self._place._replace(has_ended=True)
-        if leaves and may_stop:
-            self._stepping.stop()
-        elif saves:
-            self._stepping.save_now()
-            self._training.mark(self.step, has_ended=True)
-        self._place = self._place._replace(has_ended=False)
+    def _end_loop(self, *, saves: bool, is_outer: bool) -> None:
+        self._run.agree_on_end(self._objects)
+        self._position.epoch, place = None, self._position.place
+        if is_outer:
+            self._position.place = place._replace(has_ended=True)
+            self._run.finish(self._objects, saves=saves)
+            self._position.place = place
 
     # --- the state -----------------------------------------------------------------------------------------
 
-    def _packed_place(self) -> dict[str, Any]:
-        return entries(
-            place=tuple(self._place),
-            own_positions=[packed_position(batches) for batches in self._loaders],
-            begin_of_the_epoch=self._epoch_begin and self._epoch_begin.packed(),
-            position_in_the_epoch=self._epoch and packed_position(self._epoch),
-        )
-
-    def _check_plain(self) -> None:
-        if problem := self._objects.unsavable():
+    def _check_savable(self) -> None:
+        if problem := unsavable(self._objects.packed()):
             raise TypeError(f"seamark.track() can't save {problem}")
 
-    def _load(self, source: LoopSite) -> None:
+    def _load(self, site: LoopSite) -> None:
         """Gives the objects the state that was found, if they don't have it yet."""
         pending, self._pending = self._pending, None
         if pending:
-            pending.load(self._loaders, self._epoch, source)
+            pending.load(self._position.loaders, self._position.epoch, site)
             self._call.stamp("state_ready")

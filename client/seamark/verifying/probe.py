@@ -70,11 +70,11 @@ class Probe:
 
     def watch_tracked(self) -> None:
         """Follows the trainings of ``seamark.track`` and ``--auto-resume`` too. Call it when these are imported."""
-        from seamark._engine.training_run import Stepping
+        from seamark._engine.training_run import TrainingRun
         from seamark._engine.trainings import OpenTraining
         from seamark._state.tracked_state import TrackedState
 
-        self._adjust_arguments(Stepping, "__init__")
+        self._adjust_arguments(TrainingRun, "restore")
         _before_call(OpenTraining, "__init__", self._before_opening)
         after_call(TrackedState, "begin_loop", self._follow)
 

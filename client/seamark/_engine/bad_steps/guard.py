@@ -1,6 +1,6 @@
-"""Looks at each state before it is kept, and carries out what ``verdicts`` decides about it.
+"""Checks each state before it is kept, and carries out what ``verdicts`` decides about it.
 
-A look adds two numbers to the vote on a snapshot. Only if these show something do the ranks exchange their reports.
+A check adds two numbers to the vote on a snapshot. Only if these show something do the ranks exchange their reports.
 To go back, the ranks raise `BadStep`: the restart then restores the last good state, as after any other fault.
 """
 
@@ -44,13 +44,13 @@ from seamark._worker.notices import blame_host, tell_user
 
 HISTORY = "bad steps "
 EXEMPT = "never finite "
-"""With the rank behind them, two notes in a training's memory."""
+"""With the rank behind them, two headers in a training's memory."""
 MOST_GRADIENTS = 256
 """The steps for which a rank remembers the sum of its own gradient."""
 
 
 class StateCheck:
-    """A look at one state, which a GPU may not have finished yet.
+    """A check of one state, which a GPU may not have finished yet.
 
     Attributes:
         step: the steps that are done.
@@ -89,7 +89,7 @@ class StepGuard:
     """That of one training, in one attempt.
 
     Args:
-        state: is looked at.
+        state: is checked.
         memory: that of the training on this host; None if there is none.
         shards: by rank, its part of the model.
         mode: the script's ``bad_steps``.
@@ -122,8 +122,8 @@ class StepGuard:
     def agree(self) -> None:
         """Learns what earlier attempts have seen. All ranks call this together, before the first step."""
         memory = self._memory
-        notes = (area.read_header() for area in memory.areas(HISTORY).values()) if memory else ()
-        known = [History(), *(pickle.loads(note) for note in notes if note)]
+        headers = (area.read_header() for area in memory.areas(HISTORY).values()) if memory else ()
+        known = [History(), *(pickle.loads(header) for header in headers if header)]
         told = gather((max(known, key=lambda history: history.revision), memory is not None))
         self._history = max((history for history, _ in told), key=lambda history: history.revision)
         self._can_repeat = all(has_memory for _, has_memory in told)
@@ -159,12 +159,12 @@ class StepGuard:
 
     @property
     def compares(self) -> bool:
-        """Whether a look needs checksums."""
+        """Whether a check needs checksums."""
         has_replicas = any(firsts.count(firsts[self._rank]) > 1 for firsts in self._groups)
         return self._can_repeat and (has_replicas or self._history.case is not None)
 
-    def look(self, step: int, *, accumulates: bool = False) -> StateCheck | None:
-        """Begins to look at the state; None on all ranks if there is nothing to look for."""
+    def begin_check(self, step: int, *, accumulates: bool = False) -> StateCheck | None:
+        """Begins to check the state; None on all ranks if there is nothing to check."""
         if self._good is None:
             return None
         self._note_gradient()
@@ -177,25 +177,25 @@ class StepGuard:
             step, trained_tensors(self._state), gradients, [local(one) for one in waiting if has_floats(one)]
         )
 
-    def knows_of_bad(self, look: StateCheck) -> bool:
-        """Whether the look has found something without waiting for a GPU."""
-        return bool(look.state.found & self._seen - self._exempt)
+    def knows_of_bad(self, check: StateCheck) -> bool:
+        """Whether the check has found something without waiting for a GPU."""
+        return bool(check.state.found & self._seen - self._exempt)
 
     def _begin(self, step: int) -> None:
         self._good = step
         weights, kept = trained_tensors(self._state)
         frozen = {name: local(one) for name, one in self._state.named_parameters().items() if name not in weights}
         self._seen = {*weights, *frozen, *kept}
-        # After a fault, live state may be that of a bad step which no rank has looked at yet.
-        if note := self._memory and self._memory.area(self._exempt_name).read_header():
-            self._exempt = pickle.loads(note)
+        # After a fault, live state may be that of a bad step which no rank has checked yet.
+        if header := self._memory and self._memory.area(self._exempt_name).read_header():
+            self._exempt = pickle.loads(header)
         else:
-            look = StateCheck(step, (weights, kept), (), ())
-            self._exempt = {*look.state.result(), *Scan(frozen).result()}
+            check = StateCheck(step, (weights, kept), (), ())
+            self._exempt = {*check.state.result(), *Scan(frozen).result()}
             self._write(self._exempt_name, self._exempt)
             if self.compares:
-                look.compute_checksums()
-                self._checksums = look.checksums or {}
+                check.compute_checksums()
+                self._checksums = check.checksums or {}
         if self._ranks > 1:
             self._watch_gradient()
 
@@ -220,22 +220,22 @@ class StepGuard:
 
     # --- in the vote ---------------------------------------------------------------------------------------
 
-    def vote(self, look: StateCheck, own: Vote) -> Vote:
+    def vote(self, check: StateCheck, own: Vote) -> Vote:
         """Adds this rank's findings to its vote."""
-        not_finite, digests = bool(self._not_finite(look)), self._digests(look)
+        not_finite, digests = bool(self._not_finite(check)), self._digests(check)
         return own._replace(not_finite=not_finite, differs=imbalance(self._rank, self._groups, digests))
 
-    def may_keep(self, look: StateCheck) -> bool:
+    def may_keep(self, check: StateCheck) -> bool:
         """Whether this rank may publish its snapshot. Bad gradients are no fault yet: the script may drop them."""
-        return not self._not_finite(look) and not look.waiting.result()
+        return not self._not_finite(check) and not check.waiting.result()
 
     def judge(
-        self, look: StateCheck, vote: Vote, group: Any, is_invalid: Callable[[], bool], drop: Callable[[], None]
+        self, check: StateCheck, vote: Vote, group: Any, is_invalid: Callable[[], bool], drop: Callable[[], None]
     ) -> bool:
         """Returns whether the state is good. All ranks call this together.
 
         Args:
-            look: this rank's.
+            check: this rank's.
             vote: the sum of all ranks. ``missing`` says whether one of them has no checksums.
             group: in which the ranks may talk.
             is_invalid: whether a fault may have left wrong values, which then say nothing about the step.
@@ -243,20 +243,20 @@ class StepGuard:
         """
         assert self._good is not None
         case, is_compared = self._history.case, self._can_repeat and not vote.missing
-        if vote.not_finite or (vote.differs and is_compared) or (case and look.step >= case.step):
-            reports = gather(None if is_invalid() else self._report(look, has_checksums=is_compared), group)
-            if None in reports or not self._follow(look.step, reports, drop):
+        if vote.not_finite or (vote.differs and is_compared) or (case and check.step >= case.step):
+            reports = gather(None if is_invalid() else self._report(check, has_checksums=is_compared), group)
+            if None in reports or not self._follow(check.step, reports, drop):
                 # No rank may begin the restart before all have noted why.
                 gather(None, group)
                 return False
             if is_compared:
                 self._groups = regrouped(self._groups, reports)
-        self._good = look.step
-        if new := set(look.state.result()) - self._exempt:
+        self._good = check.step
+        if new := set(check.state.result()) - self._exempt:
             self._exempt |= new
             self._write(self._exempt_name, self._exempt)
-        self._seen.update(*look.kinds)
-        if is_compared and (now := look.checksums) is not None:
+        self._seen.update(*check.kinds)
+        if is_compared and (now := check.checksums) is not None:
             self._moving |= {name for name, checksum in now.items() if self._checksums.get(name, checksum) != checksum}
             self._checksums, self._is_compared = now, True
         return True
@@ -277,31 +277,31 @@ class StepGuard:
             drop()
         return verdict.outcome.goes_on
 
-    def _report(self, look: StateCheck, *, has_checksums: bool) -> Findings:
-        checksums, bad = look.checksums or {}, set(look.gradients.result())
+    def _report(self, check: StateCheck, *, has_checksums: bool) -> Findings:
+        checksums, bad = check.checksums or {}, set(check.gradients.result())
         return Findings(
             host=os.environ.get(NODE, ""),
-            not_finite=self._not_finite(look),
+            not_finite=self._not_finite(check),
             bad_gradients=next(ago for ago in itertools.count() if ago not in bad),
-            digests=self._digests(look) if has_checksums else (),
+            digests=self._digests(check) if has_checksums else (),
             moving=[
                 {name: checksums[name] for name in kind if name in self._moving and name in checksums}
-                for kind in look.kinds
+                for kind in check.kinds
             ],
         )
 
-    def _not_finite(self, look: StateCheck) -> str:
-        return next((name for name in look.state.result() if name in self._seen and name not in self._exempt), "")
+    def _not_finite(self, check: StateCheck) -> str:
+        return next((name for name in check.state.result() if name in self._seen and name not in self._exempt), "")
 
-    def _digests(self, look: StateCheck) -> list[int]:
+    def _digests(self, check: StateCheck) -> list[int]:
         """A sum, because the ranks' optimizers may have got their entries in another order."""
-        checksums = look.checksums or {}
+        checksums = check.checksums or {}
         digests = [
             sum(xxhash.xxh3_64_intdigest(name.encode(), checksums[name]) for name in kind if name in checksums)
-            for kind in look.kinds
+            for kind in check.kinds
         ]
         # DeepSpeed keeps its parts of the weights in the optimizer. Ranks without any are no replicas of each other.
-        return digests if look.kinds[0] else [self._rank, *digests[1:]]
+        return digests if check.kinds[0] else [self._rank, *digests[1:]]
 
     @property
     def _exempt_name(self) -> str:

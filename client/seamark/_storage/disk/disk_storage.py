@@ -1,151 +1,208 @@
-"""Writes the state of a tracked loop to the disk: from time to time out of a snapshot, and at the end directly."""
+"""The `Storage` on the disk. Ranks with equal states have the same *part*, and the first of them writes it.
+
+After a return to an older step, the ranks compute the later steps again, perhaps with other results. So each part names
+the attempt that has computed its step. A new attempt replaces the parts that an earlier one has left.
+"""
 
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
 import secrets
 import threading
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-import torch
-
 from seamark._base.background import Background
-from seamark._state.checksums import Content, matches
 from seamark._state.layout import Fingerprint, layout_of
-from seamark._state.schema import Shard, entries
+from seamark._state.schema import PackedState, Shard, entries, metadata
 from seamark._state.state_dicts import copied
-from seamark._storage.disk.writer import SavedStates
-from seamark._storage.memory.index import OnHost, state_of
+from seamark._storage.disk.directory import Directory
+from seamark._storage.disk.reader import StateReader, newest_step
+from seamark._storage.interface import Found, Storage, Template
+from seamark._storage.memory.index import SnapshotView
 from seamark._storage.memory.packing import Packed
-from seamark._storage.memory.slots import Description
 from seamark._torch import nccl
 from seamark._torch.group import gather, own_rank
 from seamark._worker import fence
-from seamark._worker.fence import InvalidStateError
+from seamark._worker.call import Call
 from seamark._worker.host_memory import HostMemory
-from seamark._worker.notices import report_save
+from seamark._worker.notices import report_found, report_save
+from seamark.checkpointing.marks import CheckpointError
+from seamark.checkpointing.saving import SaveGuard, writing
 
-LEAST_PATIENCE = 10.0
-"""Seconds. A write is a problem of the job when the next one is due, but not before this."""
-
-Select = Callable[[Collection[str]], dict[str, Any]]
-"""Returns these objects of a packed state."""
+_writers: dict[int, Background[None]] = {}
+"""By process, the thread that writes. It outlives a restart, so that one write follows the other."""
 
 
-class Saves:
-    """The saves of one training.
+class DiskStorage(Storage):
+    """The checkpoints of one training.
 
     Args:
         directory: where they go.
-        every: seconds between two of them.
+        call: can delay a restart.
         shards: by rank, its place in the device mesh.
         memory: the training's part of the host's memory, if there is one.
+
+    Attributes:
+        began: when the last save began. Only rank 0 knows that after a restart.
+        has_left_out: whether `read` has passed a step that is not complete.
     """
 
-    def __init__(self, directory: str, every: float, shards: Sequence[Shard], memory: HostMemory | None) -> None:
-        self._directory = directory
-        self._every = every
-        self._shards = shards
-        self.saved = SavedStates(directory)
-        self._writer = _writer(os.getpid())
-        # In the host's memory, so that a job with frequent faults saves too. Only the clock of rank 0 counts.
-        self._clock = memory.area("last save") if memory and own_rank() == 0 else None
-        noted = self._clock.read_header() if self._clock else b""
-        self._began = float(noted) if noted else time.monotonic()
-        self._note_time()
-        self._unreported: tuple[int, float] | None = None
-        """The step that this rank writes, and since when."""
+    def __init__(self, directory: Directory, call: Call, shards: Sequence[Shard], memory: HostMemory | None) -> None:
+        self._directory, self._shards, self._rank = directory, shards, own_rank()
+        if os.getpid() not in _writers:
+            # Starting a thread takes locks of Python's own, which the interrupt of a restart would leave locked.
+            with call.fence.atomic():
+                _writers[os.getpid()] = Background("seamark-disk")
+        self._writer = _writers[os.getpid()]
+        self._parts: Sequence[Shard] = ()
+        """By rank, those of the last save."""
+        self._last = (-1, "")
+        """The step that this rank has last written, and why that has failed."""
+        self._incomplete: tuple[Shard, int] | None = None
+        """A part that the next write removes, because another part of its step has failed."""
+        self._unreported: int | None = None
+        """The step of the snapshot that this rank writes."""
+        self.has_left_out = False
+        # The time is in the host's memory, so that a job with frequent faults saves too.
+        self._clock = memory.area("last save") if memory and self._rank == 0 else None
+        self.began = float((self._clock and self._clock.read_header()) or time.monotonic())
+        self._keep_time()
 
-    def is_due(self) -> bool:
-        """Whether the next snapshot should be written."""
-        return own_rank() == 0 and time.monotonic() - self._began >= self._every
+    def read(self, template: Template) -> Found | None:
+        """See `Storage`. Raises `MissingPart` if more is missing than an interrupted save can explain."""
+        if self._rank == 0:
+            # The job may be stopped before it saves anything, and then says what an earlier run has saved.
+            report_found(self._directory.path, newest_step(self._directory))
+        reader = StateReader(self._directory, list(self._shards))
+        found, self.has_left_out = reader.read_newest(template), bool(reader.left_out)
+        return found
 
-    def is_busy(self) -> bool:
-        """Whether a snapshot is being written, perhaps one from before a restart in process."""
-        is_busy, patience = self._writer.is_busy, max(self._every, LEAST_PATIENCE)
-        if is_busy and self._unreported and time.monotonic() - self._unreported[1] > patience:
-            problem = Path(self._directory), self._unreported[0], f"its write has not ended within {patience:g} s"
-            self._unreported = None
-            threading.Thread(target=report_save, args=problem, name="seamark-report", daemon=True).start()
-        return is_busy
-
-    def begin(self, description: Description, on_host: OnHost, group: Any) -> None:
-        """Begins to write a snapshot. All ranks call this together."""
-        step, entries = description.version.step, description.entries
-
-        def view(tensor: torch.Tensor, content: Content) -> None:
-            if content.size:
-                tensor.set_(on_host.unchecked(content).view(tensor.dtype).view(tensor.shape))
-
-        def select(names: Collection[str]) -> dict[str, Any]:
-            return state_of({name: entries[name] for name in names}, view)
-
-        fingerprints = {name: entry.fingerprint() for name, entry in entries.items()}
-        if part := self._own_part(fingerprints, select, group):
-            self._unreported = step, time.monotonic()
-            self._writer.start(lambda: self._write(step, part, _Unchanged(description, on_host)))
-
-    def save_now(self, step: int, state: Mapping[str, Any]) -> str:
-        """Writes a packed state. Returns why that has failed on a rank, if it has. All ranks call this together.
-
-        Raises:
-            InvalidStateError: NCCL has failed on a rank, which may have passed wrong values on to the others.
-        """
+    def write(self, step: int, state: PackedState) -> str:
+        """See `Storage`. Raises an InvalidStateError if NCCL has failed on a rank, which may have sent wrong values."""
         self._writer.result()
         # This waits for the GPU, so an abort that has changed these tensors is known afterwards.
         fingerprints = Packed(state).fingerprints()
         if any(gather(nccl.has_failed())):
-            raise InvalidStateError(
+            raise fence.InvalidStateError(
                 f"step {step} is not saved: an NCCL collective has failed or timed out, which leaves wrong values in "
                 "tensors. A restart continues from an earlier state"
             )
         if part := self._own_part(fingerprints, lambda names: {name: state[name] for name in names}, None):
             self._write(step, part, fence.current)
-        return next(filter(None, gather(self.saved.error)), "")
+        return next(filter(None, gather(self._last[1] if part else "")), "")
+
+    # --- in the background ---------------------------------------------------------------------------------
+
+    def begin_snapshot(self, step: int, snapshot: SnapshotView, group: Any) -> None:
+        """Begins to write a snapshot, while no other write runs. The ranks talk in this group."""
+        if part := self._own_part(snapshot.fingerprints(), snapshot.select, group):
+            self._unreported = step
+            self._writer.start(lambda: self._write(step, part, snapshot))
+
+    def begin_copy(self, step: int, state: PackedState, parts: Sequence[Shard]) -> None:
+        """Copies a state whose parts are known, and begins to write it after the one before."""
+        if self._divide(parts, None):
+            copy = copied(state)
+            self._writer.result()
+            self._writer.start(lambda: self._write(step, lambda: copy, None))
+            self._writer.hold_exit()
+
+    def is_busy(self) -> bool:
+        """Whether this rank writes, perhaps a state from before a restart in process."""
+        return self._writer.is_busy
+
+    def report_if_slower(self, seconds: float) -> None:
+        """Makes a snapshot that this rank has been writing for so long a problem of the job, once."""
+        if self.is_busy() and self._unreported is not None and time.monotonic() - self.began > seconds:
+            problem = self._directory.path, self._unreported, f"its write has not ended within {seconds:g} s"
+            self._unreported = None
+            threading.Thread(target=report_save, args=problem, name="seamark-report", daemon=True).start()
+
+    def why_missing(self, step: int, parts: Sequence[Shard], attempt: str | None) -> str:
+        """Waits for the last write. Returns why a part of this step is not on the disk; empty if all are."""
+        self._writer.result()
+        parts, why = self._parts or parts, ""
+        if parts.index(part := parts[self._rank]) == self._rank:
+            try:
+                with writing():
+                    self._directory.verify(part, step)
+                    if part and (self._directory.read_metadata(part, step) or {}).get("attempt") != attempt:
+                        why = self._last[1] or f"step {step} in {self._directory.of(part)} is of another attempt"
+            except CheckpointError as error:
+                why = self._last[1] or str(error)
+        return next(filter(None, gather(why)), "")
+
+    # --- the parts -----------------------------------------------------------------------------------------
 
     def _own_part(
-        self, fingerprints: dict[str, Fingerprint], select: Select, group: Any
-    ) -> Callable[[], dict[str, Any]] | None:
-        """Returns what this rank has to write, if anything."""
-        self._began = time.monotonic()
+        self, fingerprints: dict[str, Fingerprint], select: Callable[[Collection[str]], PackedState], group: Any
+    ) -> Callable[[], PackedState] | None:
+        """Compares the states of all ranks. Returns what this one has to write, if anything."""
         objects, attempts = zip(*gather((fingerprints, secrets.token_hex(8)), group), strict=True)
         layout = layout_of(self._shards, objects)
         small = gather(copied(select(layout.by_rank & fingerprints.keys())), group)
-        if not self.saved.divide(layout.parts, group):
+        if not self._divide(layout.parts, group):
             return None
-        by_rank = {rank: small[rank] for rank, part in enumerate(layout.parts) if part == layout.parts[own_rank()]}
+        by_rank = {rank: small[rank] for rank, part in enumerate(layout.parts) if part == layout.parts[self._rank]}
         return lambda: select(fingerprints) | entries(by_rank=by_rank, differing=layout.differing, attempt=attempts[0])
 
-    def _write(self, step: int, part: Callable[[], dict[str, Any]], guard: Any) -> None:
-        self.saved.write(step, part, guard)
-        if not self.saved.error:
-            self._note_time()
+    def _divide(self, parts: Sequence[Shard], group: Any) -> bool:
+        """Sets the parts of the next save, and returns whether this rank writes one."""
+        if len(set(self._parts)) > 1:
+            # The parts of a step that is not complete would push the complete steps out.
+            self._writer.result()
+            if self._last[0] in {step for step, error in gather(self._last, group) if error} and self._is_writer():
+                self._incomplete = self._parts[self._rank], self._last[0]
+        self._parts, self.began = parts, time.monotonic()
+        return self._is_writer()
 
-    def _note_time(self) -> None:
+    def _is_writer(self) -> bool:
+        return self._parts.index(self._parts[self._rank]) == self._rank
+
+    def _write(self, step: int, state_of_part: Callable[[], PackedState], guard: SaveGuard | None) -> None:
+        """Writes this rank's part, and reports the result."""
+        parts, attempt = list(self._parts), ""
+        try:
+            with writing():
+                if self._incomplete:
+                    with contextlib.suppress(OSError):
+                        self._directory.drop(*self._incomplete)
+                    self._incomplete = None
+                state = state_of_part() | entries(parts=parts)
+                attempt = metadata(state).get("attempt") or ""
+                self._replace(parts[self._rank], step, state, guard)
+            self._last = step, ""
+            self._keep_time()
+        except Exception as error:  # a thread in the background has no caller that could report it
+            self._last = step, str(error) or repr(error)
+        known = sorted(set(parts))
+        report_save(
+            self._directory.path, *self._last, part=known.index(parts[self._rank]), parts=len(known), attempt=attempt
+        )
+
+    def _replace(self, part: Shard, step: int, state: PackedState, guard: SaveGuard | None) -> None:
+        """Writes a part, unless its own attempt has done so already."""
+        own, earlier = metadata(state), None
+        if "attempt" in own:
+            with contextlib.suppress(CheckpointError):
+                self._directory.verify(part, step)
+                earlier = self._directory.read_metadata(part, step)
+        if earlier and "parts" in earlier:
+            if earlier.get("attempt") == own["attempt"]:
+                return
+            self._directory.drop(part, step)
+        self._directory.write(part, step, state, guard)
+
+    def _keep_time(self) -> None:
         if self._clock:
             with contextlib.suppress(OSError):
-                self._clock.write_header(b"%f" % self._began)
+                self._clock.write_header(b"%f" % self.began)
 
 
-class _Unchanged:
-    """Refuses a file whose snapshot was damaged, or was overwritten after a restart while the file was written."""
-
-    def __init__(self, description: Description, on_host: OnHost) -> None:
-        self._contents = {content for entry in description.entries.values() for content in entry.contents}
-        self._on_host = on_host
-
-    def check(self, refusal: str) -> None:
-        if not all(matches(self._on_host.unchecked(content), content) for content in self._contents if content.size):
-            raise InvalidStateError(
-                f"{refusal}: its snapshot has changed in the host's memory. The next one will be saved"
-            )
-
-
-@functools.cache
-def _writer(pid: int) -> Background[None]:
-    return Background("seamark-disk")
+def wait_for_writes() -> None:
+    """Waits until this process writes no state any more."""
+    if writer := _writers.get(os.getpid()):
+        writer.result()

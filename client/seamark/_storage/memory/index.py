@@ -17,14 +17,16 @@ import torch
 from seamark._base.environment import NODE
 from seamark._state.checksums import Content, bytes_of, matches
 from seamark._state.encoding import unpack
-from seamark._state.layout import check_divisible, layout_of, similar_rank
+from seamark._state.layout import Fingerprint, check_divisible, layout_of, similar_rank
 from seamark._state.resharding import NewPart
 from seamark._state.schema import Shard
-from seamark._state.transfer import Receiver, send_state
+from seamark._state.transfer import exchange
+from seamark._storage.interface import Found, Template
 from seamark._storage.memory.retention import Kept, StoredSnapshot, Version, kept_after_fault, restorable
 from seamark._storage.memory.sharing import RankHost
 from seamark._storage.memory.slots import ELSEWHERE, Description, Entry, SnapshotSlot, decode, slots_in
 from seamark._torch.group import gather, own_rank
+from seamark._worker.fence import InvalidStateError
 from seamark._worker.host_memory import HostMemory
 from seamark._worker.notices import tell_user
 
@@ -32,14 +34,6 @@ log = logging.getLogger("seamark.snapshots")
 
 Wanted = Content | int
 """A tensor, or the description of a rank's snapshot."""
-
-
-class Found(NamedTuple):
-    """A packed state, and where it is from, as in ``CallWrapper.state_source``."""
-
-    step: int
-    state: dict[str, Any]
-    source: str
 
 
 class OnHost:
@@ -87,6 +81,33 @@ def state_of(entries: Mapping[str, Entry], fill: Callable[[torch.Tensor, Content
     return state
 
 
+class SnapshotView(NamedTuple):
+    """A complete snapshot of this rank, whose tensors stay in their slots."""
+
+    description: Description
+    on_host: OnHost
+
+    def fingerprints(self) -> dict[str, Fingerprint]:
+        """Those of its objects."""
+        return {name: entry.fingerprint() for name, entry in self.description.entries.items()}
+
+    def select(self, names: Collection[str]) -> dict[str, Any]:
+        """These objects of the packed state."""
+        return state_of({name: self.description.entries[name] for name in names}, self._point_to)
+
+    def check(self, refusal: str) -> None:
+        """Refuses a file whose snapshot was damaged, or was overwritten after a restart while the file was written."""
+        contents = {content for entry in self.description.entries.values() for content in entry.contents}
+        if not all(matches(self.on_host.unchecked(content), content) for content in contents if content.size):
+            raise InvalidStateError(
+                f"{refusal}: its snapshot has changed in the host's memory. The next one will be saved"
+            )
+
+    def _point_to(self, tensor: torch.Tensor, content: Content) -> None:
+        if content.size:
+            tensor.set_(self.on_host.unchecked(content).view(tensor.dtype).view(tensor.shape))
+
+
 class SnapshotIndex:
     """The snapshots that the hosts of all ranks have. All ranks make it, and call its methods, together.
 
@@ -111,18 +132,11 @@ class SnapshotIndex:
         """The newest version that seems complete, up to this step."""
         return next((version for version in restorable(self._held) if version.step <= until), None)
 
-    def restore(
-        self, shards: Sequence[Shard], wanted: Callable[[], Mapping[str, Any]]
-    ) -> tuple[Version, Found] | tuple[None, None]:
-        """The newest version that all ranks can restore, and this rank's state.
-
-        Args:
-            shards: by rank, the part of the model that it has now.
-            wanted: returns the packed state of the new objects, for the case that the model is divided in another way.
-        """
+    def restore(self, shards: Sequence[Shard], template: Template) -> tuple[Version, Found] | tuple[None, None]:
+        """The newest version that all ranks can restore, and this rank's state. ``shards`` are the present ones."""
         for version in restorable(self._held):
             on_host, self._has_received = OnHost(self._slots, version), False
-            state = self._state(on_host, version, shards, wanted)
+            state = self._state(on_host, version, shards, template)
             if on_host.is_damaged:
                 tell_user(
                     f"a snapshot in the memory of {self.places[self._rank].host} does not match its checksum, and is "
@@ -143,7 +157,7 @@ class SnapshotIndex:
         return kept
 
     def _state(
-        self, on_host: OnHost, version: Version, shards: Sequence[Shard], wanted: Callable[[], Mapping[str, Any]]
+        self, on_host: OnHost, version: Version, shards: Sequence[Shard], template: Template
     ) -> dict[str, Any] | None:
         """This rank's state; None on all ranks if one of them can't get its own."""
         if version.ranks == len(shards):
@@ -160,7 +174,7 @@ class SnapshotIndex:
         if set(old_shards) == set(shards):
             alike = [rank for rank, shard in enumerate(old_shards) if shard == shards[self._rank]]
             return self._entries(on_host, before[similar_rank(self._rank, alike)].entries)
-        new = NewPart(wanted())
+        new = NewPart(template())
         for shard in dict.fromkeys(old_shards):
             if (part := self._entries(on_host, before[old_shards.index(shard)].entries)) is None:
                 return None
@@ -196,10 +210,9 @@ class SnapshotIndex:
                 if not (sources := [source for source, offer in enumerate(offers) if wanted in offer]):
                     return None
                 transfers.setdefault((rank, sources[rank % len(sources)]), []).append(wanted)
-        for (rank, source), pieces in sorted(transfers.items()):
-            if self._rank == source:
-                send_state([offered[wanted] for wanted in pieces], rank)
-            elif self._rank == rank:
-                found |= zip(pieces, Receiver(source).state(), strict=True)
-                self._has_received = True
+        routes = [(source, rank) for rank, source in sorted(transfers)]
+        received = exchange(routes, lambda rank: [offered[wanted] for wanted in transfers[rank, self._rank]])
+        for source, pieces in received.items():
+            found |= zip(transfers[self._rank, source], pieces, strict=True)
+            self._has_received = True
         return found

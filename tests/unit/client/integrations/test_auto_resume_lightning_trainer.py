@@ -32,7 +32,6 @@ import seamark
 from seamark._engine.bad_steps.verdicts import BadStep
 from seamark._worker import preemption
 from seamark._worker.notices import tell_user
-from seamark.inprocess import call_wrapper
 from seamark.integrations import attached, auto_resume, lightning_loop
 from seamark.integrations.lightning import AutoResume, fit
 from support import one_rank
@@ -64,7 +63,7 @@ class Fault(Exception):
 
 def new_process():
     one_rank.new_process()
-    call_wrapper._calls = itertools.count()
+    seamark._worker.call._calls = itertools.count()
 
 
 @pytest.fixture(autouse=True)

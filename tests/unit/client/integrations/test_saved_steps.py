@@ -8,7 +8,6 @@ from pathlib import Path
 
 import torch
 
-from seamark._storage.disk.writer import SavedStates
 from seamark.integrations.framework_checkpoints import (
     is_torn,
     newest_of_trainer,
@@ -73,25 +72,6 @@ def test_a_checkpoint_of_lightning_can_be_a_directory(tmp_path: Path) -> None:
     torch.save({}, tmp_path / "step_1.ckpt" / "meta.pt")
     (tmp_path / "step_2.ckpt" / "latest").touch()
     assert len(of_lightning(tmp_path)) == 2
-
-
-def test_a_part_is_removed_only_if_another_part_of_its_step_has_failed(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(
-        "seamark._storage.disk.writer.gather", lambda own, _: [own, (2, "the other rank's disk is full")]
-    )
-    states = SavedStates(str(tmp_path))
-    for step in (1, 2, 3):
-        states.divide([(0,), (1,)])
-        states.write(step, dict)
-    assert sorted(path.stem for path in tmp_path.glob("shard-0/*.pt")) == ["step_00000001", "step_00000003"]
-
-
-def test_a_state_is_called_saved_only_if_it_is_on_a_disk(tmp_path: Path) -> None:
-    states = SavedStates(str(tmp_path))
-    states.divide([()])
-    states.write(1, dict)
-    assert states.outcome(1, None) == "the state is saved"
-    assert SavedStates("").outcome(1, None).startswith("the state is on no disk")
 
 
 def test_seamark_imports_no_framework() -> None:

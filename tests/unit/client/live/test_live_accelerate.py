@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch import nn
 
+from seamark._storage.disk.disk_storage import wait_for_writes
 from seamark._worker.frameworks import forget_process_group
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.integrations.accelerate import live_state
@@ -49,7 +50,7 @@ def train(call, directory="", *, fault_at=-1):
         accelerator.backward(model(torch.randn(8, 4)).square().mean() * (torch.inf if step == 1 else 1))
         accelerator.scaler.unscale_(live.optimizer)
         if step == fault_at:
-            live._saved.wait()
+            wait_for_writes()
             break
         live.commit(optimizer.step, lambda: schedule.step(), optimizer.zero_grad)
     return live.model.weight.tolist(), accelerator.scaler.state_dict(), live.schedule.last_epoch

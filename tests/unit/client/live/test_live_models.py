@@ -14,6 +14,7 @@ from torch import nn
 from torch.optim import lr_scheduler as schedules
 from torch.utils._pytree import tree_map_only
 
+from seamark._storage.disk.disk_storage import wait_for_writes
 from seamark.checkpoints import CheckpointError, save
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.live.live import Live
@@ -142,7 +143,7 @@ def train(call, build, directory, *, until=4, fault_at=-1, update=lambda live: l
     for step in live.steps(until):
         live.model(torch.randn(8, 4), step).square().mean().backward()
         if step == fault_at:
-            live._saved.wait()
+            wait_for_writes()
             break
         live.commit(live.optimizer.step, lambda: update(live), live.optimizer.zero_grad)
     return live

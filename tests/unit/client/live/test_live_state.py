@@ -17,6 +17,7 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.optim import lr_scheduler as schedules
 
 from seamark._state.random_numbers import set_random_numbers
+from seamark._storage.disk.disk_storage import wait_for_writes
 from seamark.live.live import Live
 from seamark.live.plan import StatePhase
 
@@ -59,7 +60,7 @@ def test_an_update_that_fails_leaves_no_usable_state_and_the_saved_one_is_read(c
             forward(live)
             live.commit(live.optimizer.step, lambda step=step: 1 // (5 - step), live.optimizer.zero_grad)
     assert live.report()[0] is StatePhase.TORN
-    live._saved.wait()
+    wait_for_writes()
     again = live_of(call, str(tmp_path / "ckpt"))
     assert again.step == 4
     assert torch.equal(again.model[0].weight, weights[4])

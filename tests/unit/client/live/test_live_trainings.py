@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 from seamark._engine.trainings import Training, WrongDirectory, identify
+from seamark._storage.disk.disk_storage import wait_for_writes
 from seamark._storage.memory.slots import slots_in
 from seamark.checkpointing import job_lock
 from seamark.live.live import Live
@@ -61,7 +62,7 @@ def plain(rate, model=None):
 def loop(live, model, fault_at=-1):
     for step in live.steps(5):
         if step == fault_at:
-            live._saved.wait()
+            wait_for_writes()
             raise Fault
         step_of(model, step)
         live.commit(live.optimizer.step, live.optimizer.zero_grad)

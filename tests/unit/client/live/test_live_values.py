@@ -16,6 +16,7 @@ from torch import nn
 
 from seamark._checks.loop_source import ForStatement
 from seamark._state.own_state import CopyHistory, Moment, catch_up, from_bytes
+from seamark._storage.disk.disk_storage import wait_for_writes
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.live.live import Live
 
@@ -65,7 +66,7 @@ def test_values_and_random_numbers_are_those_of_the_plain_script(call, tmp_path,
     live = Live(call, with_values, directory, every=2, seed=None)
     with pytest.raises(Fault):
         train(live.state.objects, live.steps(7), live.commit, [fault_at])
-    live._saved.wait()
+    wait_for_writes()
     if source != "the same process":
         call.replace_process()
     live = Live(call.restarted(), with_values, directory, every=2, seed=None)

@@ -17,7 +17,6 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import seamark
-from seamark._storage.disk import disk_storage as saves
 from seamark._storage.memory import limits
 from seamark._storage.memory.slots import slots_in
 from seamark.checkpointing import saving
@@ -313,7 +312,7 @@ def test_a_file_cannot_run_code(tmp_path: Path, monkeypatch, caplog) -> None:
 def test_a_disk_that_hangs_delays_no_step_and_is_reported(memory, tmp_path: Path, monkeypatch, caplog) -> None:
     released, write = threading.Event(), saving.HashedFile.write
     monkeypatch.setattr(saving.HashedFile, "write", lambda *arguments: released.wait() and write(*arguments))
-    monkeypatch.setattr(saves, "LEAST_PATIENCE", 0.0)
+    monkeypatch.setattr("seamark._engine.save_schedule.LEAST_PATIENCE", 0.0)
 
     def after_step(step):
         if step == 19:

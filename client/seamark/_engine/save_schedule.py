@@ -1,0 +1,69 @@
+"""When a state is written to the disk. These rules are pure, and `TrainingRun` asks them after each step.
+
+``seamark.track`` and ``--auto-resume`` go by the time, ``call.live`` and Lightning's ``fit`` by the steps. The end of a
+loop and SIGTERM are saved whatever a rule says.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple, Protocol
+
+SAVE_EVERY = 300.0
+"""Seconds between two saves, if the script names none."""
+
+LEAST_PATIENCE = 10.0
+"""Seconds. A write is a problem of the job when the next one is due, but not before this."""
+
+
+class SinceSave(NamedTuple):
+    """What a rule decides by.
+
+    Attributes:
+        step: the steps that are done.
+        saved_step: that of the last save, or the one with which this attempt began.
+        seconds: since the last save began. It is 0 for ``call.live`` and ``fit``, whose ranks decide without a vote
+            and have no common clock.
+    """
+
+    step: int
+    saved_step: int
+    seconds: float
+
+
+class SaveSchedule(Protocol):
+    """A rule. It should stay due until the save begins, because that may have to wait for a later snapshot."""
+
+    def is_due(self, since: SinceSave) -> bool:
+        """Whether to save now."""
+
+
+class EverySeconds(NamedTuple):
+    """So long after the last save."""
+
+    seconds: float = SAVE_EVERY
+
+    def is_due(self, since: SinceSave) -> bool:
+        return since.seconds >= self.seconds
+
+
+class EverySteps(NamedTuple):
+    """So many steps after the last save."""
+
+    steps: int
+
+    def is_due(self, since: SinceSave) -> bool:
+        return since.step - since.saved_step >= self.steps
+
+
+class AtMultiples(NamedTuple):
+    """At each multiple of a number of steps, so that a fault does not change which steps are saved."""
+
+    steps: int
+
+    def is_due(self, since: SinceSave) -> bool:
+        return since.step // self.steps > since.saved_step // self.steps
+
+
+def patience(schedule: SaveSchedule) -> float:
+    """The seconds after which a write that has not ended is reported."""
+    return max(schedule.seconds if isinstance(schedule, EverySeconds) else SAVE_EVERY, LEAST_PATIENCE)

@@ -1,0 +1,43 @@
+"""What the engine needs to know of a training's state."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+
+from seamark._state.schema import PackedState, Shard
+from seamark._state.training_state import TrainingState
+
+
+class LoopState(ABC):
+    """The objects of a training, and all else that its loop needs to go on."""
+
+    state: TrainingState
+
+    @abstractmethod
+    def packed(self) -> PackedState:
+        """The objects. Their tensors are not copied."""
+
+    @abstractmethod
+    def for_snapshot(self) -> PackedState:
+        """The same with all else that a new process of this rank needs."""
+
+    def after_step(self) -> None:  # noqa: B027 - not every state needs it
+        """Takes note of what a step has done."""
+
+
+class CommittedState(LoopState):
+    """A state that all ranks change in the same moment, and of which they know who has which part.
+
+    Attributes:
+        parts: by rank, its part of the model.
+        computed_in: the attempt that has computed the last step.
+        stops: whether a rank has got SIGTERM, and will end before the code behind the commit.
+    """
+
+    parts: list[Shard]
+    computed_in: str | None
+    stops: bool
+
+    @abstractmethod
+    def for_disk(self) -> PackedState:
+        """This rank's part, with what all ranks need beside the objects. All ranks call this together."""
