@@ -15,9 +15,11 @@ from typing import NamedTuple
 import torch
 import xxhash
 
-from seamark._state.encoding import pack
+from seamark._state.encoding import bytes_of, dense, pack
 from seamark._state.state_dicts import local
 from seamark._torch import gpu
+
+__all__ = ["bytes_of", "dense"]
 
 ROW_WORDS = 1024
 ROW_BYTES = 4 * ROW_WORDS
@@ -40,18 +42,6 @@ class Content(NamedTuple):
     size: int
     checksum: int
     from_gpu: bool = False
-
-
-def dense(tensor: torch.Tensor) -> torch.Tensor:
-    """The same tensor, or a copy whose memory has the values in their order."""
-    if tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg():
-        return tensor
-    return tensor.resolve_conj().resolve_neg().contiguous()
-
-
-def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
-    """The memory of a `dense` tensor."""
-    return tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
 def content_of(tensor: torch.Tensor) -> Content:
@@ -101,7 +91,7 @@ def _pieces(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
     parts: list[torch.Tensor] = []
     size = 0
     for tensor in tensors:
-        data, most = bytes_of(dense(tensor)), PIECE_BYTES if tensor.is_cuda else SMALL_BYTES
+        data, most = bytes_of(tensor), PIECE_BYTES if tensor.is_cuda else SMALL_BYTES
         for part in data.split(most) if tensor.nbytes > most else [data]:
             parts.append(part)
             if missing := -part.nbytes % ROW_BYTES:
@@ -157,11 +147,7 @@ def fingerprint(state: object) -> object:
 
 def checksum(tensor: torch.Tensor) -> int:
     """A number that is equal for equal bits, whatever the device and the memory format."""
-    return _checksum(_bytes_of(tensor)) if tensor.numel() else 0
-
-
-def _bytes_of(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.contiguous().view(-1).view(torch.uint8)
+    return _checksum(bytes_of(tensor)) if tensor.numel() else 0
 
 
 def _checksum(data: torch.Tensor) -> int:

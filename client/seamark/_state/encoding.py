@@ -1,21 +1,30 @@
-"""How a state becomes bytes: a *skeleton* in msgpack, and the memory of its tensors.
+"""How a state becomes bytes. Both forms are read by other releases, and no code in them runs.
 
-A state consists of tensors and plain data: None, bool, int, float, str, bytes, list, tuple, dict and OrderedDict with
-str or int keys. The skeleton is the state with each tensor replaced by its type and shape. Nothing is pickled, so no
-received code runs. Each value comes back with its type; tensors come back on the CPU, contiguous and without gradient,
-and a tensor with two names comes back as two tensors.
+`pack` gives a *skeleton* in msgpack, and leaves the tensors where they are. A state consists of tensors and builtin
+values: None, bool, int, float, str, bytes, list, tuple, dict and OrderedDict with str or int keys. The skeleton is the
+state with each tensor replaced by its type and shape. Each value comes back with its type; tensors come back on the
+CPU, contiguous and without gradient, and a tensor with two names comes back as two tensors.
+
+`to_bytes` copies a small state with its tensors, several times in each step. It uses pickle, which is over ten times
+as fast for a long list of dicts. It also takes sets and other keys, and tensors return to the GPU.
 """
 
 from __future__ import annotations
 
+import io
 import json
 import math
+import pickle
+import sys
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any
 
 import msgpack
+import numpy as np
 import torch
+
+from seamark._state.state_dicts import is_sharded
 
 HEADER_LIMIT = 32 << 20
 """Bytes of the largest skeleton."""
@@ -51,8 +60,8 @@ def pack(state: object) -> tuple[bytes, list[torch.Tensor]]:
     """The skeleton of a state, and its tensors, which are not copied.
 
     Raises:
-        TypeError: the state has something other than tensors and plain data, or is nested too deeply; with its path.
-        ValueError: the plain data takes more than `HEADER_LIMIT` bytes.
+        TypeError: the state has something other than tensors and builtins, or is nested too deeply; with its path.
+        ValueError: the skeleton takes more than `HEADER_LIMIT` bytes.
     """
     packer = _Packer()
     skeleton: bytes = msgpack.packb(packer.convert(state), unicode_errors="surrogatepass")
@@ -121,8 +130,8 @@ class _Packer:
 
     def _tensor(self, tensor: torch.Tensor) -> list[object]:
         dtype = str(tensor.dtype).removeprefix("torch.")
-        dense = tensor.layout is torch.strided and not tensor.is_nested
-        if not dense or tensor.device.type == "meta" or dtype not in DTYPES:
+        is_strided = tensor.layout is torch.strided and not tensor.is_nested
+        if not is_strided or tensor.device.type == "meta" or dtype not in DTYPES:
             layout = "nested" if tensor.is_nested else str(tensor.layout)
             raise self._error(f"a {layout} tensor of {tensor.dtype} on {tensor.device}", "send a dense one")
         if tensor.dim() > DIMENSIONS_LIMIT:
@@ -204,16 +213,22 @@ def _allocated(description: list[Any]) -> torch.Tensor:
         raise HealingError(f"there is no memory for a tensor of {dtype} with the shape {tuple(shape)}") from None
 
 
-def on_cpu(tensor: torch.Tensor) -> torch.Tensor:
-    """The same tensor, or a contiguous copy of its bits on the CPU."""
-    if tensor.is_complex():
-        tensor = tensor.resolve_conj()
-    return tensor.resolve_neg().view(CARRIERS[tensor.itemsize]).cpu().contiguous()
+def dense(tensor: torch.Tensor) -> torch.Tensor:
+    """The same tensor, or a copy whose memory has the values in their order."""
+    if tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg():
+        return tensor
+    return tensor.resolve_conj().resolve_neg().contiguous()
+
+
+def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
+    """The bytes of the values in their order, on the same device. A `dense` tensor gives its own memory."""
+    return dense(tensor).as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
 def memory_of(tensor: torch.Tensor) -> memoryview:
-    """The bytes of a contiguous tensor on the CPU."""
-    return memoryview(tensor.view(-1).view(torch.uint8).numpy())
+    """`bytes_of` on the host. A `dense` tensor that is there already gives its own memory."""
+    bits = tensor.resolve_conj().resolve_neg().view(CARRIERS[tensor.itemsize])
+    return memoryview(bytes_of(bits.cpu()).numpy())
 
 
 def _packed_int(value: int) -> object:
@@ -224,3 +239,61 @@ def _packed_int(value: int) -> object:
 
 def _type_name(kind: type) -> str:
     return kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
+
+
+def to_bytes(state: object, limit: int = sys.maxsize) -> bytes:
+    """At most so many bytes, which are equal for equal states. Raises `NotCopied` if that is not possible."""
+    file = io.BytesIO()
+    _Writer(file, limit).dump(state)
+    if file.tell() > limit:
+        raise NotCopied
+    return file.getvalue()
+
+
+def from_bytes(data: bytes) -> Any:
+    """The state. The bytes may be from a file, so they can call nothing but the functions that `_Writer` uses."""
+    return _Reader(io.BytesIO(data)).load()
+
+
+class NotCopied(Exception):
+    """The state is too large, sharded, or has other objects than tensors and builtins."""
+
+
+def _tensor(dtype: str, shape: tuple[int, ...], on_gpu: bool, data: bytes) -> torch.Tensor:
+    tensor = torch.empty(shape, dtype=DTYPES[dtype], device="cpu")
+    memory_of(tensor)[:] = data
+    return tensor.cuda() if on_gpu and torch.cuda.is_available() else tensor
+
+
+def _same(value: object) -> object:
+    return value
+
+
+class _Writer(pickle.Pickler):
+    def __init__(self, file: io.BytesIO, limit: int) -> None:
+        super().__init__(file, protocol=4)
+        # Otherwise the bytes would depend on which equal strings are the same object.
+        self.fast = True
+        self._room = limit
+
+    def reducer_override(self, value: Any) -> Any:
+        """Called for everything but Python's own numbers, strings and containers."""
+        if value is _tensor or value is _same:
+            return NotImplemented
+        if isinstance(value, torch.Tensor) and not is_sharded(value) and value.layout is torch.strided:
+            self._room -= value.nbytes
+            if self._room >= 0:
+                data = bytes(memory_of(value.detach()))
+                return _tensor, (str(value.dtype).removeprefix("torch."), tuple(value.shape), value.is_cuda, data)
+        if isinstance(value, np.generic):
+            return _same, (value.item(),)
+        for kind in (dict, list, tuple):
+            if isinstance(value, kind):
+                return _same, (kind(value),)
+        raise NotCopied
+
+
+class _Reader(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        """Called for each function in the bytes. The names are stored, and their module differs by release."""
+        return {"_tensor": _tensor, "_same": _same}[name]

@@ -6,7 +6,6 @@ new process gets those of its own rank.
 
 from __future__ import annotations
 
-import io
 import logging
 import pickle
 import zlib
@@ -15,17 +14,17 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 import torch.distributed as dist
 
-from seamark._state.encoding import DTYPES, memory_of, on_cpu
+from seamark._state.encoding import NotCopied, from_bytes, memory_of, to_bytes
 from seamark._state.random_numbers import RANDOM_NUMBERS
-from seamark._state.state_dicts import is_sharded
 from seamark._state.stateful import Value
 from seamark._torch.group import gather
 from seamark._worker.host_memory import HostMemory
 from seamark._worker.notices import tell_user
+
+__all__ = ["OwnState", "to_bytes"]
 
 log = logging.getLogger("seamark.live")
 
@@ -234,8 +233,8 @@ class OwnState:
         copies = {}
         for name in self.copied:
             try:
-                copies[name] = to_bytes(self._objects[name].state_dict())
-            except _NotCopied:
+                copies[name] = to_bytes(self._objects[name].state_dict(), LIMIT)
+            except NotCopied:
                 self.not_copied.add(name)
         return copies
 
@@ -258,61 +257,3 @@ def _checksums(copies: Mapping[str, bytes]) -> dict[str, int]:
 
 def _as_tensor(data: bytes | None) -> torch.Tensor | None:
     return None if data is None else torch.frombuffer(bytearray(data), dtype=torch.uint8)
-
-
-def to_bytes(state: object) -> bytes:
-    """Tensors and plain data as bytes, which are equal for equal states. For a long list, only pickle is fast."""
-    file = io.BytesIO()
-    _Writer(file).dump(state)
-    if file.tell() > LIMIT:
-        raise _NotCopied
-    return file.getvalue()
-
-
-def from_bytes(data: bytes) -> Any:
-    """The state. The bytes may be from a file, so they can call nothing but the functions that `_Writer` uses."""
-    return _Reader(io.BytesIO(data)).load()
-
-
-class _NotCopied(Exception):
-    """The state is too large, sharded, or not plain data."""
-
-
-def _tensor(dtype: str, shape: tuple[int, ...], on_gpu: bool, data: bytes) -> torch.Tensor:
-    tensor = torch.empty(shape, dtype=DTYPES[dtype], device="cpu")
-    memory_of(tensor)[:] = data
-    return tensor.cuda() if on_gpu and torch.cuda.is_available() else tensor
-
-
-def _same(value: object) -> object:
-    return value
-
-
-class _Writer(pickle.Pickler):
-    def __init__(self, file: io.BytesIO) -> None:
-        super().__init__(file, protocol=4)
-        # Otherwise the bytes would depend on which equal strings are the same object.
-        self.fast = True
-        self._room = LIMIT
-
-    def reducer_override(self, value: Any) -> Any:
-        """Called for everything but Python's own numbers, strings and containers."""
-        if value is _tensor or value is _same:
-            return NotImplemented
-        if isinstance(value, torch.Tensor) and not is_sharded(value) and value.layout is torch.strided:
-            self._room -= value.nbytes
-            if self._room >= 0:
-                data = bytes(memory_of(on_cpu(value.detach())))
-                return _tensor, (str(value.dtype).removeprefix("torch."), tuple(value.shape), value.is_cuda, data)
-        if isinstance(value, np.generic):
-            return _same, (value.item(),)
-        for kind in (dict, list, tuple):
-            if isinstance(value, kind):
-                return _same, (kind(value),)
-        raise _NotCopied
-
-
-class _Reader(pickle.Unpickler):
-    def find_class(self, module: str, name: str) -> Any:
-        """Called for each function in the bytes."""
-        return {"_tensor": _tensor, "_same": _same}[name]

@@ -16,8 +16,8 @@ import torch
 import torch.distributed as dist
 
 from seamark._state import process_memory
-from seamark._state.checksums import MASK, _bytes_of, _checksum
-from seamark._state.encoding import pack, unpack
+from seamark._state.checksums import MASK, _checksum
+from seamark._state.encoding import bytes_of, dense, pack, unpack
 from seamark._torch.group import host_group
 
 MESSAGE_BYTES = 32 << 20
@@ -133,7 +133,7 @@ class _ReadableTensors(NamedTuple):
     def of(cls, tensors: list[torch.Tensor]) -> _ReadableTensors:
         # A process of this number may be another one, if the ranks are in different containers: it has no such secret.
         secret = torch.tensor([secrets.randbits(62)], device="cpu")
-        contents = [secret, *(tensor.contiguous() for tensor in tensors if tensor.numel())]
+        contents = [secret, *(dense(tensor) for tensor in tensors if tensor.numel())]
         return cls((os.getpid(), int(secret), *(one.data_ptr() for one in contents)), contents)
 
 
@@ -154,7 +154,7 @@ def _read(tensors: list[torch.Tensor], place: Sequence[int]) -> bool:
 
 def broadcast(tensors: list[torch.Tensor], source: int) -> None:
     """Gives all ranks the content of one rank's tensors, in one message."""
-    pieces = [_bytes_of(tensor) for tensor in tensors]
+    pieces = [bytes_of(tensor) for tensor in tensors]
     message = _joined(pieces)
     dist.broadcast(message, source, group=host_group())
     # One copy to the GPU costs less than one for each tensor.
@@ -198,7 +198,7 @@ def _messages(tensors: list[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
     for tensor in tensors:
         if not tensor.numel():
             continue
-        data = _bytes_of(tensor)
+        data = bytes_of(tensor)
         if len(data) >= MESSAGE_BYTES // 8:
             yield from ([piece] for piece in data.split(MESSAGE_BYTES))
             continue

@@ -13,6 +13,7 @@ import torch
 
 from seamark._base.exceptions import RestartAbort
 from seamark._state.checksums import checksum
+from seamark._state.encoding import bytes_of
 from seamark._state.state_dicts import is_sharded, local
 from seamark._torch.group import on_all_ranks, world_size
 
@@ -60,7 +61,7 @@ class FrozenWeights:
         """The version of a tensor would not show a change by ``.data``, with which PEFT merges an adapter."""
         addresses = [getattr(weight, "_local_tensor", weight).data_ptr() for weight in self._weights]
         if addresses != self._addresses:
-            whole = (local(weight).reshape(-1).view(torch.uint8) for weight in self._weights)
+            whole = (bytes_of(local(weight)) for weight in self._weights)
             self._addresses, self._views = addresses, [data[len(data) // 2 :][:SAMPLE_BYTES] for data in whole]
         device = self._views[0].device
         return torch.cat([view if view.device == device else view.to(device) for view in self._views])

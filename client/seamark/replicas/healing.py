@@ -25,7 +25,7 @@ from collections.abc import Callable
 
 import torch
 
-from seamark._state.encoding import HEADER_LIMIT, HealingError, memory_of, on_cpu, pack, unpack
+from seamark._state.encoding import HEADER_LIMIT, HealingError, memory_of, pack, unpack
 
 __all__ = ["HealingError", "StateServer", "fetch_state"]
 
@@ -249,7 +249,7 @@ class StateServer:
         stream.send(skeleton)
         for tensor in tensors:
             if tensor.numel():
-                stream.send(memory_of(on_cpu(tensor)))
+                stream.send(memory_of(tensor))
 
     def _wait_for_offer(self, stream: _Stream, key: tuple[int, int]) -> _Offer | str:
         """The offer, which counts as a transfer from now on; or why there is none."""
