@@ -1,7 +1,9 @@
 """Checksums of tensors, each computed on its own device.
 
-They decide whether two ranks have equal tensors, so a sum of the values would not do: two permutations have the same.
-A GPU computes a weighted sum for each row of 4 kB, and the processor hashes these sums.
+A `Content` stands for a tensor, so a sum of the values would not do: two permutations have the same. It is `hash_bytes`
+of the memory. A GPU computes a weighted sum for each row of 4 kB instead, and the processor hashes these sums.
+
+`checksum` is such a weak sum, for comparisons across devices: a processor takes 3 to 8 times as long with the weights.
 """
 
 from __future__ import annotations
@@ -34,6 +36,8 @@ _as_memoryview = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_s
     ("PyMemoryView_FromMemory", ctypes.pythonapi)
 )
 _WRITABLE = 0x200
+
+hash_bytes = xxhash.xxh3_64_intdigest
 
 
 class Content(NamedTuple):
@@ -115,7 +119,7 @@ def content_of_sums(size: int, sums: torch.Tensor) -> Content:
 
 
 def _hash(tensor: torch.Tensor) -> int:
-    return xxhash.xxh3_64_intdigest(_memory_at(tensor.data_ptr(), tensor.nbytes))
+    return hash_bytes(_memory_at(tensor.data_ptr(), tensor.nbytes))
 
 
 def _memory_at(address: int, size: int) -> memoryview:
@@ -132,31 +136,23 @@ def _zeros(device: torch.device) -> torch.Tensor:
 
 @functools.cache
 def _weights(device: torch.device) -> torch.Tensor:
-    odd = [xxhash.xxh3_64_intdigest(b"%d" % number) >> 1 | 1 for number in range(ROW_WORDS)]
+    odd = [hash_bytes(b"%d" % number) >> 1 | 1 for number in range(ROW_WORDS)]
     return torch.tensor(odd, dtype=torch.int64, device=device)
 
 
-MASK = 2**62 - 1
-
-
-def fingerprint(state: object) -> object:
-    """A small value that is equal for equal states."""
-    skeleton, tensors = pack(state)
-    return skeleton, [checksum(tensor) for tensor in tensors]
-
-
 def checksum(tensor: torch.Tensor) -> int:
-    """A number that is equal for equal bits, whatever the device and the memory format."""
-    return _checksum(bytes_of(tensor)) if tensor.numel() else 0
+    """The sum of the 64-bit words, which is equal for equal bits on any device and in any memory format.
 
-
-def _checksum(data: torch.Tensor) -> int:
-    """The sum of all bytes as 64-bit numbers, at the speed of the memory."""
-    whole = len(data) // 8 * 8
-    words = data[:whole].view(torch.int64) if data.storage_offset() % 8 == 0 else data[:whole].clone().view(torch.int64)
-    return (int(words.sum()) + int(data[whole:].sum())) & MASK
+    It is 0 for an empty tensor and for zeros, on which callers rely. Checkpoints have it for frozen weights.
+    """
+    if not tensor.numel():
+        return 0
+    data, whole = bytes_of(tensor), tensor.nbytes // 8 * 8
+    words = data[:whole].clone() if data.storage_offset() % 8 else data[:whole]
+    return (int(words.view(torch.int64).sum()) + int(data[whole:].sum())) % 2**62
 
 
 def hash_of(state: object) -> str:
     """Equal for equal states, also in other processes."""
-    return repr(fingerprint(local(state) if isinstance(state, torch.Tensor) else state))
+    skeleton, tensors = pack(local(state) if isinstance(state, torch.Tensor) else state)
+    return repr((skeleton, [checksum(tensor) for tensor in tensors]))

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import pickle
-import zlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
@@ -17,6 +16,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
+from seamark._state.checksums import hash_bytes
 from seamark._state.encoding import NotCopied, from_bytes, memory_of, to_bytes
 from seamark._state.random_numbers import RANDOM_NUMBERS
 from seamark._state.stateful import Value
@@ -252,7 +252,7 @@ class OwnState:
 
 
 def _checksums(copies: Mapping[str, bytes]) -> dict[str, int]:
-    return {name: zlib.crc32(data) for name, data in copies.items()}
+    return {name: hash_bytes(data) for name, data in copies.items()}
 
 
 def _as_tensor(data: bytes | None) -> torch.Tensor | None:

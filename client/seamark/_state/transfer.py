@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 
 from seamark._state import process_memory
-from seamark._state.checksums import MASK, _checksum
+from seamark._state.checksums import content_of
 from seamark._state.encoding import bytes_of, dense, pack, unpack
 from seamark._torch.group import host_group
 
@@ -52,10 +52,10 @@ def send_state(state: object, to: int, *, reader: int = 0) -> None:
         messages = [_joined(pieces) for pieces in group]
         works = [dist.isend(message, to, group=host_group()) for message in messages]
         # Computed while the messages are on their way.
-        total += sum(map(_checksum, messages))
+        total += sum(content_of(message).checksum for message in messages)
         for work in works:
             work.wait()
-    _send_number(total & MASK, to)
+    _send_number(total % 2**63, to)
 
 
 class Receiver:
@@ -107,12 +107,12 @@ class Receiver:
         while self._under_way:
             for pieces, message, work in self._under_way:
                 work.wait()
-                total += _checksum(message)
+                total += content_of(message).checksum
                 for piece, received in zip(pieces, message.split([len(piece) for piece in pieces]), strict=True):
                     if piece.data_ptr() != received.data_ptr():
                         piece.copy_(received)
             self._under_way = self._expect_next()
-        if _receive_number(self._source) != total & MASK:
+        if _receive_number(self._source) != total % 2**63:
             raise TransferError(f"the state of rank {self._source} arrived with other bytes than were sent")
         return self._state
 

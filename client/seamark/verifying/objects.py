@@ -9,7 +9,6 @@ import re
 import sys
 import sysconfig
 import weakref
-import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -20,6 +19,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer, lr_scheduler
 
+from seamark._state.checksums import hash_bytes
 from seamark.verifying.guard import TORCH_FILES
 from seamark.verifying.records import Kind, ValueDigest, Values
 
@@ -226,7 +226,7 @@ def _value(kind: Kind, leaf: Any) -> ValueDigest:
     starts = range(0, len(numbers), -(-len(numbers) // PARTS))
     with np.errstate(all="ignore"):
         sums = np.add.reduceat(numbers, starts, dtype=np.float64)
-    return ValueDigest(kind, f"#{len(numbers)}:{zlib.crc32(numbers):08x}", _finite(sums), is_tensor=True)
+    return ValueDigest(kind, f"#{len(numbers)}:{hash_bytes(numbers):016x}", _finite(sums), is_tensor=True)
 
 
 def _finite(numbers: Any) -> tuple[float, ...]:

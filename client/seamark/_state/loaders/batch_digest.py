@@ -20,7 +20,7 @@ VALUES = 256
 
 
 def digest_of_batch(batch: object) -> int:
-    """A checksum of some of the tensors, arrays, numbers and texts in a batch."""
+    """A checksum of some of the tensors, arrays, numbers and texts in a batch. Checkpoints have it, so it stays."""
     digest = 0
     for piece in _pieces(batch, VALUES):
         digest = zlib.crc32(piece, digest)
