@@ -32,12 +32,12 @@ class Position(NamedTuple):
         epoch: counted from 0.
         taken: the batches that were taken in this epoch.
         total: the batches that were taken in all epochs.
-        loader: the loader's own state at this position, if release 0.2.0 has saved it.
+        loader: None, except in the positions that ``legacy`` reads.
         generator: the first seed of the loader's random number generator, if it has one.
         states: by ``taken``, the loader's own state at the begin of the epoch, and its two latest ones.
         digests: by ``taken``, those of the epoch's first batch and of the latest ones.
-        rank: whose position it is; None if release 0.2.0 has saved it.
-        division: the fields of a ``positions.Division``; empty if release 0.2.0 has saved it.
+        rank: whose position it is.
+        division: the fields of a ``positions.Division``.
         random_numbers: without a seed, the states of the generators at the begin of the epoch.
         before_last: their states before the last batch, if that batch has to be given again. Under `PREVIOUS` it has
             those before the batch before, because Accelerate loads one batch ahead.
@@ -98,8 +98,6 @@ class Batches(Generic[Batch]):
         """
         if self._generator is not None and position.generator is None:
             position = position._replace(generator=self._generator.initial_seed() % 2**63)
-        if position.loader is not None:
-            position = position._replace(loader=None, states={position.taken: position.loader})
         self._position, self._batches = position, None
         before = get_random_numbers() if self._seed is None else None
         self._return_to(position, on_all_ranks)

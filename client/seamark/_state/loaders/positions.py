@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 from torch.utils.data import IterableDataset
 
+from seamark._state.legacy import upgraded_position
 from seamark._state.loaders.batches import Batch, Batches, Position
 from seamark._state.random_numbers import mixed_seed
 from seamark._torch.group import gather, host_group, on_all_ranks
@@ -51,10 +52,6 @@ class Division(NamedTuple):
         if size and type(sampler).__name__ in ("DistributedSampler", "StatefulDistributedSampler"):
             return cls(ranks, size * sampler.num_replicas, in_turns=True)  # type: ignore[union-attr]
         return cls(ranks, (size or 1) * ranks, in_turns=False)
-
-    def as_assumed(self, ranks: int) -> Division:
-        """That of a position of release 0.2.0, which tells only how many ranks there were."""
-        return self if ranks == self.ranks else Division(ranks, self.samples * ranks // self.ranks, in_turns=False)
 
 
 class Positions:
@@ -95,7 +92,7 @@ class Positions:
         saved_at = self.saved[0] if self.saved and self.saved[0] <= step else -1
         # With many ranks, their whole positions are megabytes.
         told, steps = zip(*gather((own and _counts(own), saved_at)), strict=True)
-        if any(one and one.rank not in (None, rank) for rank, one in enumerate(told)):
+        if any(one and one.rank != rank for rank, one in enumerate(told)):
             # The ranks have other numbers than before.
             by_rank = {one.rank: one for one in gather(own) if one}
             own, is_missing = by_rank.get(self._rank), not by_rank.keys() >= set(range(len(told)))
@@ -108,8 +105,7 @@ class Positions:
         ranks = self.saved[1] if self.saved and max(steps) >= 0 else []
         saved = [Position(*one[number]) for one in ranks if number < len(one)]
         older = saved[self._rank % len(saved)] if saved else Position(division=tuple(division))
-        if not older.division:
-            older = older._replace(division=tuple(division.as_assumed(len(saved))))
+        older = upgraded_position(older, len(saved), division)
         others = [one for one in told if one]
         if not others:
             if step and not saved:
@@ -121,7 +117,7 @@ class Positions:
                 "continues as the fastest one, and may leave out samples"
             )
         ahead: Position = max(others, key=lambda one: one.total)
-        if Division(*older.division) == Division(*ahead.division or division) == division:
+        if Division(*older.division) == Division(*ahead.division) == division:
             return older, ahead.total - older.total
         return ahead._replace(generator=None), 0
 
@@ -173,7 +169,7 @@ class Positions:
 
 def _counts(position: Position) -> Position:
     """A position without what is true only for its own rank's batches."""
-    return position._replace(loader=None, states={}, digests={})
+    return position._replace(states={}, digests={})
 
 
 def _batch_size(loader: object) -> int | None:
@@ -196,8 +192,7 @@ def fitted(position: Position, loader: Any, now: Division, call: str = "live.dat
         result = f"{repeated or 'no'} samples are repeated, and none is left out"
         found = _counts(position)._replace(taken=taken)
     else:
-        has_state = position.loader is not None or position.states
-        if has_state and (dataset is None or isinstance(dataset, IterableDataset)):
+        if position.states and (dataset is None or isinstance(dataset, IterableDataset)):
             # To load a stream again may take days, and some can divide their state among other ranks.
             found = position._replace(digests={})
         else:
