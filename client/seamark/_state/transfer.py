@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 import os
 import secrets
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgpack
@@ -18,7 +18,7 @@ import torch.distributed as dist
 from seamark._state import process_memory
 from seamark._state.checksums import content_of
 from seamark._state.encoding import bytes_of, dense, pack, unpack
-from seamark._torch.group import host_group
+from seamark._torch.group import host_group, own_rank
 
 MESSAGE_BYTES = 32 << 20
 """Large tensors travel in pieces of this size. Smaller tensors travel together: about 100 single messages took 0.1 to
@@ -30,8 +30,24 @@ class TransferError(RuntimeError):
     """A state arrived with other bytes than were sent."""
 
 
+def exchange(routes: Iterable[tuple[int, int]], state_for: Callable[[int], object]) -> dict[int, Any]:
+    """Sends states between ranks, and returns those that this rank has received, by source.
+
+    Args:
+        routes: pairs of a source and another rank, its target. They are the same on all ranks, and are done in order.
+        state_for: called on the source with the target; returns the packed state.
+    """
+    rank, received = own_rank(), {}
+    for source, target in routes:
+        if rank == source:
+            send_state(state_for(target), target)
+        elif rank == target:
+            received[source] = Receiver(source).state()
+    return received
+
+
 def send_state(state: object, to: int, *, reader: int = 0) -> None:
-    """Sends a packed state to a rank, which makes an `Receiver`.
+    """Sends a packed state to a rank, which makes a `Receiver`.
 
     Args:
         state: the packed state.
