@@ -128,7 +128,7 @@ class OwnState:
         self._area = memory.area(f"own objects {self._rank}") if memory else None
         self._history: CopyHistory = before._history if before else self._read()
         self.not_copied: set[str] = set()
-        """The objects that are too large, sharded, or not plain data."""
+        """The objects that are too large, sharded, or have other things than tensors and builtins."""
         self.values = {name for name, thing in objects.items() if isinstance(thing, Value)}
         """The objects that the script may change outside of a commit."""
 
@@ -138,11 +138,11 @@ class OwnState:
             return
         history = self._history
         before = history.copies.get(history.latest, {})
-        # Equal bytes become the same object, which the note then has only once.
+        # Equal bytes become the same object, which the header then has only once.
         now = {name: before[name] if before.get(name) == data else data for name, data in self._copies().items()}
         if moment is Moment.COMMITTED:
             history.changed_by_commit |= {name for name in now if now[name] != before.get(name)}
-        earlier = [one for one in history.copies.items() if one[0] < moment.at(step)]
+        earlier = [entry for entry in history.copies.items() if entry[0] < moment.at(step)]
         history.copies = dict([*earlier[1 - KEPT_MOMENTS :], (moment.at(step), now)])
         if self._area is not None:
             try:
@@ -246,8 +246,8 @@ class OwnState:
                 self.not_copied.discard(name)
 
     def _read(self) -> CopyHistory:
-        note = self._area.read_header() if self._area else b""
-        history: CopyHistory = pickle.loads(note) if note else CopyHistory()
+        header = self._area.read_header() if self._area else b""
+        history: CopyHistory = pickle.loads(header) if header else CopyHistory()
         return history
 
 

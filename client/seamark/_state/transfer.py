@@ -56,7 +56,7 @@ def send_state(state: object, to: int, *, reader: int = 0) -> None:
     """
     skeleton, tensors = pack(state)
     # Only the memory of the host can be read.
-    offer = _ReadableTensors.of(tensors) if reader and all(one.device.type == "cpu" for one in tensors) else None
+    offer = _ReadableTensors.of(tensors) if reader and all(tensor.device.type == "cpu" for tensor in tensors) else None
     header = torch.frombuffer(bytearray(msgpack.packb((skeleton, offer and offer.place))), dtype=torch.uint8)
     with process_memory.readable_by(reader):
         _send_number(len(header), to)
@@ -150,7 +150,7 @@ class _ReadableTensors(NamedTuple):
         # A process of this number may be another one, if the ranks are in different containers: it has no such secret.
         secret = torch.tensor([secrets.randbits(62)], device="cpu")
         contents = [secret, *(dense(tensor) for tensor in tensors if tensor.numel())]
-        return cls((os.getpid(), int(secret), *(one.data_ptr() for one in contents)), contents)
+        return cls((os.getpid(), int(secret), *(tensor.data_ptr() for tensor in contents)), contents)
 
 
 def _read(tensors: list[torch.Tensor], place: Sequence[int]) -> bool:

@@ -1,6 +1,6 @@
 """The attributes of a trainer and its callbacks, most of which have no ``state_dict``.
 
-One rule covers counters, histories, sums of metrics and averages of weights: an attribute that consists of plain data
+One rule covers counters, histories, sums of metrics and averages of weights: an attribute that consists of builtins
 and tensors is saved once it differs from what it was at the begin of the training. What has stayed as it was is left
 to the new process, which may have another file descriptor there, or another start time. Any other attribute that
 changes is named on the terminal when the training continues.
@@ -66,7 +66,7 @@ class AttributeState:
             self._is_new(thing)
         for name, holder in holders.items():
             self._add(name, holder)
-        self._first = {path: _looked_at(value) for path, _, value in self._attributes()}
+        self._first = {path: _read(value) for path, _, value in self._attributes()}
         self._lost: list[str] = []
 
     def state_dict(self) -> dict[str, Any]:
@@ -75,7 +75,7 @@ class AttributeState:
         for path, is_wanted, value in self._attributes():
             first = self._first.get(path)
             # A large object is not gone through again in each step.
-            now = _opaque(value) if first and first.is_opaque and first.thing is value else _looked_at(value)
+            now = _opaque(value) if first and first.is_opaque and first.thing is value else _read(value)
             if not now.is_opaque:
                 if is_wanted or now.has_tensors or first is None or first.has_tensors or now.value != first.value:
                     state[path] = now.value
@@ -92,7 +92,7 @@ class AttributeState:
             path: first.value
             for path, first, value in firsts
             if first and not first.is_opaque and not first.has_tensors and path not in self._lost
-            if _looked_at(value).has_tensors or _looked_at(value).value != first.value
+            if _read(value).has_tensors or _read(value).value != first.value
         }
         for path, saved in (unchanged | dict(state)).items():
             owner, _, name = path.rpartition(".")
@@ -148,13 +148,13 @@ class _Reading(NamedTuple):
     is_opaque: bool = False
 
 
-def _looked_at(thing: Any) -> _Reading:
+def _read(thing: Any) -> _Reading:
     if type(thing) in SCALARS:
         return _Reading(thing, thing)
     encoder = _Encoder()
     try:
         return _Reading(thing, encoder.encoded(thing), encoder.has_tensors)
-    except (_NotPlain, RecursionError):
+    except (_Opaque, RecursionError):
         return _opaque(thing)
 
 
@@ -163,12 +163,12 @@ def _opaque(thing: Any) -> _Reading:
     return _Reading(thing, (id(thing), len(thing) if is_container else 0), is_opaque=True)
 
 
-class _NotPlain(Exception):
+class _Opaque(Exception):
     """A value has other objects in it, or is too large."""
 
 
 class _Encoder:
-    """Turns a value into scalars, and tuples that begin with the name of a type. Tensors are not copied."""
+    """Prepares a value for ``pack``: scalars, and tuples that begin with a type's name. Tensors are not copied."""
 
     def __init__(self) -> None:
         self.has_tensors = False
@@ -194,12 +194,12 @@ class _Encoder:
             return "tensor", local(value), None
         if kind.__name__ in ("Generator", "Random", "RandomState") and (generator := as_value(value)):
             return "generator", self.encoded(generator.state_dict()), None
-        raise _NotPlain
+        raise _Opaque
 
     def _use(self, room: float) -> None:
         self._room -= room
         if self._room < 0:
-            raise _NotPlain
+            raise _Opaque
 
 
 def _is_dense(tensor: torch.Tensor) -> bool:

@@ -46,7 +46,7 @@ CONNECT_TIMEOUT = 5.0
 """Seconds that a host has to accept a connection; one that has disappeared never does."""
 GRACE = 1.0
 """Seconds that the server waits longer than the fetcher, so that the fetcher can report its own timeout."""
-LOOK_INTERVAL = 0.25
+CHECK_INTERVAL = 0.25
 """Seconds between two checks whether the other side of a silent connection is still there."""
 CLOSE_TIMEOUT = 10.0
 """Seconds that `StateServer.close` waits for a thread, because the user's `state_dict` may hang."""
@@ -196,7 +196,7 @@ class StateServer:
                 with self._changed:
                     if not self._closed:
                         _log.warning("The state server at %s cannot accept: %s.", self._address, error)
-                        self._changed.wait(LOOK_INTERVAL)  # without a free descriptor, wait until a fetch ends
+                        self._changed.wait(CHECK_INTERVAL)  # without a free descriptor, wait until a fetch ends
                     if self._closed:
                         return
                 continue
@@ -264,7 +264,7 @@ class StateServer:
                     return f"it offers nothing now, and has withdrawn {_name_of(self._withdrawn)}"
                 if stream.peer_left():
                     raise HealingError("it left before there was an offer")
-                self._changed.wait(min(stream.remaining(), LOOK_INTERVAL))
+                self._changed.wait(min(stream.remaining(), CHECK_INTERVAL))
         return "it is closing"
 
 
@@ -324,7 +324,7 @@ class _Stream:
         while done < len(into):
             if self._gone():
                 raise HealingError("its process was lost meanwhile")
-            self.connection.settimeout(min(self.remaining(), LOOK_INTERVAL))
+            self.connection.settimeout(min(self.remaining(), CHECK_INTERVAL))
             try:
                 count = self.connection.recv_into(into[done:])
             except TimeoutError:

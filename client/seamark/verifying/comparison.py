@@ -74,16 +74,16 @@ def plan_kills(steps: int, ranks: int) -> list[Kill]:
     return kills if ranks == 1 else [*kills, Kill(tuple(range(ranks)), third, "update")]
 
 
-def distance(one: ValueDigest | None, other: ValueDigest | None) -> float:
+def distance(value: ValueDigest | None, other: ValueDigest | None) -> float:
     """0 for equal bits, else the difference in relation to the size: 1 or more if they have nothing in common."""
-    if one is None or other is None:
-        return float(one is not other)
-    if one.exact == other.exact:
+    if value is None or other is None:
+        return float(value is not other)
+    if value.exact == other.exact:
         return 0.0
-    size = max(math.hypot(*one.sums), math.hypot(*other.sums))
-    if len(one.sums) != len(other.sums) or not size:
+    size = max(math.hypot(*value.sums), math.hypot(*other.sums))
+    if len(value.sums) != len(other.sums) or not size:
         return 1.0
-    return max(math.dist(one.sums, other.sums) / size, 1e-12)
+    return max(math.dist(value.sums, other.sums) / size, 1e-12)
 
 
 def locate(state: Values, reference: Sequence[Step], expected: int) -> int:
@@ -93,7 +93,7 @@ def locate(state: Values, reference: Sequence[Step], expected: int) -> int:
     """
 
     def remoteness(step: Step) -> tuple[float, float, int]:
-        apart = [(one.kind == "parameter", distance(step.before.get(name), one)) for name, one in state.items()]
+        apart = [(value.kind == "parameter", distance(step.before.get(name), value)) for name, value in state.items()]
         return sum(far for first, far in apart if first), sum(far for _, far in apart), abs(step.number - expected)
 
     return min(reference, key=remoteness).number if reference else expected

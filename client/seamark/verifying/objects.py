@@ -51,7 +51,9 @@ def tracked_objects(tracked: Any) -> tuple[Mapping[str, Any], Mapping[str, Any]]
     if tracked is None:
         return {}, {}
     objects = tracked.objects
-    schedules = {name: one.state_dict() for name, one in objects.items() if isinstance(one, lr_scheduler.LRScheduler)}
+    schedules = {
+        name: thing.state_dict() for name, thing in objects.items() if isinstance(thing, lr_scheduler.LRScheduler)
+    }
     return objects, {**schedules, **tracked.other_states()}
 
 
@@ -80,19 +82,19 @@ class Objects:
         """All that a restart has to bring back, causes before their effects."""
         objects, states = tracked_objects(tracked)
         names, parameters = _parameters(self._models(optimizer, objects)[0], optimizer)
-        own = next((name for name, one in objects.items() if one is optimizer), type(optimizer).__name__)
+        own = next((name for name, thing in objects.items() if thing is optimizer), type(optimizer).__name__)
         values = _values("parameter", "parameter ", parameters)
         for number, group in enumerate(optimizer.param_groups):
             owner = f"{own}'s group {number}" if number else own
             for key in sorted(group.keys() - {"params", "param_names"}, key=lambda key: (key != "lr", key)):
                 values |= _values("setting", f"{'learning rate' if key == 'lr' else key} of {owner}", group[key])
-            for one in group["params"]:
-                for key, state in sorted(optimizer.state.get(one, {}).items()):
-                    values |= _values("optimizer state", f"{own}'s {key} of {names[id(one)]}", state)
-        for one in list(self._made.values()):
-            if isinstance(one, RARE_SCHEDULES) and one.optimizer is optimizer:
-                counts = {key: getattr(one, key, None) for key in ("last_epoch", "best", "num_bad_epochs")}
-                values |= _values("setting", f"{type(one).__name__}.", counts)
+            for parameter in group["params"]:
+                for key, state in sorted(optimizer.state.get(parameter, {}).items()):
+                    values |= _values("optimizer state", f"{own}'s {key} of {names[id(parameter)]}", state)
+        for schedule in list(self._made.values()):
+            if isinstance(schedule, RARE_SCHEDULES) and schedule.optimizer is optimizer:
+                counts = {key: getattr(schedule, key, None) for key in ("last_epoch", "best", "num_bad_epochs")}
+                values |= _values("setting", f"{type(schedule).__name__}.", counts)
         values |= _values("tracked object", "tracked object ", states)
         return {name: value for name, value in values.items() if not name.endswith(getattr(optimizer, "unchecked", ()))}
 
@@ -102,26 +104,32 @@ class Objects:
         Buffers are taken here because the step may include the forward pass, before which DDP's ranks differ.
         """
         trained, others = self._models(optimizer, tracked_objects(tracked)[0])
-        updated = {id(one) for group in optimizer.param_groups for one in group["params"]}
-        parameters = {name: one for name, one in _parameters(trained, optimizer)[1].items() if id(one) in updated}
+        updated = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+        parameters = {
+            name: parameter
+            for name, parameter in _parameters(trained, optimizer)[1].items()
+            if id(parameter) in updated
+        }
         values = _values("parameter", "parameter ", parameters)
         for name, model in trained.items():
             for path, module in model.named_modules(prefix=name):
-                kept = {k: one for k, one in module._buffers.items() if k not in module._non_persistent_buffers_set}
+                kept = {
+                    k: buffer for k, buffer in module._buffers.items() if k not in module._non_persistent_buffers_set
+                }
                 values |= _values("buffer", f"buffer {path}.", kept)
         for name, model in others.items():
-            for key, one in model.named_parameters():
-                values |= _values("other model", f"parameter {key} of the {name}", one)
+            for key, parameter in model.named_parameters():
+                values |= _values("other model", f"parameter {key} of the {name}", parameter)
         return values
 
     def _models(self, optimizer: Optimizer, objects: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
         """The models that are tracked or that this optimizer trains, and those that none has trained, by name."""
-        trained = {name: one for name, one in objects.items() if isinstance(one, nn.Module)}
+        trained = {name: thing for name, thing in objects.items() if isinstance(thing, nn.Module)}
         others = {}
-        known = {id(one) for model in trained.values() for one in model.parameters()}
-        updated = {id(one) for group in optimizer.param_groups for one in group["params"]}
-        modules = [(key, one) for key, one in list(self._made.items()) if isinstance(one, nn.Module)]
-        found = [(key, one, set(map(id, one.parameters()))) for key, one in modules]
+        known = {id(parameter) for model in trained.values() for parameter in model.parameters()}
+        updated = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+        modules = [(key, module) for key, module in list(self._made.items()) if isinstance(module, nn.Module)]
+        found = [(key, module, set(map(id, module.parameters()))) for key, module in modules]
         # Of modules with the same parameters, the oldest is the model: it is made before its layers and its wrappers.
         for (_, line), model, own in sorted(found, key=lambda entry: (-len(entry[2]), entry[0])):
             name = type(model).__name__
@@ -137,12 +145,12 @@ class Objects:
 def _parameters(models: Mapping[str, Any], optimizer: Optimizer) -> tuple[dict[int, str], dict[str, Any]]:
     """The names of all parameters by their ids, and the parameters by their names."""
     pairs = [pair for name, model in models.items() for pair in model.named_parameters(prefix=name)]
-    updated = (one for group in optimizer.param_groups for one in group["params"])
-    pairs += [(f"number {number} of {type(optimizer).__name__}", one) for number, one in enumerate(updated)]
+    updated = (parameter for group in optimizer.param_groups for parameter in group["params"])
+    pairs += [(f"number {number} of {type(optimizer).__name__}", parameter) for number, parameter in enumerate(updated)]
     names: dict[int, str] = {}
-    for name, one in pairs:
-        names.setdefault(id(one), name)
-    return names, {name: one for name, one in pairs if names[id(one)] == name}
+    for name, parameter in pairs:
+        names.setdefault(id(parameter), name)
+    return names, {name: parameter for name, parameter in pairs if names[id(parameter)] == name}
 
 
 def written_files(work: str, cwd: str) -> dict[str, Values]:
@@ -156,7 +164,7 @@ def written_files(work: str, cwd: str) -> dict[str, Values]:
             with suppress(Exception):
                 leaves = dict(_leaves("", _read(path)))
             if results := _results(leaves):
-                found[os.path.relpath(path, cwd)] = {key: _value("file", one) for key, one in results.items()}
+                found[os.path.relpath(path, cwd)] = {key: _value("file", leaf) for key, leaf in results.items()}
     return found
 
 
@@ -165,11 +173,11 @@ def _results(leaves: dict[str, Any]) -> dict[str, Any]:
 
     What stands beside weights, such as a counter for a log, may differ without harm. So may the states of generators.
     """
-    tensors = {key: one for key, one in leaves.items() if torch.is_tensor(one)}
-    weights = {key: one for key, one in tensors.items() if one.is_floating_point()}
-    if weights or any(one.dtype == torch.uint8 for one in tensors.values()):
+    tensors = {key: leaf for key, leaf in leaves.items() if torch.is_tensor(leaf)}
+    weights = {key: tensor for key, tensor in tensors.items() if tensor.is_floating_point()}
+    if weights or any(tensor.dtype == torch.uint8 for tensor in tensors.values()):
         return weights
-    return {key: one for key, one in leaves.items() if not isinstance(one, str)}
+    return {key: leaf for key, leaf in leaves.items() if not isinstance(leaf, str)}
 
 
 def _read(path: Path) -> object:
@@ -186,7 +194,7 @@ def _values(kind: Kind, name: str, state: object) -> Values:
 
 
 def _leaves(name: str, state: Any) -> Iterator[tuple[str, Any]]:
-    """The tensors and plain values in a state, with their paths."""
+    """The tensors and builtin values in a state, with their paths."""
     entries: Iterable[tuple[object, object]] = ()
     if isinstance(state, nn.Module):
         entries = state.state_dict().items()

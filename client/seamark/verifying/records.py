@@ -18,10 +18,10 @@ Moment = Literal["backward", "update"]
 
 
 class ValueDigest(Struct, frozen=True, array_like=True):
-    """A tensor or a plain value, in a few bytes.
+    """A tensor or a builtin value, in a few bytes.
 
     Attributes:
-        exact: equal only for equal bits. For a plain value or a single number, it is the value's text.
+        exact: equal only for equal bits. For a builtin value or a single number, it is the value's text.
         sums: of equal parts of the tensor, to tell how far two tensors are apart.
     """
 
@@ -143,7 +143,7 @@ class RunFiles:
     def kills(self) -> list[Kill]:
         """The kills of the plan that have hit all their ranks."""
         planned = self.plan().kills
-        return [one for one in planned if all(self.get(f"killed-{one.step}-{rank}", bool) for rank in one.ranks)]
+        return [kill for kill in planned if all(self.get(f"killed-{kill.step}-{rank}", bool) for rank in kill.ranks)]
 
     def trace(self) -> Trace:
         ranks = sorted(int(path.name.removeprefix("steps-")) for path in self.directory.glob("steps-*"))

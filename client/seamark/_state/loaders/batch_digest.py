@@ -46,8 +46,8 @@ def _pieces(value: Any, room: int) -> Iterator[bytes]:
         contents = _contents(value)
         # Few enough that each has room for contents of its own.
         contents = contents[:: len(contents) // max(room // 8, 8) + 1]
-        for one in contents:
-            yield from _pieces(one, (room - 1) // len(contents))
+        for item in contents:
+            yield from _pieces(item, (room - 1) // len(contents))
 
 
 def _contents(value: Any) -> Sequence[Any]:

@@ -139,7 +139,7 @@ class Batches(Generic[Batch]):
         taken, states = self._position.taken, self._position.states
         latest = max(states, default=0)
         if self._batches is not None and _has_state(self._loader) and (not latest or taken >= latest + COMPARED):
-            kept = {one: state for one, state in states.items() if one in (0, latest)}
+            kept = {count: state for count, state in states.items() if count in (0, latest)}
             self._position = self._position._replace(states={**kept, taken: self._state()})
         return self._position
 
@@ -150,7 +150,7 @@ class Batches(Generic[Batch]):
     def _return_to(self, wanted: Position, on_all_ranks: Callable[[bool], bool]) -> None:
         """Brings the loader to a position in the fastest way that gives the same batches, or says that none does."""
         states, name = wanted.states, type(getattr(self._loader, "dataset", self._loader)).__name__
-        near = max((one for one in states if one <= wanted.taken - COMPARED), default=min(states, default=0))
+        near = max((count for count in states if count <= wanted.taken - COMPARED), default=min(states, default=0))
         has_choice = _has_state(self._loader) and wanted.taken > 0
 
         def reaches(until: int, start: tuple[int, Any] | None, *, is_last: bool = False) -> bool:
@@ -240,15 +240,15 @@ class Batches(Generic[Batch]):
     def _digests(self, taken: int, batch: Batch) -> dict[int, int]:
         """The digests with that of a new batch."""
         known = self._position.digests
-        digests = {one: digest for one, digest in known.items() if one == 1 or one > taken - 2 * COMPARED}
+        digests = {count: digest for count, digest in known.items() if count == 1 or count > taken - 2 * COMPARED}
         # Without a seed, the steps draw between two batches, so an augmentation can't be repeated. The order can.
         is_repeatable = self._seed is not None or taken == 1 or self._is_stream
         return digests | {taken: digest_of_batch(batch) if is_repeatable else 0}
 
     def _set_epoch(self, epoch: int) -> None:
         parts = [getattr(self._loader, name, None) for name in ("dataset", "sampler", "batch_sampler")]
-        for one in (self._loader, *parts, getattr(parts[-1], "sampler", None)):
-            set_epoch = getattr(one, "set_epoch", None)
+        for part in (self._loader, *parts, getattr(parts[-1], "sampler", None)):
+            set_epoch = getattr(part, "set_epoch", None)
             if set_epoch is not None:
                 set_epoch(epoch)
 
@@ -357,6 +357,6 @@ def _has_state(loader: object) -> bool:
 
 def _generator_of(loader: object) -> torch.Generator | None:
     """The generator that shuffles an epoch. In a loader of Accelerate it belongs to a sampler further inside."""
-    found = [getattr(one, "generator", None) for one in (loader, getattr(loader, "sampler", None))]
+    found = [getattr(part, "generator", None) for part in (loader, getattr(loader, "sampler", None))]
     found.append(getattr(loader, "synchronized_generator", None))
-    return next((one for one in found if isinstance(one, torch.Generator)), None)
+    return next((generator for generator in found if isinstance(generator, torch.Generator)), None)

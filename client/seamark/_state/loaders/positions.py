@@ -26,7 +26,7 @@ log = logging.getLogger("seamark.live")
 
 
 Saved = tuple[int, list[list[tuple[Any, ...]]]]
-"""A step, and the positions of each rank at its begin, one for each loader. A checkpoint can hold plain tuples."""
+"""A step, and the positions of each rank at its begin, one for each loader. A checkpoint can hold only tuples."""
 
 
 class Division(NamedTuple):
@@ -92,9 +92,9 @@ class Positions:
         saved_at = self.saved[0] if self.saved and self.saved[0] <= step else -1
         # With many ranks, their whole positions are megabytes.
         told, steps = zip(*gather((own and _counts(own), saved_at)), strict=True)
-        if any(one and one.rank != rank for rank, one in enumerate(told)):
+        if any(position and position.rank != rank for rank, position in enumerate(told)):
             # The ranks have other numbers than before.
-            by_rank = {one.rank: one for one in gather(own) if one}
+            by_rank = {position.rank: position for position in gather(own) if position}
             own, is_missing = by_rank.get(self._rank), not by_rank.keys() >= set(range(len(told)))
         else:
             is_missing = not all(told)
@@ -103,20 +103,20 @@ class Positions:
         if own is not None:
             return own, 0
         ranks = self.saved[1] if self.saved and max(steps) >= 0 else []
-        saved = [Position(*one[number]) for one in ranks if number < len(one)]
+        saved = [Position(*of_rank[number]) for of_rank in ranks if number < len(of_rank)]
         older = saved[self._rank % len(saved)] if saved else Position(division=tuple(division))
         older = upgraded_position(older, len(saved), division)
-        others = [one for one in told if one]
+        others = [position for position in told if position]
         if not others:
             if step and not saved:
                 tell_user(f"the state of step {step} has no position in a loader of live.data(): it begins anew")
             return older, 0
-        if any(len({one.total for one in some}) > 1 for some in (others, saved)):
+        if any(len({position.total for position in some}) > 1 for some in (others, saved)):
             tell_user(
                 "a rank has lost its position in live.data(), and the ranks take different numbers of batches: it "
                 "continues as the fastest one, and may leave out samples"
             )
-        ahead: Position = max(others, key=lambda one: one.total)
+        ahead: Position = max(others, key=lambda position: position.total)
         if Division(*older.division) == Division(*ahead.division) == division:
             return older, ahead.total - older.total
         return ahead._replace(generator=None), 0
@@ -129,8 +129,8 @@ class Positions:
         """Keeps the positions at which this step begins, and those of the step before."""
         if not self._loaders:
             return
-        self._known = {one: positions for one, positions in self._known.items() if one == step - 1}
-        self._known[step] = [one.position() for one in self._loaders]
+        self._known = {begin: positions for begin, positions in self._known.items() if begin == step - 1}
+        self._known[step] = [batches.position() for batches in self._loaders]
         if self._area is not None:
             try:
                 self._area.write_header(pickle.dumps(self._known))
@@ -146,11 +146,11 @@ class Positions:
 
     def plain(self, step: int) -> list[tuple[Any, ...]]:
         """This rank's positions at the begin of a step."""
-        return [tuple(one) for one in self._known.get(step, ())]
+        return [tuple(position) for position in self._known.get(step, ())]
 
-    def go_back(self, step: int, plain: list[tuple[Any, ...]]) -> None:
+    def go_back(self, step: int, packed: list[tuple[Any, ...]]) -> None:
         """Takes over this rank's positions at the begin of a step, as `plain` has returned them."""
-        self._known = {step: [Position(*position) for position in plain]}
+        self._known = {step: [Position(*position) for position in packed]}
 
     def _share_saved(self, source: int) -> None:
         """Gives all ranks the saved positions that one rank has."""
@@ -163,8 +163,8 @@ class Positions:
         return positions[number] if number < len(positions) else None
 
     def _read(self) -> dict[int, list[Position]]:
-        note = self._area.read_header() if self._area else b""
-        return dict(pickle.loads(note)) if note else {}
+        header = self._area.read_header() if self._area else b""
+        return dict(pickle.loads(header)) if header else {}
 
 
 def _counts(position: Position) -> Position:
@@ -173,7 +173,7 @@ def _counts(position: Position) -> Position:
 
 
 def _batch_size(loader: object) -> int | None:
-    sizes = (getattr(one, "batch_size", None) for one in (loader, getattr(loader, "batch_sampler", None)))
+    sizes = (getattr(part, "batch_size", None) for part in (loader, getattr(loader, "batch_sampler", None)))
     return next((size for size in sizes if isinstance(size, int)), None)
 
 
