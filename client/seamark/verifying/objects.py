@@ -16,10 +16,10 @@ from typing import Any
 
 import numpy as np
 import torch
+import xxhash
 from torch import nn
 from torch.optim import Optimizer, lr_scheduler
 
-from seamark._state.checksums import hash_bytes
 from seamark.verifying.guard import TORCH_FILES
 from seamark.verifying.records import Kind, ValueDigest, Values
 
@@ -234,7 +234,8 @@ def _value(kind: Kind, leaf: Any) -> ValueDigest:
     starts = range(0, len(numbers), -(-len(numbers) // PARTS))
     with np.errstate(all="ignore"):
         sums = np.add.reduceat(numbers, starts, dtype=np.float64)
-    return ValueDigest(kind, f"#{len(numbers)}:{hash_bytes(numbers):016x}", _finite(sums), is_tensor=True)
+    # This module can't use ``_state``: it is loaded right after torch, when one of those may be half imported.
+    return ValueDigest(kind, f"#{len(numbers)}:{xxhash.xxh3_64_hexdigest(numbers)}", _finite(sums), is_tensor=True)
 
 
 def _finite(numbers: Any) -> tuple[float, ...]:
