@@ -14,6 +14,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 import torch
 from torch.utils.data import IterableDataset
 
+from seamark._state import legacy
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.random_numbers import get_random_numbers, mixed_seed, own_random_numbers, put_back_random_numbers
 from seamark._worker.notices import tell_user
@@ -98,6 +99,7 @@ class Batches(Generic[Batch]):
         """
         if self._generator is not None and position.generator is None:
             position = position._replace(generator=self._generator.initial_seed() % 2**63)
+        position = legacy.with_states(position)
         self._position, self._batches = position, None
         before = get_random_numbers() if self._seed is None else None
         self._return_to(position, on_all_ranks)

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 from torch.utils.data import IterableDataset
 
-from seamark._state.legacy import upgraded_position
+from seamark._state import legacy
 from seamark._state.loaders.batches import Batch, Batches, Position
 from seamark._state.random_numbers import mixed_seed
 from seamark._torch.group import gather, host_group, on_all_ranks
@@ -26,7 +26,7 @@ log = logging.getLogger("seamark.live")
 
 
 Saved = tuple[int, list[list[tuple[Any, ...]]]]
-"""A step, and the positions of each rank at its begin, one for each loader. A checkpoint can hold only tuples."""
+"""A step, and the positions of each rank at its begin, one for each loader. A checkpoint holds no named tuples."""
 
 
 class Division(NamedTuple):
@@ -105,7 +105,7 @@ class Positions:
         ranks = self.saved[1] if self.saved and max(steps) >= 0 else []
         saved = [Position(*of_rank[number]) for of_rank in ranks if number < len(of_rank)]
         older = saved[self._rank % len(saved)] if saved else Position(division=tuple(division))
-        older = upgraded_position(older, len(saved), division)
+        older = legacy.with_division(legacy.with_states(older), len(saved), division)
         others = [position for position in told if position]
         if not others:
             if step and not saved:

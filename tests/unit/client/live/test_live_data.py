@@ -279,6 +279,15 @@ def test_an_epoch_is_not_loaded_again_if_its_first_batch_differs() -> None:
 
 
 @pytest.mark.filterwarnings("ignore")
+def test_batches_use_the_loader_state_of_release_0_2_0() -> None:
+    loader = StatefulDataLoader(MANY)
+    Batches(loader, Position(), 0, 0).skip(7)
+    # The count differs, so only the state leads to the right batch.
+    continued = Batches(StatefulDataLoader(MANY), Position(0, 2, 2, loader.state_dict()), 0, 0)
+    assert taken(continued, 1) == [[7]]
+
+
+@pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("kind", [DataLoader, StatefulDataLoader])
 def test_a_position_of_release_0_2_0_continues(kind: type[DataLoader], call, caplog) -> None:
     def make() -> DataLoader:
