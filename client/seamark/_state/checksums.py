@@ -149,7 +149,8 @@ def checksum(tensor: torch.Tensor) -> int:
         return 0
     data, whole = bytes_of(tensor), tensor.nbytes // 8 * 8
     words = data[:whole].clone() if data.storage_offset() % 8 else data[:whole]
-    return (int(words.view(torch.int64).sum()) + int(data[whole:].sum())) % 2**62
+    rest = int(data[whole:].sum()) if tensor.nbytes % 8 else 0
+    return (int(words.view(torch.int64).sum()) + rest) % 2**62
 
 
 def hash_of(state: object) -> str:
