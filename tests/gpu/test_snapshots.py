@@ -16,7 +16,8 @@ import torch
 from gpu_jobs import run_job
 
 from seamark._state import checksums
-from seamark._state.checksums import bytes_of, content_of, dense, matches, row_sums
+from seamark._state.checksums import content_of, matches, row_sums
+from seamark._state.encoding import bytes_of, dense
 from seamark._storage.memory import copying
 from seamark._storage.memory.copying import ChangedDuringCopy, Copy, Item
 from seamark._storage.memory.slots import Slots, SnapshotSlot

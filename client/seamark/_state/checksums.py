@@ -21,8 +21,6 @@ from seamark._state.encoding import bytes_of, dense, pack
 from seamark._state.state_dicts import local
 from seamark._torch import gpu
 
-__all__ = ["bytes_of", "dense"]
-
 ROW_WORDS = 1024
 ROW_BYTES = 4 * ROW_WORDS
 CACHED_BYTES = 64 << 10

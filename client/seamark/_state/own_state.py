@@ -24,8 +24,6 @@ from seamark._torch.group import gather
 from seamark._worker.host_memory import HostMemory
 from seamark._worker.notices import tell_user
 
-__all__ = ["OwnState", "to_bytes"]
-
 log = logging.getLogger("seamark.live")
 
 

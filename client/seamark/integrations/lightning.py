@@ -32,7 +32,7 @@ from seamark._base.patching import wrapped
 from seamark._checks.callbacks import name_unsaved
 from seamark._engine.save_schedule import EverySteps
 from seamark._engine.training_run import TrainingRun
-from seamark._state.own_state import to_bytes
+from seamark._state.encoding import to_bytes
 from seamark._state.random_numbers import get_random_numbers, set_random_numbers
 from seamark._torch import gpu
 from seamark._torch.group import on_all_ranks

@@ -274,7 +274,9 @@ class LiveState(CommittedState):
         )
 
     def for_snapshot(self) -> PackedState:
-        state = self.packed() | entries(own_positions=self.positions.plain(self.step), stopped_in_the_commit=self.stops)
+        state = self.packed() | entries(
+            own_positions=self.positions.packed(self.step), stopped_in_the_commit=self.stops
+        )
         if self.seeding.seed is None:
             state |= entries(generators=(self._rank, len(self.parts), get_random_numbers()))
         return state

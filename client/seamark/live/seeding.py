@@ -8,7 +8,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from seamark._state.own_state import to_bytes
+from seamark._state.encoding import to_bytes
 from seamark._state.random_numbers import (
     BEFORE_STEPS,
     RANDOM_NUMBERS,

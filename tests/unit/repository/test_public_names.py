@@ -127,3 +127,20 @@ def test_each_client_module_that_0_2_0_imports_late_is_at_its_place() -> None:
     paths = {f"{module.replace('.', '/')}.py" for module in late if module.startswith("seamark.")} & sources.keys()
     assert "seamark/live/live.py" in paths
     assert [path for path in sorted(paths) if not (ROOT / "client" / path).exists()] == []
+
+
+AFTER_UPGRADE = """
+import sys, seamark.inprocess.wrapper, seamark.live.live
+for name, package in list(sys.modules.items()):
+    if name.partition(".")[0] == "seamark" and hasattr(package, "__path__"):
+        package.__path__[:] = [f"{sys.argv[1]}/{name.replace('.', '/')}"]
+import seamark.sharded.collecting, seamark.manager, seamark.listener, seamark.fault_tolerance
+assert seamark.sharded.collecting.fence is sys.modules["seamark.inprocess.fence"]
+assert seamark.fault_tolerance.worker_page is seamark.canaries.worker_page
+"""
+
+
+def test_new_files_in_a_running_rank_of_0_2_0_use_its_fence_and_its_progress_page(tmp_path: Path) -> None:
+    with zipfile.ZipFile(released_wheel("0.2.0")) as wheel:
+        wheel.extractall(tmp_path)
+    subprocess.run([sys.executable, "-c", AFTER_UPGRADE, ROOT / "client"], cwd=tmp_path, check=True)

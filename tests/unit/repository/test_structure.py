@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import graphlib
 import re
+from collections import Counter
 from pathlib import Path
 
 import grimp
@@ -44,3 +45,10 @@ def test_files_that_comments_and_docs_name_exist() -> None:
         if not any(file.endswith(f"/{name}") for file in known)
     ]
     assert missing == []
+
+
+def test_no_two_classes_of_the_client_share_a_name() -> None:
+    trees = (ast.parse(path.read_text()) for path in SOURCES if path.is_relative_to(ROOT / "client"))
+    names = Counter(node.name for tree in trees for node in ast.walk(tree) if isinstance(node, ast.ClassDef))
+    # Earlier releases have made these public in two modules.
+    assert {name for name, count in names.items() if count > 1} == {"AutoResume", "Manager", "SeamarkCallback"}

@@ -141,15 +141,15 @@ class Positions:
     def save(self, step: int) -> Saved | None:
         """The positions of all ranks at this step. All ranks call this together."""
         if self._loaders:
-            self.saved = (step, gather(self.plain(step)))
+            self.saved = (step, gather(self.packed(step)))
         return self.saved
 
-    def plain(self, step: int) -> list[tuple[Any, ...]]:
+    def packed(self, step: int) -> list[tuple[Any, ...]]:
         """This rank's positions at the begin of a step."""
         return [tuple(position) for position in self._known.get(step, ())]
 
     def go_back(self, step: int, packed: list[tuple[Any, ...]]) -> None:
-        """Takes over this rank's positions at the begin of a step, as `plain` has returned them."""
+        """Takes over this rank's positions at the begin of a step, as `packed` has returned them."""
         self._known = {step: [Position(*position) for position in packed]}
 
     def _share_saved(self, source: int) -> None:

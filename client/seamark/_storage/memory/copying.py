@@ -12,16 +12,8 @@ from typing import NamedTuple
 
 import torch
 
-from seamark._state.checksums import (
-    Content,
-    bytes_of,
-    content_of,
-    content_of_sums,
-    copy_and_hash,
-    dense,
-    row_sums,
-    rows_in,
-)
+from seamark._state.checksums import Content, content_of, content_of_sums, copy_and_hash, row_sums, rows_in
+from seamark._state.encoding import bytes_of, dense
 from seamark._storage.memory.slots import ELSEWHERE, SnapshotSlot
 
 

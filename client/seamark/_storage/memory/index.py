@@ -15,8 +15,8 @@ from typing import Any, NamedTuple, cast
 import torch
 
 from seamark._base.environment import NODE
-from seamark._state.checksums import Content, bytes_of, matches
-from seamark._state.encoding import unpack
+from seamark._state.checksums import Content, matches
+from seamark._state.encoding import bytes_of, unpack
 from seamark._state.layout import Fingerprint, check_divisible, layout_of, similar_rank
 from seamark._state.resharding import NewPart
 from seamark._state.schema import Shard

@@ -15,7 +15,8 @@ import torch
 from torch import nn
 
 from seamark._checks.loop_source import ForStatement
-from seamark._state.own_state import CopyHistory, Moment, catch_up, from_bytes
+from seamark._state.encoding import from_bytes
+from seamark._state.own_state import CopyHistory, Moment, catch_up
 from seamark._storage.disk.disk_storage import wait_for_writes
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.live.live import Live

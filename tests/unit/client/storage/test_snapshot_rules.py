@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from seamark._state.checksums import bytes_of, content_of, content_of_sums, row_sums
+from seamark._state.checksums import content_of, content_of_sums, row_sums
+from seamark._state.encoding import bytes_of
 from seamark._state.layout import SMALL, Fingerprint, check_divisible, layout_of
 from seamark._storage.memory.limits import CREDIT, MEMORY_SETTING, Allowance, Need, allowed_bytes, free_bytes, room_for
 from seamark._storage.memory.sharing import RankHost, TensorKey, balance, receivers, roles_of
