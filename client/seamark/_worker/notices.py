@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import json
 import logging
 import os
 import secrets
@@ -17,6 +16,7 @@ from seamark._base.environment import WorkerEnvironment
 from seamark._base.exceptions import MissingEnvironmentError
 from seamark._base.passwords import without_passwords
 from seamark._base.shortening import shortened
+from seamark.protocol import legacy
 
 log = logging.getLogger("seamark")
 
@@ -39,22 +39,20 @@ def tell_user(text: str) -> None:
     tell a new one at each step.
     """
     _warn(text)
-    _send(notice=without_passwords(text))
+    hand_over(legacy.worker_report, notice=without_passwords(text))
 
 
 def abort_job(reason: str) -> None:
     """Say why the job can't go on, and have it ended without a restart."""
     from seamark.protocol.messages import AbortJob
 
-    if not hand_over(AbortJob, _sendable(reason)):
+    if not hand_over(AbortJob, reason=_sendable(reason)):
         _warn(reason)
 
 
 def blame_host(evidence: str) -> None:
     """Report something that points to the hardware of this rank's host. A host with several such faults is left."""
-    from seamark.protocol.messages import SharedState
-
-    hand_over(SharedState, 0, "", "", _sendable(evidence))
+    hand_over(legacy.worker_report, hardware_fault=_sendable(evidence))
 
 
 def some(texts: Sequence[str], between: str) -> str:
@@ -84,12 +82,12 @@ def report_save(
     else:
         _failing.add(name)
         _warn(f"step {step} is not saved: {error}")
-    _send(directory=name, step=step, error=_sendable(error), part=part, parts=parts, attempt=attempt)
+    _send_save(directory=name, step=step, error=_sendable(error), part=part, parts=parts, attempt=attempt)
 
 
 def report_found(directory: Path | None, step: int | None) -> None:
     """Report the newest complete step in a directory, which an earlier run may have saved; None if it has none."""
-    _send(directory=_name(directory), step=-1 if step is None else step, found=True)
+    _send_save(directory=_name(directory), step=-1 if step is None else step, found=True)
 
 
 def _name(directory: Path | None) -> str:
@@ -112,15 +110,12 @@ def _warn(text: str) -> None:
             print(f"seamark: {text}", file=sys.stderr, flush=True)
 
 
-def _send(notice: str = "", **save: Any) -> None:
-    """Sends a note or the fields of a ``SaveReport`` to the coordinator, if there is one, from any thread."""
-    from seamark.protocol.messages import SharedState
-
-    # Version 0 changes no shared state, also in a coordinator that knows no notices.
-    hand_over(SharedState, 0, json.dumps(save) if save else "", notice, may_hurry=bool(save))
+def _send_save(**save: Any) -> None:
+    """Sends the fields of a ``SaveReport`` to the coordinator, if there is one, from any thread."""
+    hand_over(legacy.worker_report, save=save, may_hurry=True)
 
 
-def hand_over(kind: Callable[..., Any], *fields: object, may_hurry: bool = False) -> bool:
+def hand_over(kind: Callable[..., Any], *, may_hurry: bool = False, **fields: object) -> bool:
     """Sends a message of this worker to the agent, with the fields after its names. Returns whether it has arrived."""
     global _agent_is_away
     try:
@@ -133,7 +128,6 @@ def hand_over(kind: Callable[..., Any], *fields: object, may_hurry: bool = False
     import zmq
 
     from seamark.protocol.codec import encode
-    from seamark.protocol.messages import WorkerHello
     from seamark.protocol.sockets import check_address, make_socket
 
     me = worker.job, worker.member, worker.incarnation
@@ -143,10 +137,9 @@ def hand_over(kind: Callable[..., Any], *fields: object, may_hurry: bool = False
         contextlib.closing(make_socket(context, zmq.DEALER, identity=secrets.token_hex(8).encode())) as socket,
     ):
         socket.connect(check_address(worker.address))
-        socket.send_multipart(encode(kind(*me, *fields)), zmq.NOBLOCK)
-        # An agent of any release answers a greeting, and this one has no other effect, because it is not from the
-        # worker's own socket. After the answer, neither a later message nor the end of this process can overtake it.
-        socket.send_multipart(encode(WorkerHello(*me, os.getpid(), wrapped=False)), zmq.NOBLOCK)
+        socket.send_multipart(encode(kind(*me, **fields)), zmq.NOBLOCK)
+        # After the answer, neither a later message nor the end of this process can overtake it.
+        socket.send_multipart(encode(legacy.receipt_request(*me)), zmq.NOBLOCK)
         _agent_is_away = not socket.poll(AWAY_TIMEOUT_MS if may_hurry and _agent_is_away else ANSWER_TIMEOUT_MS)
         return not _agent_is_away
     return False

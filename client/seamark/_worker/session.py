@@ -208,7 +208,7 @@ class Session:
         """End the whole job."""
         sentence = shortened(without_passwords(reason), TEXT_LIMIT) or "RestartAbort"
         # Otherwise the end of this process may overtake the reason.
-        if not hand_over(AbortJob, sentence):
+        if not hand_over(AbortJob, reason=sentence):
             self._post(AbortJob(*self._me, sentence))
 
     def close(self) -> None:

@@ -42,7 +42,7 @@ class Message(Struct, frozen=True, omit_defaults=True):
     """Base of all messages. ``direction`` and ``answer`` are documentation, which tests check for completeness.
 
     A receiver ignores fields that it does not know, and a field with its default value is not sent. Release 0.1.0
-    refuses a message with an unknown field (``releases.py``).
+    refuses a message with an unknown field (``legacy.py``).
     """
 
     type_id: ClassVar[int]
