@@ -6,7 +6,6 @@ import contextlib
 import functools
 import logging
 import os
-import secrets
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -125,21 +124,10 @@ def hand_over(kind: Callable[..., Any], *, may_hurry: bool = False, **fields: ob
     if worker.alone:
         return False
     # Imported only here: a script that saves checkpoints without daemons needs no sockets.
-    import zmq
+    from seamark._worker.agent_client import deliver
 
-    from seamark.protocol.codec import encode
-    from seamark.protocol.sockets import check_address, make_socket
-
-    me = worker.job, worker.member, worker.incarnation
-    with (
-        contextlib.suppress(zmq.ZMQError, ValueError),
-        zmq.Context() as context,
-        contextlib.closing(make_socket(context, zmq.DEALER, identity=secrets.token_hex(8).encode())) as socket,
-    ):
-        socket.connect(check_address(worker.address))
-        socket.send_multipart(encode(kind(*me, **fields)), zmq.NOBLOCK)
-        # After the answer, neither a later message nor the end of this process can overtake it.
-        socket.send_multipart(encode(legacy.receipt_request(*me)), zmq.NOBLOCK)
-        _agent_is_away = not socket.poll(AWAY_TIMEOUT_MS if may_hurry and _agent_is_away else ANSWER_TIMEOUT_MS)
-        return not _agent_is_away
-    return False
+    message = kind(worker.job, worker.member, worker.incarnation, **fields)
+    arrived = deliver(worker, message, AWAY_TIMEOUT_MS if may_hurry and _agent_is_away else ANSWER_TIMEOUT_MS)
+    if arrived is not None:
+        _agent_is_away = not arrived
+    return bool(arrived)

@@ -15,12 +15,10 @@ import os
 import queue
 import threading
 import time
-from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
-
-import zmq
 
 from seamark._base.environment import WorkerEnvironment
 from seamark._base.exceptions import AgentConnectionError, RestartAbort, StaleMemberError
@@ -28,9 +26,10 @@ from seamark._base.passwords import without_passwords
 from seamark._base.scheduling import be_prompt
 from seamark._base.shortening import shortened
 from seamark._base.timers import next_beat
+from seamark._worker.agent_client import AgentClient, Outbox
 from seamark._worker.error_report import TEXT_LIMIT
 from seamark._worker.notices import hand_over
-from seamark.protocol.codec import ProtocolError, decode, encode, expect
+from seamark.protocol.codec import encode, expect
 from seamark.protocol.messages import (
     RANKS,
     AbortJob,
@@ -54,8 +53,7 @@ from seamark.protocol.messages import (
     Whereabouts,
     WorkerHello,
 )
-from seamark.protocol.releases import takes_new_fields
-from seamark.protocol.sockets import check_address, make_socket, receive_with_frame, release_of
+from seamark.protocol.sockets import check_address
 
 log = logging.getLogger(__name__)
 # At import, which a keeper does before it forks workers: others wait for a replacement.
@@ -113,12 +111,8 @@ class Session:
         self._on_failure = on_failure
         self._on_turn = on_turn
         self._turn = turn
-        self._outgoing: deque[Message] = deque()
-        self._wake = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
-        self._awake = True
+        self._outbox = Outbox()
         self._sent = threading.Event()
-        # Reentrant, because a signal handler of the script may also change the shared state.
-        self._waking = threading.RLock()
         self._answers: queue.SimpleQueue[Answer | AgentConnectionError] = queue.SimpleQueue()
         self._pending: Join | Complete | None = None
         self._closing = False
@@ -217,11 +211,9 @@ class Session:
         Messages that a leftover thread of the function sends later are dropped.
         """
         self._closing = True
-        self._notify()
+        self._outbox.post()
         self._thread.join()
-        with self._waking:
-            self._awake = False
-            os.close(self._wake)
+        self._outbox.close()
 
     def rest(self, seconds: float) -> None:
         """Wait, or raise as ``check`` does as soon as this call can't go on."""
@@ -255,58 +247,41 @@ class Session:
 
     def _post(self, message: Message) -> None:
         encode(message)
-        self._outgoing.append(message)
-        self._notify()
-
-    def _notify(self) -> None:
-        with self._waking:
-            # After it is closed, its number may belong to another file.
-            if self._awake:
-                os.eventfd_write(self._wake, 1)
+        self._outbox.post(message)
 
     def _serve(self) -> None:
         try:
             be_prompt()
-            self._connect()
+            warn = partial(log.warning, "dropped a frame of the agent: %s")
+            agent = AgentClient(self._address, self._worker.incarnation, outbox=self._outbox, on_unreadable=warn)
+            try:
+                self._talk(agent)
+            finally:
+                agent.close(int(FLUSH_TIMEOUT * 1_000))
         except Exception as error:
             self._fail(error)
 
-    def _connect(self) -> None:
-        context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        try:
-            socket = make_socket(context, zmq.DEALER, identity=self._worker.incarnation.encode())
-            try:
-                socket.connect(self._address)
-                self._talk(socket)
-            finally:
-                socket.setsockopt(zmq.LINGER, int(FLUSH_TIMEOUT * 1_000))
-                socket.close()
-        finally:
-            context.destroy(linger=0)
-
-    def _talk(self, socket: zmq.Socket[bytes]) -> None:
-        self._send(socket, self._hello())
-        poller = zmq.Poller()
-        poller.register(socket, zmq.POLLIN)
-        poller.register(self._wake, zmq.POLLIN)
+    def _talk(self, agent: AgentClient) -> None:
+        self._send(agent, self._hello())
         repeat_at = time.monotonic() + REPEAT_INTERVAL
-        while not (self._closing and not self._outgoing):
-            woken = poller.poll(self._pause_ms(repeat_at))
+        while not self._closing or self._outbox.messages:
+            woken = agent.wait(self._pause_ms(repeat_at))
             self._on_turn()
             if woken:
-                self._drain_wake()
-                while self._outgoing:
-                    self._send(socket, self._outgoing.popleft())
+                for outgoing in self._outbox.take():
+                    self._send(agent, outgoing)
                     repeat_at = time.monotonic() + REPEAT_INTERVAL
                 self._sent.set()
-                self._receive(socket)
+                while (message := agent.receive()) is not None:
+                    self._first_release = agent.is_first_release
+                    self._handle(message)
             if self._ended_iteration is not None and self._on_failure(self._ended_iteration):
                 self._ended_iteration = None
             pending = self._pending
             if pending is not None and time.monotonic() >= repeat_at:
                 repeat_at = time.monotonic() + REPEAT_INTERVAL
-                self._send(socket, self._hello())
-                self._send(socket, pending)
+                self._send(agent, self._hello())
+                self._send(agent, pending)
 
     def _fail(self, error: Exception) -> None:
         """End the call after a failure of this thread, wherever the main thread is."""
@@ -340,28 +315,9 @@ class Session:
     def _hello(self) -> WorkerHello:
         return WorkerHello(*self._me, os.getpid(), wrapped=True)
 
-    def _drain_wake(self) -> None:
-        try:
-            os.eventfd_read(self._wake)
-        except BlockingIOError:
-            return
-
-    def _send(self, socket: zmq.Socket[bytes], message: Message) -> None:
-        try:
-            socket.send_multipart(encode(message), zmq.NOBLOCK)
-        except zmq.Again:
+    def _send(self, agent: AgentClient, message: Message) -> None:
+        if not agent.send(message):
             log.warning("the agent does not read: %s was dropped; a request is repeated", type(message).__name__)
-
-    def _receive(self, socket: zmq.Socket[bytes]) -> None:
-        while (received := receive_with_frame(socket)) is not None:
-            frames, last = received
-            self._first_release = not takes_new_fields(release_of(last))
-            try:
-                message = decode(frames)
-            except ProtocolError as error:
-                log.warning("dropped a frame of the agent: %s", error)
-                continue
-            self._handle(message)
 
     def _handle(self, message: Message) -> None:
         match message:

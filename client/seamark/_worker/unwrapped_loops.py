@@ -12,24 +12,21 @@ import os
 import sys
 import threading
 import time
-from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from types import TracebackType
 
-import zmq
-
 from seamark._base.environment import IDLE_TIMEOUT, PLAIN_LOOP_ROUTE, STEP_TIMEOUT, WorkerEnvironment
 from seamark._base.timers import next_beat
 from seamark._worker import preemption, timeouts
+from seamark._worker.agent_client import AgentClient, Outbox
 from seamark._worker.call import Call
 from seamark._worker.error_report import is_communication_error
 from seamark._worker.hangs.signs_of_life import Signs, interval
 from seamark._worker.hangs.stacks import StacksOnSignal, explain, log_crashes
 from seamark._worker.progress import ProgressPage, Timeouts
-from seamark.protocol.codec import ProtocolError, decode, encode
 from seamark.protocol.messages import FailureEvent, Stamps, Timeline, Whereabouts
-from seamark.protocol.sockets import check_address, make_socket, receive_with_frame
+from seamark.protocol.sockets import check_address
 
 PEER_PATIENCE = 2.0
 """Seconds that a rank holds back an error which only says that another rank is gone."""
@@ -72,10 +69,9 @@ class UnwrappedLoops:
         self._worker = WorkerEnvironment.read()
         self._timeouts = timeouts_from(os.environ)
         self._open: set[object] = set()
-        self._outgoing: deque[Timeline] = deque()
+        self._outbox = Outbox()
         self._reported = Stamps()
         self._holds_back = False
-        self._wake = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._signs = Signs(page, self._timeouts.idle)
         self._stacks = StacksOnSignal(page)
         log_crashes()
@@ -108,8 +104,7 @@ class UnwrappedLoops:
         stamps = Stamps(**call.stamps, repeated_steps=call.repeated_steps, state_source=call.state_source)
         if self._reported.first_step < 0 and stamps != self._reported:
             self._reported = stamps
-            self._outgoing.append(self._timeline(stamps))
-            os.eventfd_write(self._wake, 1)
+            self._outbox.post(self._timeline(stamps))
 
     def hold_back_errors_about_peers(self) -> None:
         """Lets the script wait before it ends with an error like "connection closed by peer".
@@ -138,32 +133,23 @@ class UnwrappedLoops:
         return Timeline(who.job, who.member, who.incarnation, -1, 0, stamps, whereabouts, plain_loop=True)
 
     def _serve(self, address: str) -> None:
-        identity = f"{self._worker.incarnation}{PLAIN_LOOP_ROUTE}".encode()
-        socket = make_socket(zmq.Context(), zmq.DEALER, identity=identity)
-        socket.connect(address)
-        poller = zmq.Poller()
-        poller.register(socket, zmq.POLLIN)
-        poller.register(self._wake, zmq.POLLIN)
+        agent = AgentClient(address, self._worker.incarnation + PLAIN_LOOP_ROUTE, outbox=self._outbox)
         turn = interval(self._timeouts.idle)
         while True:
             now = time.monotonic()
-            poller.poll(math.ceil((next_beat(now, turn) - now) * 1_000))
+            agent.wait(math.ceil((next_beat(now, turn) - now) * 1_000))
             self._stacks.check()
             if self._open:
                 self._signs.ask()
-            with suppress(BlockingIOError):
-                os.eventfd_read(self._wake)
-            while (received := receive_with_frame(socket)) is not None:
-                with suppress(ProtocolError):
-                    if isinstance(decode(received[0]), FailureEvent):
-                        self._explain()
-            while self._outgoing:
-                with suppress(zmq.Again):
-                    socket.send_multipart(encode(self._outgoing.popleft()), zmq.NOBLOCK)
+            while (message := agent.receive()) is not None:
+                if isinstance(message, FailureEvent):
+                    self._explain()
+            for report in self._outbox.take():
+                agent.send(report)
 
     def _explain(self) -> None:
         def tell(whereabouts: Whereabouts) -> None:
-            self._outgoing.append(self._timeline(Stamps(), whereabouts))
+            self._outbox.post(self._timeline(Stamps(), whereabouts))
 
         # The agent ends this process when it has the answer, which is therefore sent after the stacks are in the log.
         explain("ended, because the job hangs", self._worker.rank, tell)

@@ -9,16 +9,16 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Mapping
+from contextlib import closing
 from typing import Any
 
 import zmq
 
 from seamark._base.environment import WorkerEnvironment
+from seamark._worker.agent_client import AgentClient
 from seamark._worker.canaries import worker_page
 from seamark._worker.progress import ProgressPage
-from seamark.protocol.codec import encode
 from seamark.protocol.messages import WorkerHello
-from seamark.protocol.sockets import check_address, make_socket
 
 HELLO_TIMEOUT = 5.0
 """Seconds. A restarting agent is back by then; without it only its own watch is missing."""
@@ -31,15 +31,11 @@ def introduce(context: zmq.Context[Any], environ: Mapping[str, str] = os.environ
     page = worker_page(who.incarnation)
     if page.wrapped:
         return page
-    hello = encode(WorkerHello(who.job, who.member, who.incarnation, os.getpid(), wrapped=False))
-    socket = make_socket(context, zmq.DEALER, identity=who.incarnation.encode())
-    try:
-        socket.connect(check_address(who.address))
+    hello = WorkerHello(who.job, who.member, who.incarnation, os.getpid(), wrapped=False)
+    with closing(AgentClient(who.address, who.incarnation, context=context)) as agent:
         until = time.monotonic() + HELLO_TIMEOUT
         while time.monotonic() < until:
-            socket.send_multipart(hello)
-            if socket.poll(int(HELLO_INTERVAL * 1_000)):
+            agent.send(hello)
+            if agent.wait(int(HELLO_INTERVAL * 1_000)):
                 break
-    finally:
-        socket.close()
     return page

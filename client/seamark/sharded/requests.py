@@ -10,12 +10,11 @@ import threading
 import time
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeVar
 
-import zmq
-
 from seamark._base.environment import WorkerEnvironment
-from seamark.protocol.codec import ProtocolError, decode, encode
+from seamark._worker.agent_client import AgentClient
 from seamark.protocol.messages import (
     LeaseShard,
     Message,
@@ -26,8 +25,6 @@ from seamark.protocol.messages import (
     ShardsPage,
     ShardsRequest,
 )
-from seamark.protocol.releases import takes_new_fields
-from seamark.protocol.sockets import check_address, make_socket, receive_with_frame, release_of
 
 log = logging.getLogger("seamark")
 
@@ -74,11 +71,8 @@ class Line:
         self._lock = threading.Lock()
         self._requests = itertools.count(time.monotonic_ns() // 1_000)
         self._lease: _Pending | None = None
-        self._first_release = False
-        """The agent is of release 0.1.0."""
-        self._context: zmq.Context[Any] = zmq.Context()
-        self._socket = make_socket(self._context, zmq.DEALER, identity=consumer.encode())
-        self._socket.connect(check_address(who.address))
+        warn = partial(log.warning, "dropped an unreadable answer: %s")
+        self._agent = AgentClient(who.address, consumer, on_unreadable=warn)
 
     def ask(self, message: type[Message], /, **fields: Any) -> ShardAnswer:
         """Send a request, and wait until the answer is not "wait". Raises a ShardError if the coordinator refuses."""
@@ -162,8 +156,8 @@ class Line:
             if now - pending.warned_at > WARNING_INTERVAL:
                 pending.warned_at = now
                 log.warning("data set %s: waiting for %.0f s: %s", self._dataset, now - pending.began, pending.reason)
-            self._socket.poll(max(1, int((min(pending.repeat_at, until) - now) * 1_000)))
-            answer = self._receive()
+            self._agent.wait(max(1, int((min(pending.repeat_at, until) - now) * 1_000)))
+            answer = self._agent.receive()
             if isinstance(answer, Refused) and answer.request in (0, pending.request):
                 raise ShardError(answer.reason)
             if not isinstance(answer, kind) or getattr(answer, "request", None) != pending.request:
@@ -176,30 +170,13 @@ class Line:
         return None
 
     def _send(self, message: Message) -> None:
-        if self._first_release:
-            message = message.for_first_release()
-        try:
-            self._socket.send_multipart(encode(message), zmq.NOBLOCK)
-        except zmq.Again:
+        if not self._agent.send(message.for_first_release() if self._agent.is_first_release else message):
             log.debug("the agent does not read: the request is repeated")
-
-    def _receive(self) -> Message | None:
-        received = receive_with_frame(self._socket)
-        if received is None:
-            return None
-        frames, last = received
-        self._first_release = not takes_new_fields(release_of(last))
-        try:
-            return decode(frames)
-        except ProtocolError as error:
-            log.warning("dropped an unreadable answer: %s", error)
-            return None
 
     def close(self, linger_ms: int = 0) -> None:
         """Close the connection."""
         if os.getpid() == self._pid:
-            self._socket.close(linger_ms)
-            self._context.term()
+            self._agent.close(linger_ms)
 
 
 def _granted(answer: ShardAnswer) -> ShardAnswer:
