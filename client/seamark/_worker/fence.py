@@ -1,7 +1,7 @@
 """Keeps the results of aborted NCCL collectives out of everything that is saved.
 
 Gloo raises an error in a collective that is cut. NCCL's abort ends the kernels without one, and leaves wrong bytes in
-the tensors. So when an iteration over NCCL is given up, all that it has computed is *spoiled*:
+the tensors. So when an iteration over NCCL is given up, all that it has computed is *invalid*:
 
 1. The main thread is interrupted before the abort, so that the script never goes on with these bytes.
 2. Whatever still tries to save, such as another thread or a ``finally``, gets an error.
@@ -124,7 +124,7 @@ class Fence:
         return max(0.0, (self._given_up_at or 0.0) + ABORT_DELAY - time.monotonic())
 
     def check(self, refusal: str) -> None:
-        """Raise a InvalidStateError that begins with this text, if the iteration is spoiled."""
+        """Raise an InvalidStateError that begins with this text, if the iteration is invalid."""
         if self._is_invalid or self.is_invalid():
             raise InvalidStateError(
                 f"{refusal}: a fault has ended this iteration, and aborted NCCL collectives leave wrong values in "
@@ -137,14 +137,14 @@ current: Fence | None = None
 
 
 def check(refusal: str) -> None:
-    """Raise a InvalidStateError that begins with this text, if the latest iteration is spoiled."""
+    """Raise an InvalidStateError that begins with this text, if the latest iteration is invalid."""
     if current is not None:
         current.check(refusal)
 
 
 @functools.cache
 def guard_torch_save() -> None:
-    """Make ``torch.save`` refuse tensors on a GPU while the iteration is spoiled."""
+    """Make ``torch.save`` refuse tensors on a GPU while the iteration is invalid."""
     import torch
 
     def tag(storage: Any) -> None:

@@ -4,7 +4,7 @@ It is one sparse file in memory (a memfd), which the keeper holds and each worke
 ``/dev/shm``, and the kernel frees it when the last process of the job has ended.
 
 The file is divided into windows of equal size, of which only the written pages take memory. The first window lists the
-names of the others. Each of these is an `Area`: a note that is replaced as a whole, and room for bulk data.
+names of the others. Each of these is an `Area`: a header that is replaced as a whole, and room for bulk data.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ MEMFD_NAME = "seamark-memory"
 
 _WINDOW = 1 << 41
 _DATA = _WINDOW // 2
-_NOTES = (0, _DATA // 2)
-"""A note is written to these two places in turn, so that a kill in the middle leaves the one before."""
-_NOTE_HEAD = struct.Struct("=QQQ")
-"""How many notes were written so far, and the length and the checksum of this one."""
+_HEADERS = (0, _DATA // 2)
+"""A header is written to these two places in turn, so that a kill in the middle leaves the one before."""
+_PREAMBLE = struct.Struct("=QQQ")
+"""How many headers were written so far, and the length and the checksum of this one."""
 _NAME_BYTES = 64
 _FREE_PAGES = 3
 """The mode of fallocate(2) that punches a hole and keeps the size."""
@@ -47,19 +47,19 @@ class Area(NamedTuple):
     start: int
 
     def read_header(self) -> bytes:
-        """The last note that was written whole; empty if there is none."""
-        for (_, length, checksum), place in sorted(self._heads(), reverse=True):
-            note = os.pread(self.fd, length, place + _NOTE_HEAD.size) if length < 1 << 31 else b""
-            if zlib.crc32(note) == checksum:
-                return note
+        """The last header that was written whole; empty if there is none."""
+        for (_, length, checksum), place in sorted(self._preambles(), reverse=True):
+            header = os.pread(self.fd, length, place + _PREAMBLE.size) if length < 1 << 31 else b""
+            if zlib.crc32(header) == checksum:
+                return header
         return b""
 
-    def write_header(self, note: bytes) -> None:
-        """Replaces the note."""
-        (_, older), ((count, _, _), _) = sorted(self._heads())
-        if os.pwrite(self.fd, note, older + _NOTE_HEAD.size) < len(note):
+    def write_header(self, header: bytes) -> None:
+        """Replaces the header."""
+        (_, older), ((count, _, _), _) = sorted(self._preambles())
+        if os.pwrite(self.fd, header, older + _PREAMBLE.size) < len(header):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        os.pwrite(self.fd, _NOTE_HEAD.pack(count + 1, len(note), zlib.crc32(note)), older)
+        os.pwrite(self.fd, _PREAMBLE.pack(count + 1, len(header), zlib.crc32(header)), older)
 
     def allocated(self) -> int:
         """The size of the data."""
@@ -78,12 +78,12 @@ class Area(NamedTuple):
         return mapping
 
     def free(self) -> None:
-        """Gives the memory of the note and the data back."""
+        """Gives the memory of the header and the data back."""
         _fallocate(self.fd, _FREE_PAGES, self.start, _WINDOW)
 
-    def _heads(self) -> Iterator[tuple[tuple[int, ...], int]]:
-        for place in (self.start + offset for offset in _NOTES):
-            yield _NOTE_HEAD.unpack(os.pread(self.fd, _NOTE_HEAD.size, place).ljust(_NOTE_HEAD.size, b"\0")), place
+    def _preambles(self) -> Iterator[tuple[tuple[int, ...], int]]:
+        for place in (self.start + offset for offset in _HEADERS):
+            yield _PREAMBLE.unpack(os.pread(self.fd, _PREAMBLE.size, place).ljust(_PREAMBLE.size, b"\0")), place
 
 
 class HostMemory:

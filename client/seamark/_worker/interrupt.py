@@ -54,7 +54,7 @@ def _locking_code() -> frozenset[CodeType]:
     )
     names = ("__enter__", "__exit__", "acquire", "release", "_acquire_restore", "_acquireLock", "_releaseLock")
     found = (getattr(owner, name, None) for owner, name in itertools.product(owners, names))
-    return frozenset(code for code in (getattr(one, "__code__", None) for one in found) if code is not None)
+    return frozenset(code for code in (getattr(function, "__code__", None) for function in found) if code is not None)
 
 
 _LOCKING_CODE = _locking_code()

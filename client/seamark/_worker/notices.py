@@ -1,4 +1,4 @@
-"""What a rank says through ``seamark run`` and ``seamark status``: notes, and what becomes of its saves."""
+"""What a rank says through ``seamark run`` and ``seamark status``: warnings, and what becomes of its saves."""
 
 from __future__ import annotations
 
@@ -102,8 +102,8 @@ def _warn(text: str) -> None:
     """Logs a warning, and writes it to stderr, the terminal of a job without daemons, if the logging does not."""
     log.warning("%s", text)
     handlers: list[object] = [*log.handlers, *(logging.root.handlers if log.propagate else [])]
-    streams = [one for one in handlers or [logging.lastResort] if isinstance(one, logging.StreamHandler)]
-    levels = [one.level for one in streams if one.stream is sys.stderr]
+    streams = [handler for handler in handlers or [logging.lastResort] if isinstance(handler, logging.StreamHandler)]
+    levels = [handler.level for handler in streams if handler.stream is sys.stderr]
     if not (log.isEnabledFor(logging.WARNING) and any(level <= logging.WARNING for level in levels)):
         with contextlib.suppress(OSError, ValueError):
             print(f"seamark: {text}", file=sys.stderr, flush=True)

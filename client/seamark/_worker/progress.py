@@ -47,7 +47,7 @@ _SECTIONS = range(32, 32 + _SECTION_WORDS * MAX_SECTIONS, _SECTION_WORDS)
 _PID, _START_TIME, _MARK, _NAMES_BYTES, _NAMES = range(160, 165)
 # How far the function has got since it was entered (``_worker/progress_signs.py``).
 _CALL, _PINGS_AT_ENTRY, _OPTIMIZER_STEPS, _COLLECTIVES, _SAVED_STEP, _HAS_SAVED, _WEIGHTS, _ERROR = range(480, 488)
-_INTERRUPTED, _LIMITS_ITSELF, _TRACKED, _PLAIN_LOOP, _TRAINING = range(488, 493)
+_INTERRUPTED, _LIMITS_ITSELF, _TRACKED, _UNWRAPPED_LOOP, _TRAINING = range(488, 493)
 # How many steps were measured, and the latest ones. Each is one word: its microseconds, and those of computing.
 _STEPS_TIMED, _STEP_TIMES = 493, range(494, 506)
 _HALF_WORD = 2**32 - 1
@@ -235,7 +235,7 @@ class ProgressPage:
     limits_itself = _Flag(_LIMITS_ITSELF)
     tracked = _Flag(_TRACKED)
     """Whether the script has called ``seamark.track``."""
-    in_plain_loop = _Flag(_PLAIN_LOOP)
+    in_plain_loop = _Flag(_UNWRAPPED_LOOP)
     """Whether the worker is in a loop of ``seamark.track`` outside of the wrapper."""
 
     def __init__(self, fd: int) -> None:
@@ -347,7 +347,7 @@ class ProgressPage:
             self._words[section] = 0
         self._begin(phase)
 
-    def watch_plain_loop(self, is_inside: bool) -> None:
+    def watch_unwrapped_loop(self, is_inside: bool) -> None:
         """Begin or end a loop of ``seamark.track`` outside of the wrapper. Sections around it stay open."""
         self.in_plain_loop = is_inside
         self._begin(Phase.WORKING if is_inside else Phase.OUTSIDE)
@@ -452,7 +452,7 @@ class ProgressPage:
 
     @property
     def watched_iteration(self) -> int:
-        """The iteration that a hang would end; -1 in a plain loop, which belongs to none."""
+        """The iteration that a hang would end; -1 in an unwrapped loop, which belongs to none."""
         return -1 if self.in_plain_loop else self.iteration
 
     @property

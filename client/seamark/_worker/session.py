@@ -333,7 +333,7 @@ class Session:
                         self._end(quorum.iteration - 1)
             case QuorumAnswer() | QuorumReset() | Completed():
                 mine = self._worker.member
-                if any(one.member == mine and self._is_pending(one.request) for one in message.recipients):
+                if any(asker.member == mine and self._is_pending(asker.request) for asker in message.recipients):
                     self._answer(message)
             case JobAborted():
                 self.aborted = message.reason

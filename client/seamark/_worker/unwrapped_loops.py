@@ -62,7 +62,7 @@ def _seconds(environ: Mapping[str, str], name: str, default: float) -> float | N
 
 
 class UnwrappedLoops:
-    """The plain loops of a worker whose agent reads this page."""
+    """The unwrapped loops of a worker whose agent reads this page."""
 
     def __init__(self, page: ProgressPage) -> None:
         self._page = page
@@ -84,20 +84,20 @@ class UnwrappedLoops:
         block = object()
         if not self._open:
             self._page.timeouts = self._timeouts
-            self._page.watch_plain_loop(True)
+            self._page.watch_unwrapped_loop(True)
         self._open.add(block)
         try:
             yield
         finally:
             if self._open == {block}:
-                self._page.watch_plain_loop(False)
+                self._page.watch_unwrapped_loop(False)
             self._open.discard(block)
 
     def forget(self) -> None:
         """Ends all open blocks. The generator of a loop that was left early may be closed much later."""
         if self._open:
             self._open.clear()
-            self._page.watch_plain_loop(False)
+            self._page.watch_unwrapped_loop(False)
 
     def report(self, call: Call) -> None:
         """Tells the coordinator where the state has come from, until this process has made its first step."""

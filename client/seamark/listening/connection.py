@@ -93,7 +93,7 @@ class Connection:
 
     def remove(self, subscriber: Subscriber) -> bool:
         """Remove a subscriber; True if it was the last one."""
-        self._subscribers = tuple(one for one in self._subscribers if one is not subscriber)
+        self._subscribers = tuple(other for other in self._subscribers if other is not subscriber)
         return not self._subscribers
 
     def close(self) -> None:

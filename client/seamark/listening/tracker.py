@@ -347,7 +347,7 @@ class FailureTracker:
             if status is not None and not status.settled:
                 continue
             del job.before[group, member, incarnation]
-            there = {one.member: one.incarnation for one in status.members} if status is not None else {}
+            there = {entry.member: entry.incarnation for entry in status.members} if status is not None else {}
             # An empty incarnation means that the member lives, and that the lighthouse knows no more of it.
             if there.get(member) not in (incarnation, ""):
                 event = self._missing(job, group, member, incarnation, replaced=member in there)

@@ -1,8 +1,8 @@
 """The monitor of one rank: it forks the process that trains, and forks another one when that fails.
 
 It has one thread and needs the standard library alone, so that its forks are safe. What needs sockets or torch runs in
-services beside it: the *companion* is the agent of the training process, and rank 0 also has the TCPStore's service.
-The messages between monitor and companion are in ``seamarkd.agent.companion``.
+services beside it: the *local agent* serves the training process, and rank 0 also has the TCPStore's service.
+The messages between monitor and local agent are in ``seamarkd.agent.companion``.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from seamark.monitor.processes import END_TIMEOUT, Service, StoreService, Watche
 JOIN_MARGIN = 60.0
 """Seconds beyond the longest delay that the other ranks wait for a new process."""
 NAME_TIMEOUT = 1.0
-"""Seconds that the companion has to name the next incarnation, which the other ranks then expect."""
+"""Seconds that the local agent has to name the next incarnation, which the other ranks then expect."""
 IDLE_INTERVAL = 0.5
 END_GRACE = 10.0
 """Seconds between SIGTERM and SIGKILL when the monitor ends the job."""
@@ -88,17 +88,17 @@ class Monitor:
         self._departing = False
         """The last child has ended, and the other ranks still need this rank's services."""
         self._agent_address = ""
-        """Where the companion serves the child; empty until it does."""
+        """Where the local agent serves the child; empty until it does."""
         self._directory = ""
         self._code = OwnCode(self._print)
         self._socket: socket.socket | None = None
-        """The connection to the companion."""
-        self._companion: Service | None = None
-        self._companion_starts = 0
+        """The connection to the local agent."""
+        self._local_agent: Service | None = None
+        self._local_agent_starts = 0
         self._watched = Watched()
         self._store = StoreService(place, self._watched, self._store_ready, self._print, self._end_now)
         self._store_is_new = False
-        """The companion has yet to hear that the store was started again."""
+        """The local agent has yet to hear that the store was started again."""
         self._store_serves = place.rank != 0
         self._ended: dict[str, Any] = {}
         """How the last child ended, until the next one runs."""
@@ -122,7 +122,7 @@ class Monitor:
         self._watched.add(self._woken, self._forward_signals)
         if self._place.rank == 0:
             self._store.start()
-        self._start_companion()
+        self._start_local_agent()
         while True:
             self._wait()
             if self._may_fork(time.monotonic()) and self._fork():
@@ -187,15 +187,15 @@ class Monitor:
             self._tell("store_again" if self._store_is_new else "store")
             self._store_is_new = False
 
-    # --- the companion -------------------------------------------------------------------------------------
+    # --- the local agent -----------------------------------------------------------------------------------
 
-    def _start_companion(self) -> None:
+    def _start_local_agent(self) -> None:
         place = self._place
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._companion_starts += 1
+        self._local_agent_starts += 1
         self._agent_address = ""
         self._next_incarnation = self._next_incarnation or secrets.token_hex(8)
-        # If the child has ended, "ended" follows, and the new companion names the next incarnation.
+        # If the child has ended, "ended" follows, and the new local agent names the next incarnation.
         incarnation = self._child.incarnation if self._child else self._ended.get("incarnation", self._next_incarnation)
         settings = {
             "launch": {
@@ -213,18 +213,18 @@ class Monitor:
             "hosted": place.hosted,
             "lighthouse": place.lighthouse,
             "events": place.events,
-            "serves": self._companion_starts if place.serves else 0,
+            "serves": self._local_agent_starts if place.serves else 0,
             "store_ready": self._store_serves,
-            "again": self._companion_starts > 1,
+            "again": self._local_agent_starts > 1,
             "directory": self._directory,
         }
         self._code.restore()
         command = ["seamarkd.agent.companion", str(theirs.fileno()), json.dumps(settings)]
-        self._companion = Service(command, inherit=(theirs.fileno(),))
+        self._local_agent = Service(command, inherit=(theirs.fileno(),))
         theirs.close()
         self._socket = ours
         self._watched.add(ours.fileno(), self._receive)
-        if self._companion_starts == 1:
+        if self._local_agent_starts == 1:
             self._fork_at = time.monotonic()
 
     def _tell(self, what: str, fds: tuple[int, ...] = (), **fields: object) -> None:
@@ -240,7 +240,7 @@ class Monitor:
         except ConnectionResetError:
             packet = b""
         if not packet:
-            self._companion_ended()
+            self._local_agent_ended()
             return
         message = json.loads(packet)
         match message["is"]:
@@ -264,7 +264,7 @@ class Monitor:
                 self._end_now(1)
 
     def _tell_all(self) -> None:
-        """Tell a new companion what happened before it started."""
+        """Tell a new local agent what happened before it started."""
         self._tell_store()
         if self._child is not None:
             self._tell_started(self._child)
@@ -275,21 +275,21 @@ class Monitor:
         if self._departing:
             self._tell("gone")
 
-    def _companion_ended(self) -> None:
+    def _local_agent_ended(self) -> None:
         assert self._socket is not None
-        assert self._companion is not None
+        assert self._local_agent is not None
         self._watched.remove(self._socket.fileno())
         self._socket.close()
         self._socket = None
-        self._companion.end(END_TIMEOUT)
-        code = self._companion.process.returncode
-        self._companion = None
+        self._local_agent.end(END_TIMEOUT)
+        code = self._local_agent.process.returncode
+        self._local_agent = None
         if not self._agent_address:
             # It ended before it served, and has printed the reason.
             self._end_now(code if code > 0 else 1)
             return
         self._print(f"the companion process has ended ({_described(code)}): starting another one")
-        self._start_companion()
+        self._start_local_agent()
 
     # --- the child -----------------------------------------------------------------------------------------
 
@@ -341,8 +341,8 @@ class Monitor:
             os.close(fd)
         if self._socket is not None:
             self._socket.close()
-        if self._companion is not None:
-            self._companion.forget()
+        if self._local_agent is not None:
+            self._local_agent.forget()
         self._store.forget()
         place = self._place
         place.export()
@@ -431,10 +431,10 @@ class Monitor:
     def _exit(self, code: int) -> NoReturn:
         if self._socket is not None:
             self._socket.close()
-        if self._companion is not None:
-            self._companion.end(END_TIMEOUT)
+        if self._local_agent is not None:
+            self._local_agent.end(END_TIMEOUT)
         if self._directory:
-            # The companion removes it, unless it was killed.
+            # The local agent removes it, unless it was killed.
             shutil.rmtree(self._directory, ignore_errors=True)
         self._store.end()
         sys.stdout.flush()

@@ -41,7 +41,7 @@ class OwnCode:
         os.environ |= search_path(self._place, os.environ)
 
     def restore(self) -> None:
-        """Write the copy again if it was removed: a companion that fails removes the directory."""
+        """Write the copy again if it was removed: a local agent that fails removes the directory."""
         if self._copy is not None:
             try:
                 os.makedirs(os.path.dirname(self._place), 0o700, exist_ok=True)

@@ -73,7 +73,7 @@ def _of(hint: Any) -> Cut | None:
     if isinstance(hint, type) and issubclass(hint, Struct):
         return _of_struct(hint)
     if origin is types.UnionType and type(None) in arguments:
-        (some,) = (_of(one) for one in arguments if one is not type(None))
+        (some,) = (_of(argument) for argument in arguments if argument is not type(None))
         return None if some is None else lambda value, limit: None if value is None else some(value, limit)
     if origin is list and (item := _of(arguments[0])) is not None:
         return lambda values, limit: [item(value, limit) for value in values]

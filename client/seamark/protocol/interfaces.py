@@ -108,7 +108,7 @@ def listening(host: str, found: Sequence[str], own: Container[str], source: str 
     """
     first = next((address for address in found if address in own and not is_loopback(address)), None)
     kind = ip_address(found[0]).version
-    here = [one for one in found if ip_address(one).version == kind and (one in own or is_loopback(one))]
+    here = [ip for ip in found if ip_address(ip).version == kind and (ip in own or is_loopback(ip))]
     return list(dict.fromkeys([first or reachable(host, found, source), *here]))
 
 
@@ -142,7 +142,9 @@ def look_up(host: str) -> list[str]:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):  # UnicodeError: the name is not valid for any host
         return []
-    return list(dict.fromkeys(str(one[4][0]) for one in sorted(found, key=lambda one: one[0] != socket.AF_INET)))
+    return list(
+        dict.fromkeys(str(entry[4][0]) for entry in sorted(found, key=lambda entry: entry[0] != socket.AF_INET))
+    )
 
 
 def wait_for_name(host: str) -> list[str]:
@@ -159,7 +161,7 @@ def interface_addresses() -> dict[str, tuple[str, ...]]:
 
     families = (socket.AF_INET, socket.AF_INET6)
     return {
-        name: tuple(one.address.partition("%")[0] for one in addresses if one.family in families)
+        name: tuple(entry.address.partition("%")[0] for entry in addresses if entry.family in families)
         for name, addresses in psutil.net_if_addrs().items()
     }
 
@@ -209,11 +211,11 @@ def own_address(host: str, head: str) -> str:
     found = look_up(host)
     if not found:
         return host
-    heads = [host_of(one) for one in each_address(head)]
+    heads = [host_of(address) for address in each_address(head)]
     if not heads[0] or is_literal(host):
         return reachable(host, found, None)
     sources = (source_towards(address_of(there)) for there in heads if there not in WILDCARDS)
-    source = next((one for one in sources if one and (len(heads) == 1 or not is_loopback(one))), None)
+    source = next((ip for ip in sources if ip and (len(heads) == 1 or not is_loopback(ip))), None)
     return reachable(host, found, source or _network_address(found))
 
 

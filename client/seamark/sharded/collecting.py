@@ -117,14 +117,14 @@ class Collector:
         if not batches:
             self._file.append(Record(shard.lease_id, shard.resumed_from, begin, length, length, length), [])
             shard.complete(wait=False)
-        for one in batches:
-            end = length if one is batches[-1] else shard.samples_up_to(one.index)
-            batch = self._given = ResultBatch(self, one, begin, end)
+        for part in batches:
+            end = length if part is batches[-1] else shard.samples_up_to(part.index)
+            batch = self._given = ResultBatch(self, part, begin, end)
             begin = end
-            shard.begin(one)
+            shard.begin(part)
             yield batch
             if not batch.settled:
-                raise ShardError(f"{shard!r}, batch {one.index}: the loop called neither save() nor fail() for it")
+                raise ShardError(f"{shard!r}, batch {part.index}: the loop called neither save() nor fail() for it")
             if shard.lost:
                 return
 

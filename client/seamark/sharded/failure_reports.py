@@ -64,8 +64,8 @@ def watch_exceptions() -> None:
     def report(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         with suppress(Exception):
             report_exception(error)
-            for one in open_shards():
-                one.abandon(LINGER_MS)
+            for shards in open_shards():
+                shards.abandon(LINGER_MS)
         before(kind, error, trace)
 
     sys.excepthook = report

@@ -200,7 +200,7 @@ class Shards:
                 more=most > 0,
                 exact=True,
                 most=max(1, most),
-                others=[CompletedShard(one.number, one.lease_id, text) for one, text in others],
+                others=[CompletedShard(shard.number, shard.lease_id, text) for shard, text in others],
             )
             # A coordinator of release 0.1.0 reads only the first, and leases the next held one again.
             heard, self._done = self._done[: 1 + answer.heard], self._done[1 + answer.heard :]
@@ -213,7 +213,7 @@ class Shards:
 
     def _shards(self, answer: ShardAnswer) -> list[Shard]:
         leases = [] if answer.lease is None else [answer.lease, *answer.further]
-        return [Shard(self, self.spec, one) for one in leases]
+        return [Shard(self, self.spec, lease) for lease in leases]
 
     def report(self, shard: Shard, message: type[Message], /, **fields: Any) -> bool:
         """Send a message about a shard; False if its lease has ended."""
@@ -304,9 +304,9 @@ def open_shards() -> list[Shards]:
 
 def abandon(name: str) -> bool:
     """Close what is open of a data set, because the training function has started again; False if nothing was open."""
-    before = [one for one in _open if one.spec.name == name]
-    for one in before:
-        one.abandon()
+    before = [shards for shards in _open if shards.spec.name == name]
+    for shards in before:
+        shards.abandon()
     return bool(before)
 
 

@@ -140,8 +140,8 @@ class Shard:
         self.nothing_left = True
         self._batching = Batching(length, batch_size, self.samples_done)
         left_out = self.lease.left_out
-        skipped = self.skip - {one.batch for one in left_out}
-        for span in self._batching.spans(largest, skipped, [(one.start, one.stop) for one in left_out]):
+        skipped = self.skip - {gap.batch for gap in left_out}
+        for span in self._batching.spans(largest, skipped, [(gap.start, gap.stop) for gap in left_out]):
             if self.lost:
                 break
             self.nothing_left = False

@@ -372,7 +372,7 @@ class Decisions(Message, frozen=True):
 
     def for_first_release(self) -> Self:
         """The message without the fields that release 0.1.0 refuses."""
-        return replace(self, decisions=[replace(one, unix=-1.0) for one in self.decisions])
+        return replace(self, decisions=[replace(decision, unix=-1.0) for decision in self.decisions])
 
 
 class DatasetStatus(Part, frozen=True):

@@ -1,4 +1,4 @@
-"""Saves are refused once an iteration is spoiled. The GPU tests show when that happens."""
+"""Saves are refused once an iteration is invalid. The GPU tests show when that happens."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_without_nccl_a_checkpoint_can_be_saved_after_a_fault(interrupter: Inter
     assert checkpoints.save(tmp_path, 1, "right").exists()
 
 
-def test_a_save_that_outlasts_its_spoiled_iteration_is_refused(interrupter: Interrupter, tmp_path: Path) -> None:
+def test_a_save_that_outlasts_its_invalid_iteration_is_refused(interrupter: Interrupter, tmp_path: Path) -> None:
     class SlowPayload:
         def __reduce__(self):
             fence.current.invalidate()
@@ -70,7 +70,7 @@ def test_a_save_that_outlasts_its_spoiled_iteration_is_refused(interrupter: Inte
     assert checkpoints.save(tmp_path, 1, "of the next iteration").exists()
 
 
-def test_no_result_of_a_spoiled_iteration_is_saved_or_reported(interrupter: Interrupter) -> None:
+def test_no_result_of_an_invalid_iteration_is_saved_or_reported(interrupter: Interrupter) -> None:
     receiver = mock.Mock()
     shard = Shard(
         receiver,

@@ -1,4 +1,4 @@
-"""The job's memory on a host: named areas in one sparse file, each with a note and data."""
+"""The job's memory on a host: named areas in one sparse file, each with a header and data."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ class Killed(BaseException):
 
 
 @pytest.mark.parametrize("earlier", [[], [b"first"], [b"first", b"second"], [b"first", b"second", b"3"]])
-@pytest.mark.parametrize("written", [0, 3, len(b"the new note")])
-def test_a_replacement_that_is_cut_off_leaves_the_note_before(
+@pytest.mark.parametrize("written", [0, 3, len(b"the new header")])
+def test_a_replacement_that_is_cut_off_leaves_the_header_before(
     fd: int, monkeypatch: pytest.MonkeyPatch, earlier: list[bytes], written: int
 ) -> None:
     area = HostMemory(fd).area("rank")
-    for note in earlier:
-        area.write_header(note)
+    for header in earlier:
+        area.write_header(header)
     pwrite = os.pwrite
 
     def cut_off(fd: int, data: bytes, offset: int) -> int:
@@ -47,7 +47,7 @@ def test_a_replacement_that_is_cut_off_leaves_the_note_before(
         with monkeypatch.context() as patch:
             patch.setattr(os, "pwrite", cut_off)
             with pytest.raises(Killed):
-                area.write_header(b"the new note")
+                area.write_header(b"the new header")
         assert area.read_header() == (earlier[-1] if earlier else b"")
     area.write_header(b"whole")
     assert area.read_header() == b"whole"
