@@ -79,8 +79,8 @@ class AgentClient:
             self._socket = on_error.enter_context(sockets.make_socket(context, zmq.DEALER, identity=identity.encode()))
             self._socket.connect(sockets.check_address(address))
             self._poller = zmq.Poller()
-            self._poller.register(self._socket, zmq.POLLIN)
             if outbox is not None:
+                self._poller.register(self._socket, zmq.POLLIN)
                 self._poller.register(outbox.fd, zmq.POLLIN)
             on_error.pop_all()
 
@@ -94,7 +94,8 @@ class AgentClient:
 
     def wait(self, timeout_ms: int) -> bool:
         """Wait for a message from the agent or in the outbox; False after the timeout."""
-        return bool(self._poller.poll(timeout_ms))
+        # Unlike a poller, the socket raises at once if it is closed.
+        return bool((self._poller if self._poller.sockets else self._socket).poll(timeout_ms))
 
     def receive(self) -> Message | None:
         """The next readable message; None if none has arrived."""

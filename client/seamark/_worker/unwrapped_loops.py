@@ -149,7 +149,8 @@ class UnwrappedLoops:
 
     def _explain(self) -> None:
         def tell(whereabouts: Whereabouts) -> None:
-            self._outbox.post(self._timeline(Stamps(), whereabouts))
+            # It wakes no thread, so that a late answer leaves time for the stacks, too.
+            self._outbox.messages.append(self._timeline(Stamps(), whereabouts))
 
         # The agent ends this process when it has the answer, which is therefore sent after the stacks are in the log.
         explain("ended, because the job hangs", self._worker.rank, tell)
