@@ -51,7 +51,7 @@ def train():
     dist.barrier()
     call.repeated_steps, call.state_source = 1, "memory" if rank else "other host"
     call.stamp("state_ready")
-    restarts = call.state.restarts
+    restarts = call.restarts
     try:
         with watched(call):
             for step in range(saved, steps):

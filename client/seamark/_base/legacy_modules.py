@@ -1,21 +1,12 @@
 """For a rank of release 0.1.0 or 0.2.0 that first uses a part of Seamark after an upgrade, and so imports new files.
 
 Some modules that it has loaded already have other paths now. With a second copy of these, the new files would miss its
-faults and its SIGTERM, and could save the result of an aborted collective. So they get the loaded ones.
+progress page and its SIGTERM, and raise exceptions that it does not know. So they get the loaded ones.
 """
 
 import sys
 
-MOVED = {
-    "canaries": "_worker",
-    "inprocess.communicators": "_torch",
-    "inprocess.exceptions": "_base",
-    "inprocess.fence": "_worker",
-    "inprocess.gloo_sockets": "_torch",
-    "inprocess.interrupt": "_worker",
-    "preemption": "_worker",
-    "progress": "_worker",
-}
+MOVED = {"canaries": "_worker", "inprocess.exceptions": "_base", "preemption": "_worker", "progress": "_worker"}
 """By the old path of a module that must exist only once, the folder that has it now."""
 
 

@@ -8,9 +8,6 @@ from __future__ import annotations
 
 from typing import NamedTuple, Protocol
 
-SAVE_EVERY = 300.0
-"""Seconds between two saves, if the script names none."""
-
 LEAST_PATIENCE = 10.0
 """Seconds. A write is a problem of the job when the next one is due, but not before this."""
 
@@ -40,7 +37,7 @@ class SaveSchedule(Protocol):
 class EverySeconds(NamedTuple):
     """So long after the last save."""
 
-    seconds: float = SAVE_EVERY
+    seconds: float
 
     def is_due(self, since: SinceSave) -> bool:
         return since.seconds >= self.seconds
@@ -64,6 +61,10 @@ class AtMultiples(NamedTuple):
         return since.step // self.steps > since.saved_step // self.steps
 
 
+AUTO_RESUME_SCHEDULE = EverySeconds(300.0)
+"""The other entries take their interval from an argument of the script."""
+
+
 def patience(schedule: SaveSchedule) -> float:
     """The seconds after which a write that has not ended is reported."""
-    return max(schedule.seconds if isinstance(schedule, EverySeconds) else SAVE_EVERY, LEAST_PATIENCE)
+    return max((schedule if isinstance(schedule, EverySeconds) else AUTO_RESUME_SCHEDULE).seconds, LEAST_PATIENCE)

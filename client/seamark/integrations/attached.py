@@ -34,7 +34,7 @@ from torch.utils.data import DataLoader
 from torch.utils.data._utils.fetch import _MapDatasetFetcher
 
 from seamark._base.environment import MAX_OVERHEAD
-from seamark._engine.save_schedule import EverySeconds
+from seamark._engine.save_schedule import AUTO_RESUME_SCHEDULE
 from seamark._engine.training_run import TrainingRun, explained
 from seamark._state.loaders.batches import Batch, Epoch
 from seamark._state.loop_position import LoopPosition
@@ -81,7 +81,7 @@ class AttachedTraining:
         auto_resume.note_found()
         self._max_overhead = max_overhead_from(os.environ)
         self._call = current_call()
-        self.run = run or TrainingRun(self._call, EverySeconds())
+        self.run = run or TrainingRun(self._call, AUTO_RESUME_SCHEDULE)
         with explained():
             self.run.open(gather("" if output is None else os.path.join(output, name))[0], "the trainer")
         self.run.look_for_snapshot()

@@ -31,6 +31,8 @@ def worker_report(
     """The message for the fields of a ``SaveReport``, or for one of the texts ``notice`` and ``hardware_fault``."""
     from seamark.protocol.messages import SharedState
 
+    # After an upgrade, a running rank of 0.2.0 has this file beside its own messages, which have no such texts.
+    texts = {field: text for field, text in texts.items() if field in SharedState.__struct_fields__}
     return SharedState(job, member, incarnation, 0, json.dumps(save) if save else "", **texts)
 
 

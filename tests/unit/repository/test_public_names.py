@@ -135,12 +135,14 @@ for name, package in list(sys.modules.items()):
     if name.partition(".")[0] == "seamark" and hasattr(package, "__path__"):
         package.__path__[:] = [f"{sys.argv[1]}/{name.replace('.', '/')}"]
 import seamark.sharded.collecting, seamark.manager, seamark.listener, seamark.fault_tolerance
-assert seamark.sharded.collecting.fence is sys.modules["seamark.inprocess.fence"]
+assert seamark._worker.interrupt.RestartInterrupt is seamark.inprocess.exceptions.RestartInterrupt
 assert seamark.fault_tolerance.worker_page is seamark.canaries.worker_page
+from seamark.protocol.legacy import worker_report
+assert worker_report('job', 'member', 'incarnation', notice='a text').job == 'job'
 """
 
 
-def test_new_files_in_a_running_rank_of_0_2_0_use_its_fence_and_its_progress_page(tmp_path: Path) -> None:
+def test_new_files_in_a_running_rank_of_0_2_0_use_its_exceptions_and_its_progress_page(tmp_path: Path) -> None:
     with zipfile.ZipFile(released_wheel("0.2.0")) as wheel:
         wheel.extractall(tmp_path)
     subprocess.run([sys.executable, "-c", AFTER_UPGRADE, ROOT / "client"], cwd=tmp_path, check=True)

@@ -22,7 +22,7 @@ _COLLECTIVES = "/torch/distributed/distributed_c10d.py"
 _DUMPED = re.compile(r'^  File "(?P<file>.*)", line (?P<line>\d+) in (?P<function>.*)$')
 
 
-class Call(NamedTuple):
+class StackFrame(NamedTuple):
     """A function that was called and has not returned."""
 
     file: str
@@ -35,7 +35,7 @@ class Call(NamedTuple):
         return f"{self.file.removeprefix(inside)}:{self.line} in {self.function}"
 
 
-def in_users_code(calls: Sequence[Call]) -> list[Call]:
+def in_users_code(calls: Sequence[StackFrame]) -> list[StackFrame]:
     """The calls in the user's own files, or else those in packages that the user has installed; innermost first.
 
     Calls in torch, the standard library and Seamark are left out.
@@ -44,18 +44,18 @@ def in_users_code(calls: Sequence[Call]) -> list[Call]:
     return [call for call in known if not _INSTALLED.search(call.file)] or known
 
 
-def collective(calls: Iterable[Call]) -> str:
+def collective(calls: Iterable[StackFrame]) -> str:
     """The outermost function of ``torch.distributed`` among calls, innermost first; empty if there is none."""
     inside = [call.function for call in calls if call.file.endswith(_COLLECTIVES)]
     return inside[-1] if inside else ""
 
 
-def dumped_threads(text: str) -> list[list[Call]]:
+def dumped_threads(text: str) -> list[list[StackFrame]]:
     """The calls of each thread, innermost first, from the output of ``faulthandler``; the main thread is the last."""
-    threads: list[list[Call]] = []
+    threads: list[list[StackFrame]] = []
     for line in text.splitlines():
         if line.startswith(("Thread ", "Current thread ")):
             threads.append([])
         elif threads and (found := _DUMPED.match(line)):
-            threads[-1].append(Call(found["file"], int(found["line"]), found["function"]))
+            threads[-1].append(StackFrame(found["file"], int(found["line"]), found["function"]))
     return threads

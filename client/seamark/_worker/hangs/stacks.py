@@ -23,7 +23,7 @@ from types import FrameType
 from typing import Any
 
 from seamark._base.system_calls import memfd_create
-from seamark._worker.hangs.callstack import Call, collective, in_users_code
+from seamark._worker.hangs.callstack import StackFrame, collective, in_users_code
 from seamark._worker.hangs.frames import main_frame
 from seamark._worker.progress import ProgressPage
 from seamark.protocol.messages import Joined, Whereabouts
@@ -113,7 +113,7 @@ def in_collective() -> bool:
     return bool(collective(_calls_of(main_frame())))
 
 
-def _calls() -> list[tuple[threading.Thread | None, list[Call]]]:
+def _calls() -> list[tuple[threading.Thread | None, list[StackFrame]]]:
     """The calls of each thread except Seamark's own, the main thread first."""
     threads = {thread.ident: thread for thread in threading.enumerate()}
     main = threading.main_thread()
@@ -126,23 +126,23 @@ def _calls() -> list[tuple[threading.Thread | None, list[Call]]]:
     return sorted(found, key=lambda one: one[0] is not main)
 
 
-def _calls_of(frame: FrameType | None) -> list[Call]:
+def _calls_of(frame: FrameType | None) -> list[StackFrame]:
     calls = []
     while frame is not None:
         code = frame.f_code
-        calls.append(Call(code.co_filename, frame.f_lineno or code.co_firstlineno, code.co_qualname))
+        calls.append(StackFrame(code.co_filename, frame.f_lineno or code.co_firstlineno, code.co_qualname))
         frame = frame.f_back
     return calls
 
 
-def _printed(one: tuple[threading.Thread | None, list[Call]]) -> str:
+def _printed(one: tuple[threading.Thread | None, list[StackFrame]]) -> str:
     thread, calls = one
     name = thread.name if thread is not None else "a thread that Python did not start"
     lines = [f'  File "{call.file}", line {call.line}, in {call.function}\n' for call in calls]
     return "".join([f"Thread {name}:\n", *lines])
 
 
-def _whereabouts(rank: int, calls: list[tuple[threading.Thread | None, list[Call]]]) -> Whereabouts:
+def _whereabouts(rank: int, calls: list[tuple[threading.Thread | None, list[StackFrame]]]) -> Whereabouts:
     main = next((each for thread, each in calls if thread is threading.main_thread()), [])
     here = os.getcwd()
     stack = [call.told(here) for call in in_users_code(main)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from seamark._base.shortening import without_full_stop
-from seamark._worker.hangs.callstack import Call, in_users_code
+from seamark._worker.hangs.callstack import StackFrame, in_users_code
 from seamark.failures.repeats import is_own
 from seamark.protocol.messages import Failure, Incident
 from seamarkd.common.detectors import hangs_with_its_job
@@ -130,6 +130,6 @@ def _hangs(incident: Incident) -> list[Failure]:
 
 
 def _place(traceback: str, directory: str) -> str:
-    calls = [Call(file, int(line), function) for file, line, function in reversed(_FRAME.findall(traceback))]
-    calls = calls or [Call(file, int(line), function) for file, line, function in _DUMPED.findall(traceback)]
+    calls = [StackFrame(file, int(line), function) for file, line, function in reversed(_FRAME.findall(traceback))]
+    calls = calls or [StackFrame(file, int(line), function) for file, line, function in _DUMPED.findall(traceback)]
     return "".join(f", at {call.told(directory)}" for call in in_users_code(calls)[:1])

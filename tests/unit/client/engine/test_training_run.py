@@ -122,5 +122,6 @@ def test_a_snapshot_and_its_write_to_the_disk_only_go_down_through_the_layers(me
 
     way = {("tracking", "_engine"), ("_engine", "_storage"), ("_storage", "_state"), ("_storage", "checkpointing")}
     assert way <= {call[:2] for call in calls}
-    # Before a file gets its name, its writer asks whether the snapshot is still unchanged.
-    assert {name for caller, called, name in calls if depths[called] < depths[caller]} == {"SnapshotView.check"}
+    # The file's writer asks where each tensor is in the slot, and at the end whether the slot is still unchanged.
+    upwards = {name for caller, called, name in calls if depths[called] < depths[caller]}
+    assert upwards == {"state_of.<locals>.fill_next", "SnapshotView.check"}

@@ -85,7 +85,7 @@ def test_a_commit_that_is_completed_after_a_restart_has_the_old_number_of_ranks(
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(live, "update", interrupted)
+        patch.setattr(live._kept, "update", interrupted)
         with pytest.raises(KeyboardInterrupt):
             live.commit(optimizer.step, schedule.step)
     accelerator, live, *_ = start(call)

@@ -128,7 +128,7 @@ def test_a_loader_goes_back_to_its_position_in_a_snapshot(call) -> None:
     before, after = Positions(None, None), Positions(None, None)
     taken(first := before.open(distributed(), 0, 0), 2)
     before.keep(2)
-    after.go_back(2, before.plain(2))
+    after.go_back(2, before.packed(2))
     assert taken(after.open(distributed(), 2, 0), 4) == taken(first, 4)
 
 

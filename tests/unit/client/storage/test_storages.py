@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -31,7 +32,10 @@ def damage_slot(memory, path, step):
 
 def damage_file(memory, path, step):
     file = path / f"step_{step:08}.pt"
+    written_at = file.stat().st_mtime_ns
     file.write_bytes(file.read_bytes()[::-1])
+    # A file with another time was written by another program, and is never replaced.
+    os.utime(file, ns=(written_at, written_at))
 
 
 KINDS = {

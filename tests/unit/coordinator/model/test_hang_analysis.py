@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from seamark._worker.hangs.callstack import Call, collective, dumped_threads, in_users_code
+from seamark._worker.hangs.callstack import StackFrame, collective, dumped_threads, in_users_code
 from seamark.protocol.messages import Joined, Whereabouts
 from seamarkd.coordinator.model.hang_analysis import MissedCollective, blocking_ranks, explain_hang
 
@@ -97,13 +97,13 @@ def test_ranks_at_the_same_place_share_a_sentence() -> None:
 
 TORCH = "/env/lib/python3.12/site-packages/torch"
 CALLS = [
-    Call(f"{TORCH}/distributed/distributed_c10d.py", 9, "_wait"),
-    Call(f"{TORCH}/distributed/distributed_c10d.py", 9, "all_reduce"),
-    Call(f"{TORCH}/distributed/c10d_logger.py", 9, "wrapper"),
-    Call("/env/lib/python3.12/site-packages/trainer/loop.py", 3, "run"),
-    Call("/usr/lib/python3.12/contextlib.py", 81, "inner"),
-    Call("/home/me/train.py", 41, "main"),
-    Call("<frozen runpy>", 88, "_run_code"),
+    StackFrame(f"{TORCH}/distributed/distributed_c10d.py", 9, "_wait"),
+    StackFrame(f"{TORCH}/distributed/distributed_c10d.py", 9, "all_reduce"),
+    StackFrame(f"{TORCH}/distributed/c10d_logger.py", 9, "wrapper"),
+    StackFrame("/env/lib/python3.12/site-packages/trainer/loop.py", 3, "run"),
+    StackFrame("/usr/lib/python3.12/contextlib.py", 81, "inner"),
+    StackFrame("/home/me/train.py", 41, "main"),
+    StackFrame("<frozen runpy>", 88, "_run_code"),
 ]
 
 
@@ -123,7 +123,7 @@ def test_the_output_of_faulthandler_is_parsed() -> None:
         'Current thread 0x2 (most recent call first):\n  File "t.py", line 4 in f\n  File "t.py", line 9 in <module>\n'
     )
     assert dumped_threads(text) == [
-        [Call("a b.py", 3, "run")],
-        [Call("t.py", 4, "f"), Call("t.py", 9, "<module>")],
+        [StackFrame("a b.py", 3, "run")],
+        [StackFrame("t.py", 4, "f"), StackFrame("t.py", 9, "<module>")],
     ]
     assert dumped_threads("") == []
