@@ -18,7 +18,7 @@ STEPS = {
     "a message to the agent": "seamarkd.agent.rules.stores:Stores.prepare",
     "the agent's start of a keeper": "seamarkd.agent.actions.keepers:Keepers._spawn",
     "the agent's start of a worker": "seamarkd.agent.actions.start_workers:WorkerStarter._fork",
-    "a request to the keeper": "seamark_keeper.launch:Launcher.launch",
+    "a request to the keeper": "seamark_keeper.server.launch:Launcher.launch",
     "the submission": "seamarkd.coordinator.handlers.user_requests:UserRequests.submit",
     "the placement": "seamarkd.coordinator.handlers.lifecycle:Lifecycle.prepare",
     "a report to the coordinator": "seamarkd.coordinator.handlers.lifecycle:Lifecycle.store_ready",

@@ -13,8 +13,8 @@ import signal
 import sys
 
 from seamark.monitor.launch import ANOTHER_PORT
-from seamarkd.agent.keeper.requests import Refused
-from seamarkd.agent.keeper.store import Store, listen
+from seamarkd.agent.keeper.base.requests import Refused
+from seamarkd.agent.keeper.children.store import Store, listen
 from seamarkd.exit_codes import CONFIGURATION
 
 PR_SET_PDEATHSIG = 1

@@ -11,7 +11,7 @@ import pytest
 
 from seamark._base.system_calls import pidfd_open, pidfd_wait
 from seamarkd.agent.host.processes import exit_status, lives
-from seamarkd.agent.keeper.processes import start_time
+from seamarkd.agent.keeper.base.processes import start_time
 from seamarkd.agent.rules.state import ProcessId
 from seamarkd.common.worker_exits import NOT_STARTED, UNKNOWN_STATUS, exception_in, exit_cause
 

@@ -12,8 +12,8 @@ import pytest
 from seamark._worker.progress import Identity, ProgressPage, create
 from seamarkd.agent.host.leftovers import LivingKeeper, LivingWorker, group_by_worker, keeper_of
 from seamarkd.agent.host.processes import end_processes
-from seamarkd.agent.keeper.processes import start_time
-from seamarkd.agent.keeper.records import write_identity
+from seamarkd.agent.keeper.base.processes import start_time
+from seamarkd.agent.keeper.base.records import write_identity
 from seamarkd.agent.rules.state import ProcessId
 
 AGENT_ADDRESS = "ipc:///run/user/1/seamark/agent"

@@ -20,7 +20,7 @@ from seamarkd.agent.actions.stop import Stopper
 from seamarkd.agent.host.log_limits import LogWatch
 from seamarkd.agent.host.oom import OomKills
 from seamarkd.agent.host.state_directory import JobRecords
-from seamarkd.agent.keeper.processes import start_time
+from seamarkd.agent.keeper.base.processes import start_time
 from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.effects import Effect, StopJobHere, ToCoordinator
 from seamarkd.agent.rules.state import ProcessId

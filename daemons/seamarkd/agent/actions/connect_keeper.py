@@ -22,9 +22,9 @@ from seamarkd.agent.actions.keeper_answers import KeeperError, ProcessInfo, Read
 from seamarkd.agent.actions.keeper_client import KeeperClient
 from seamarkd.agent.actions.keeper_connection import KeeperConnection
 from seamarkd.agent.host.processes import lives
-from seamarkd.agent.keeper.huge_pages import with_huge_pages
-from seamarkd.agent.keeper.job_code import DIRECTORY, program_in
-from seamarkd.agent.keeper.requests import explained
+from seamarkd.agent.keeper.base.huge_pages import with_huge_pages
+from seamarkd.agent.keeper.base.requests import explained
+from seamarkd.agent.keeper.server.job_code import DIRECTORY, program_in
 from seamarkd.agent.rules.state import ProcessId
 from seamarkd.common.worker_exits import exit_cause
 

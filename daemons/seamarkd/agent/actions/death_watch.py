@@ -19,7 +19,7 @@ from typing import Literal
 
 from seamark._base.system_calls import pidfd_open
 from seamark._worker.progress import ProgressPage
-from seamarkd.agent.keeper import processes
+from seamarkd.agent.keeper.base import processes
 
 log = logging.getLogger(__name__)
 

@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 from seamark._worker.hangs.thread_times import autograd_threads, spent, thread_times
 from seamark._worker.progress import ProgressPage
-from seamarkd.agent.keeper import marks
-from seamarkd.agent.keeper.processes import stat_fields
+from seamarkd.agent.keeper.base import marks
+from seamarkd.agent.keeper.base.processes import stat_fields
 
 # Each use counts as work from a rate (for each second) and a least amount on.
 WORKING_SHARE = 0.003

@@ -1,7 +1,7 @@
 """Tells the coordinator which code the jobs run here, and holds back workers whose Seamark is not that of their job.
 
-A job's keeper normally imports from a copy (``keeper/job_code.py``), so its Seamark is accepted once and stays. A
-keeper of an earlier release has no copy: at each fault, the agent looks whether an upgrade has replaced its files.
+A job's keeper normally imports from a copy (``keeper/server/job_code.py``), so its Seamark is accepted once and stays.
+A keeper of an earlier release has no copy: at each fault, the agent looks whether an upgrade has replaced its files.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from seamark.protocol.messages import CodeAccepted, JobCode, Join, MemberFaulted
 from seamarkd.agent.actions.keeper_answers import Ready
 from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob
 from seamarkd.agent.host.installation import was_replaced
-from seamarkd.agent.keeper.job_code import SOURCES, UNKNOWN
+from seamarkd.agent.keeper.server.job_code import SOURCES, UNKNOWN
 from seamarkd.agent.rules.effects import Remember
 from seamarkd.agent.rules.reports import RESEND_INTERVAL
 from seamarkd.agent.rules.state import Job

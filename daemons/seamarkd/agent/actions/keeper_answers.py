@@ -9,8 +9,8 @@ from collections.abc import Sequence
 
 from msgspec import Struct, convert
 
-from seamarkd.agent.keeper.job_code import UNKNOWN
-from seamarkd.agent.keeper.requests import Message
+from seamarkd.agent.keeper.base.requests import Message
+from seamarkd.agent.keeper.server.job_code import UNKNOWN
 from seamarkd.agent.rules.state import ProcessId
 
 STORE_SLOT = "store"

@@ -19,7 +19,7 @@ from seamarkd.agent.actions.keeper_answers import (
 )
 from seamarkd.agent.actions.keeper_connection import KeeperConnection, next_answer
 from seamarkd.agent.host.processes import ends_within
-from seamarkd.agent.keeper.requests import Message
+from seamarkd.agent.keeper.base.requests import Message
 
 REQUEST_TIMEOUT = 10.0
 STOP_TIMEOUT = 15.0

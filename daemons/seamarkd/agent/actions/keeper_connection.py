@@ -19,7 +19,7 @@ from msgspec import convert
 
 from seamark._base.system_calls import memfd_create
 from seamarkd.agent.actions.keeper_answers import KeeperError, Packet, ProcessInfo, close_all, descriptors
-from seamarkd.agent.keeper.requests import MAX_PACKET_BYTES, MAX_REQUEST_BYTES, Message
+from seamarkd.agent.keeper.base.requests import MAX_PACKET_BYTES, MAX_REQUEST_BYTES, Message
 
 ATTACHED = b"{}"
 """The packet that carries the descriptor of a long request."""

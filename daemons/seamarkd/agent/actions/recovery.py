@@ -18,7 +18,7 @@ from seamarkd.agent.actions.start_store import StoreStarter
 from seamarkd.agent.actions.start_workers import WorkerStarter
 from seamarkd.agent.host.log_files import log_path
 from seamarkd.agent.host.state_directory import JobRecord
-from seamarkd.agent.keeper.job_code import UNKNOWN
+from seamarkd.agent.keeper.server.job_code import UNKNOWN
 from seamarkd.agent.rules.state import Job, Worker
 
 log = logging.getLogger(__name__)

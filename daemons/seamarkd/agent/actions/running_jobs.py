@@ -22,7 +22,7 @@ from seamarkd.agent.host.log_files import stderr_copy
 from seamarkd.agent.host.log_limits import LogWatch
 from seamarkd.agent.host.own_logs import create_log
 from seamarkd.agent.host.state_directory import JobRecord, JobRecords
-from seamarkd.agent.keeper.memory import find_memory
+from seamarkd.agent.keeper.base.memory import find_memory
 from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.effects import Effect
 from seamarkd.agent.rules.state import Node, ProcessId
@@ -101,7 +101,7 @@ class RunningJob(Struct):
     sources_size: int = -1
     """How many bytes of the log of the user's files the coordinator knows; negative if it was told nothing."""
     memory: int | None = None
-    """A descriptor of the job's memory (``keeper/memory.py``), for the next keeper if this one is killed."""
+    """A descriptor of the job's memory (``keeper/base/memory.py``), for the next keeper if this one is killed."""
 
     def hold_memory(self, *pids: int) -> None:
         """Opens the job's memory, if one of these processes has it."""

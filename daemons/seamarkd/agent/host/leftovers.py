@@ -22,8 +22,8 @@ from msgspec import Struct
 
 from seamark._worker.progress import MEMFD_NAME, Identity, ProgressPage
 from seamarkd.agent.host.processes import end_processes, lives
-from seamarkd.agent.keeper import marks
-from seamarkd.agent.keeper.processes import descendants, start_time, stat_fields
+from seamarkd.agent.keeper.base import marks
+from seamarkd.agent.keeper.base.processes import descendants, start_time, stat_fields
 from seamarkd.agent.rules.state import ProcessId
 from seamarkd.config.directories import has_directory
 

@@ -1,4 +1,4 @@
-"""Tells which bytes of a rank's log were written to stderr, by the copy that ``keeper/stderr_copy.py`` makes."""
+"""Tells which bytes of a rank's log were written to stderr, by the copy from ``keeper/children/stderr_copy.py``."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterable
 
 from seamark._base.system_calls import pidfd_open, pidfd_send_signal
-from seamarkd.agent.keeper.processes import start_time, stat_fields
+from seamarkd.agent.keeper.base.processes import start_time, stat_fields
 from seamarkd.agent.rules.state import ProcessId
 from seamarkd.common.worker_exits import UNKNOWN_STATUS
 

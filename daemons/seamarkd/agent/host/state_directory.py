@@ -26,7 +26,7 @@ import msgspec
 from msgspec import Struct, field
 
 from seamarkd.agent.host.processes import lives
-from seamarkd.agent.keeper.processes import start_time
+from seamarkd.agent.keeper.base.processes import start_time
 from seamarkd.agent.rules.state import Job, ProcessId
 from seamarkd.common.host_clock import boot_id
 from seamarkd.common.json_records import from_json, to_json
@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 UNFINISHED = ".tmp"
 CODE = ".code"
 SNAPSHOTS = Path("/dev/shm") / f"seamark-{os.geteuid()}"
-"""Only ranks of release 0.2.0 keep their state here. Later ones use the job's memory (``keeper/memory.py``)."""
+"""Only ranks of release 0.2.0 keep their state here. Later ones use the job's memory (``keeper/base/memory.py``)."""
 
 
 class JobRecord(Struct):
@@ -114,7 +114,7 @@ class JobRecords:
         return self._path(job).with_suffix(".digests")
 
     def code(self, job: str) -> Path:
-        """The directory with the job's copy of Seamark (``keeper/job_code.py``)."""
+        """The directory with the job's copy of Seamark (``keeper/server/job_code.py``)."""
         return self._path(job).with_suffix(CODE)
 
     def snapshots(self, job: str) -> Path:

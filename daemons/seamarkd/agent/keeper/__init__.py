@@ -35,34 +35,13 @@ standard library and, by relative imports, each other. Importing them must not s
 neither works after a fork. The keeper knows nothing of ranks, restarts and policies, makes no network connection, and
 never uses a GPU. On SIGHUP, it creates its socket again if that was removed.
 
-    program         the command line
-    loop            the event loop: requests, exits, deadlines
-    connection      the keeper's socket and the packets
-    requests        reading the values in a request
-    records         the processes that were started, and their progress pages
-    launch          starting a worker or a store
-    spares          the process of each rank that waits to replace its worker
-    import_recorder a worker describes its imports, up to the first one whose time matters
-    import_ahead    its spare repeats them
-    import_log      the memory with that description
-    foreign_imports that description on its way to the spares of a warm node
-    child_process   fork and exec
-    preload         importing modules before workers start; whether workers can be forked then
-    job_code        the job's copy of Seamark, and the log of the user's files that workers run
-    code_copy       making that copy; a link to `seamark._base.code_copy`
-    source_files    writing that log; a link to `seamark._base.source_files`
-    memory          the job's memory on this node, which outlives workers, keepers and agents
-    own_descriptor  programs that a worker starts don't get that memory; a link to `seamark._base.own_descriptor`
-    worker          running a script as `__main__`
-    torch_threads   waiting for torch's threads at the end; a link to `seamark._base.torch_threads`
-    stderr_copy     noting which parts of a worker's log are its stderr
-    endings         workers whose script is over, while their destructors run
-    huge_pages      pages of 2 MiB for what a worker allocates
-    first_import    thread counts and variables that a script sets before it imports torch
-    init_again      a second `init_process_group` of a script; a link to `seamark._base.init_again`
-    store           the TCPStore's server
-    cleanup         which processes have to end, before a worker runs and at a stop
-    marks           finding all processes that a worker has started
-    processes       /proc and signals
-    system_calls    pidfds and files in memory; a link to `seamark._base.system_calls`
+Each part imports only those below it. `__main__.py` keeps its path, because earlier releases start it by that.
+
+    program   the command line
+    server    the keeper's own process: requests, starts, exits, stops
+    standby   the process of each rank that waits to replace its worker
+    children  a worker or store, from its fork or exec to its exit
+    imports   preloading, and watching a worker's imports
+    base      requests, records, /proc, the job's memory
+    linked    links to files of `seamark._base`
 """

@@ -10,18 +10,18 @@ import signal
 import sys
 from typing import NoReturn
 
-from .child_process import Task, add_options, task_of, wait_at_gate
-from .connection import CannotListenError, Listener, leads_here, listen_again
-from .huge_pages import restore
-from .job_code import DIRECTORY, JobCode, back_up_own_copy
-from .launch import Launcher
-from .log import log_line
-from .loop import Keeper
-from .memory import keepers_memory
-from .preload import PRELOAD, THREAD_VARIABLES, preload
-from .processes import show_command_line
-from .source_files import SOURCE_FILES
-from .worker import run_and_exit
+from .base.huge_pages import restore
+from .base.log import log_line
+from .base.memory import keepers_memory
+from .base.processes import show_command_line
+from .children.child_process import Task, add_options, task_of, wait_at_gate
+from .children.worker import run_and_exit
+from .imports.preload import PRELOAD, THREAD_VARIABLES, preload
+from .linked.source_files import SOURCE_FILES
+from .server.connection import CannotListenError, Listener, leads_here, listen_again
+from .server.job_code import DIRECTORY, JobCode, back_up_own_copy
+from .server.launch import Launcher
+from .server.loop import Keeper
 
 PR_SET_CHILD_SUBREAPER = 36
 

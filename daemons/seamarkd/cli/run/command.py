@@ -21,7 +21,7 @@ from click.core import ParameterSource
 from seamark._base.environment import AUTO_RESUME, LEAVE_SLOW_HOSTS, SEPARATE_STDERR
 from seamark.protocol.messages import CpuBinding, FailurePattern, GpuBinding, JobSpec, Policy, Resume
 from seamark.runtime_config import RuntimeConfig
-from seamarkd.agent.keeper.preload import PRELOAD
+from seamarkd.agent.keeper.imports.preload import PRELOAD
 from seamarkd.cli.options import config_option
 from seamarkd.cli.run.follower import Follower
 from seamarkd.cli.run.nonblocking_output import make_stderr_nonblocking

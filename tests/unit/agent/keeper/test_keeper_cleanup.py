@@ -11,8 +11,11 @@ from collections.abc import Mapping, Set
 import pytest
 
 import seamark.monitor.marks
-from seamarkd.agent.keeper import marks
-from seamarkd.agent.keeper.cleanup import (
+from seamarkd.agent.keeper.base import marks
+from seamarkd.agent.keeper.base.marks import BIT, mark_of, slot_of
+from seamarkd.agent.keeper.base.processes import Signal, kill_group, send_signals
+from seamarkd.agent.keeper.base.records import Record
+from seamarkd.agent.keeper.server.cleanup import (
     LEFTOVER_GIVE_UP_SECONDS,
     LEFTOVER_GRACE_SECONDS,
     STOP_CHECK_SECONDS,
@@ -22,9 +25,6 @@ from seamarkd.agent.keeper.cleanup import (
     Stop,
     WaitingWorkers,
 )
-from seamarkd.agent.keeper.marks import BIT, mark_of, slot_of
-from seamarkd.agent.keeper.processes import Signal, kill_group, send_signals
-from seamarkd.agent.keeper.records import Record
 
 TERM, KILL, CONT = signal.SIGTERM, signal.SIGKILL, signal.SIGCONT
 AGENT_ADDRESS = "ipc:///run/user/1/seamark/agent"

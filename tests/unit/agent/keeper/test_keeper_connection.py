@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from seamarkd.agent.keeper.connection import CannotListenError, Connection, leads_here, listen, listen_again
-from seamarkd.agent.keeper.requests import MAX_PACKET_BYTES
+from seamarkd.agent.keeper.base.requests import MAX_PACKET_BYTES
+from seamarkd.agent.keeper.server.connection import CannotListenError, Connection, leads_here, listen, listen_again
 
 PACKET = {"type": "known", "filling": "x" * 100_000}
 

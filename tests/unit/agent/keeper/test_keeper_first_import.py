@@ -6,8 +6,8 @@ import os
 
 import pytest
 
-from seamarkd.agent.keeper import preload
-from seamarkd.agent.keeper.first_import import no_effect_warning, sort_changes, threads_asked_for
+from seamarkd.agent.keeper.imports import preload
+from seamarkd.agent.keeper.imports.first_import import no_effect_warning, sort_changes, threads_asked_for
 
 SETTINGS = ("torch._dynamo.config", "torch._inductor.config")
 READERS = {

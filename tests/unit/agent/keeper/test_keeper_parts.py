@@ -22,17 +22,10 @@ import seamark._worker.host_memory
 import seamark._worker.progress
 from seamarkd.agent.actions.connect_keeper import KEEPER
 from seamarkd.agent.actions.keeper_answers import ProcessInfo
-from seamarkd.agent.keeper import memory, records, worker
-from seamarkd.agent.keeper.child_process import PROGRAM, ChildSpec, add_options, arguments, task_of
-from seamarkd.agent.keeper.endings import _has_fixed_port
-from seamarkd.agent.keeper.huge_pages import restore, with_huge_pages
-from seamarkd.agent.keeper.import_ahead import Bindings
-from seamarkd.agent.keeper.import_log import ImportLog, fingerprint, users_files
-from seamarkd.agent.keeper.job_code import JobCode
-from seamarkd.agent.keeper.launch import Launcher, worker_task
-from seamarkd.agent.keeper.preload import Preloaded, why_environment_needs_exec
-from seamarkd.agent.keeper.records import Record
-from seamarkd.agent.keeper.requests import (
+from seamarkd.agent.keeper.base import memory, records
+from seamarkd.agent.keeper.base.huge_pages import restore, with_huge_pages
+from seamarkd.agent.keeper.base.records import Record
+from seamarkd.agent.keeper.base.requests import (
     MAX_PACKET_BYTES,
     Refused,
     environment,
@@ -43,9 +36,17 @@ from seamarkd.agent.keeper.requests import (
     seconds,
     text,
 )
-from seamarkd.agent.keeper.spares import Rank
-from seamarkd.agent.keeper.store import Store
-from seamarkd.agent.keeper.worker import Worker
+from seamarkd.agent.keeper.children import worker
+from seamarkd.agent.keeper.children.child_process import PROGRAM, ChildSpec, add_options, arguments, task_of
+from seamarkd.agent.keeper.children.store import Store
+from seamarkd.agent.keeper.children.worker import Worker
+from seamarkd.agent.keeper.imports.import_log import ImportLog, fingerprint, users_files
+from seamarkd.agent.keeper.imports.preload import Preloaded, why_environment_needs_exec
+from seamarkd.agent.keeper.server.endings import _has_fixed_port
+from seamarkd.agent.keeper.server.job_code import JobCode
+from seamarkd.agent.keeper.server.launch import Launcher, worker_task
+from seamarkd.agent.keeper.standby.import_ahead import Bindings
+from seamarkd.agent.keeper.standby.pool import Rank
 
 # --- in the job's interpreter -------------------------------------------------------------------------------
 

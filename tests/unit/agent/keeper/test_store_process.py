@@ -9,7 +9,7 @@ import pytest
 
 SERVE = """
 import ctypes, os, sys
-from seamarkd.agent.keeper.store import load_tcp_store
+from seamarkd.agent.keeper.children.store import load_tcp_store
 
 def refuse(*arguments, **more):
     ctypes.CDLL = usual

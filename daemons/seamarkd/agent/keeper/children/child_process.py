@@ -13,13 +13,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from .huge_pages import with_huge_pages
-from .memory import AFTER_EXEC, MEMORY_FD
-from .records import PROGRESS_FD
+from ..base.huge_pages import with_huge_pages
+from ..base.memory import AFTER_EXEC, MEMORY_FD
+from ..base.records import PROGRESS_FD
 from .store import Store
-from .worker import Worker
+from .worker import KEEPER_DIRECTORY, Worker
 
-PROGRAM = os.path.join(os.path.dirname(os.path.abspath(__file__)), "__main__.py")
+PROGRAM = os.path.join(KEEPER_DIRECTORY, "__main__.py")
 
 Task = Worker | Store
 

@@ -16,13 +16,13 @@ import struct
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 
-from .child_process import ChildSpec, ForkedChild, fork
-from .first_import import rehearse_import
+from ..base.log import log_line
+from ..base.processes import kill_group, show_command_line
+from ..children.child_process import ChildSpec, ForkedChild, fork
+from ..children.worker import Worker
+from ..imports.first_import import rehearse_import
+from ..imports.import_log import BLANK, IMPORTING, WARM, ImportLog, Step
 from .import_ahead import ImportsAhead, memory_limit
-from .import_log import BLANK, IMPORTING, WARM, ImportLog, Step
-from .log import log_line
-from .processes import kill_group, show_command_line
-from .worker import Worker
 
 # How long the keeper may wait for a spare, while it serves nothing else.
 HAND_OVER_SECONDS = 1.0

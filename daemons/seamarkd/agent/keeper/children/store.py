@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from .requests import Refused
+from ..base.requests import Refused
 
 
 @dataclass

@@ -17,7 +17,7 @@ from importlib.machinery import ModuleSpec
 from types import FrameType, FunctionType, ModuleType
 from typing import Any
 
-from .source_files import SEAMARK, STANDARD_LIBRARY
+from ..linked.source_files import SEAMARK, STANDARD_LIBRARY
 
 LOG_BYTES = 4 << 20
 """Only the pages that are written take memory."""

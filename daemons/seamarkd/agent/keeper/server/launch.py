@@ -9,21 +9,21 @@ import socket
 import time
 from collections.abc import Mapping
 
-from .child_process import ChildSpec, ForkedChild, Task, fork, spawn
+from ..base.log import log_line
+from ..base.marks import mark_of, put_mark
+from ..base.memory import MEMORY_FD
+from ..base.processes import start_time
+from ..base.records import Record, Records, blank_page, write_identity
+from ..base.requests import Message, Refused, environment, flag, integer, is_text, process_key, text
+from ..children.child_process import ChildSpec, ForkedChild, Task, fork, spawn
+from ..children.store import Store, listen
+from ..children.worker import Worker
+from ..imports.preload import Preloaded, why_environment_needs_exec, why_unsafe_to_fork
+from ..linked.system_calls import pidfd_open
+from ..standby.foreign_imports import pack, unpack
+from ..standby.pool import Spares
 from .endings import exit_timeout
-from .foreign_imports import pack, unpack
 from .job_code import JobCode
-from .log import log_line
-from .marks import mark_of, put_mark
-from .memory import MEMORY_FD
-from .preload import Preloaded, why_environment_needs_exec, why_unsafe_to_fork
-from .processes import start_time
-from .records import Record, Records, blank_page, write_identity
-from .requests import Message, Refused, environment, flag, integer, is_text, process_key, text
-from .spares import Spares
-from .store import Store, listen
-from .system_calls import pidfd_open
-from .worker import Worker
 
 # As in seamark._base.environment.
 ADDRESS, JOB, MEMBER = "SEAMARK_ADDRESS", "SEAMARK_JOB", "SEAMARK_MEMBER"

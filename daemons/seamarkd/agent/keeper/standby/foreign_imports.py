@@ -13,7 +13,7 @@ import zlib
 from collections.abc import Callable, Iterable
 from itertools import takewhile
 
-from .import_log import LOG_BYTES, ImportLog, Step, stamp
+from ..imports.import_log import LOG_BYTES, ImportLog, Step, stamp
 
 CODE = "\0code"
 """Stands for the directory of the job's Seamark, which differs between nodes. No path has this character."""

@@ -10,18 +10,27 @@ import sys
 import time
 from collections.abc import Callable
 
-from .child_process import ForkedChild
+from ..base.log import log_line
+from ..base.marks import lives, marked
+from ..base.processes import (
+    ReservedDescriptor,
+    Signal,
+    descendants,
+    is_dying,
+    kill,
+    kill_group,
+    send_signals,
+    start_time,
+)
+from ..base.records import Record, Records, read_status
+from ..base.requests import Message, Refused, explained, flag, integer, process_key, request_id, seconds, text
+from ..children.child_process import ForkedChild
+from ..imports.preload import Preloaded, has_gpu
+from ..linked.system_calls import memfd_create
 from .cleanup import LEFTOVER_CHECK_SECONDS, Alive, Stop, WaitingWorkers
 from .connection import Connection, Listener
 from .endings import Ending
 from .launch import Launcher
-from .log import log_line
-from .marks import lives, marked
-from .preload import Preloaded, has_gpu
-from .processes import ReservedDescriptor, Signal, descendants, is_dying, kill, kill_group, send_signals, start_time
-from .records import Record, Records, read_status
-from .requests import Message, Refused, explained, flag, integer, process_key, request_id, seconds, text
-from .system_calls import memfd_create
 
 # With --linger, how long a new keeper waits for its first agent at least.
 FIRST_AGENT_SECONDS = 60.0

@@ -8,8 +8,8 @@ import struct
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from ..linked.system_calls import sealed_memfd
 from .requests import Message, Refused, process_key
-from .system_calls import sealed_memfd
 
 # The layout of the page, as in seamark._worker.progress. The positions are in bytes.
 PROGRESS_FD = "SEAMARK_PROGRESS_FD"

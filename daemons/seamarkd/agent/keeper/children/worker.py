@@ -17,23 +17,23 @@ from dataclasses import dataclass
 from types import ModuleType, TracebackType
 from typing import Any, NoReturn
 
-from .first_import import hide_torch, use_threads
-from .import_log import ImportLog
-from .import_recorder import Recorder
-from .init_again import give_each_group_new_keys
-from .memory import MEMORY_FD
-from .own_descriptor import keep_in_this_process
-from .records import PROGRESS_FD, write_status
-from .source_files import SOURCE_FILES
+from ..base.memory import MEMORY_FD
+from ..base.records import PROGRESS_FD, write_status
+from ..imports.first_import import hide_torch, use_threads
+from ..imports.import_log import ImportLog
+from ..imports.import_recorder import Recorder
+from ..linked.init_again import give_each_group_new_keys
+from ..linked.own_descriptor import keep_in_this_process
+from ..linked.source_files import SOURCE_FILES
+from ..linked.torch_threads import wait_for_torch_threads
 from .stderr_copy import copy_stderr
-from .torch_threads import wait_for_torch_threads
 
 # As in seamark._base.environment.
 AUTO_RESUME = "SEAMARK_AUTO_RESUME"
 CHECKPOINT_DIR = "SEAMARK_CHECKPOINT_DIR"
 CHECKPOINT_SECONDS = "SEAMARK_CHECKPOINT_SECONDS"
 
-OWN_DIRECTORY = os.path.dirname(os.path.abspath(__file__))
+KEEPER_DIRECTORY = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 
 
 @dataclass
@@ -191,7 +191,7 @@ def hide_keeper_frames() -> None:
     report = sys.excepthook
 
     def excepthook(kind: type[BaseException], error: BaseException, frames: TracebackType | None) -> None:
-        while frames is not None and os.path.dirname(frames.tb_frame.f_code.co_filename) == OWN_DIRECTORY:
+        while frames is not None and frames.tb_frame.f_code.co_filename.startswith(KEEPER_DIRECTORY + os.sep):
             frames = frames.tb_next
         report(kind, error.with_traceback(frames), frames)
 

@@ -13,10 +13,10 @@ import stat
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from .marks import marked
-from .preload import has_gpu
-from .processes import is_dying, stat_fields
-from .records import Record
+from ..base.marks import marked
+from ..base.processes import is_dying, stat_fields
+from ..base.records import Record
+from ..imports.preload import has_gpu
 
 EXIT_TIMEOUT = "SEAMARK_EXIT_TIMEOUT"
 DEFAULT_SECONDS = 20.0

@@ -13,8 +13,8 @@ import time
 from collections import deque
 from collections.abc import Iterable, Sequence
 
-from .log import log_line
-from .requests import MAX_PACKET_BYTES, MAX_REQUEST_BYTES, Message, attached, parse
+from ..base.log import log_line
+from ..base.requests import MAX_PACKET_BYTES, MAX_REQUEST_BYTES, Message, attached, parse
 
 ACCEPT_RETRY_SECONDS = 0.5
 """The pause after a connection could not be accepted, for want of descriptors."""

@@ -24,9 +24,14 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any, NoReturn
 
-from .child_process import ChildSpec, reseed
-from .first_import import READ_BY_LIBRARIES
-from .import_log import (
+from ..base.log import log_line
+from ..base.memory import MEMORY_FD
+from ..base.records import PROGRESS_FD
+from ..children.child_process import ChildSpec, reseed
+from ..children.stderr_copy import STDERR_COPY
+from ..children.worker import HeadStart, Worker, bind_to
+from ..imports.first_import import READ_BY_LIBRARIES
+from ..imports.import_log import (
     IMPORTING,
     WARM,
     ImportLog,
@@ -40,13 +45,8 @@ from .import_log import (
     stamp,
     users_files,
 )
-from .log import log_line
-from .memory import MEMORY_FD
-from .preload import READ_LATER, READERS, has_opened_gpu, record_readers
-from .records import PROGRESS_FD
-from .stderr_copy import STDERR_COPY
-from .system_calls import memfd_create
-from .worker import HeadStart, Worker, bind_to
+from ..imports.preload import READ_LATER, READERS, has_opened_gpu, record_readers
+from ..linked.system_calls import memfd_create
 
 SPARE_MEGABYTES = "SEAMARK_SPARE_MEGABYTES"
 DEFAULT_MEGABYTES = 1024

@@ -16,13 +16,14 @@ from dataclasses import dataclass, field
 from itertools import compress
 from typing import Any, ClassVar
 
-# torch._dynamo is imported by the first DistributedDataParallel anyway, which takes seconds.
+# These modules keep their names, because keepers and commands of earlier releases know them.
 SEAMARK = (
     "seamark.inprocess.wrapper",
     "seamark.inprocess.plain_loops",
     "seamark.live.live",
     "seamark.tracking.tracked",
 )
+# torch._dynamo is imported by the first DistributedDataParallel anyway, which takes seconds.
 PRELOAD = ("numpy", "torch", "torch.distributed", "torch.nn.parallel", "torch._dynamo", *SEAMARK)
 # The job's interpreter needn't have these.
 OPTIONAL = SEAMARK

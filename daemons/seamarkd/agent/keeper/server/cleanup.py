@@ -17,9 +17,9 @@ from dataclasses import dataclass, field
 from signal import SIGCONT, SIGKILL, SIGTERM
 from typing import NamedTuple
 
-from .marks import slot_of
-from .processes import Signal
-from .records import Record
+from ..base.marks import slot_of
+from ..base.processes import Signal
+from ..base.records import Record
 
 # Before a worker runs. The time between SIGTERM and SIGKILL is for processes that clean up, such as multiprocessing's
 # resource tracker.

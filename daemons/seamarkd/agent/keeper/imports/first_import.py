@@ -18,7 +18,7 @@ from functools import partial
 from types import ModuleType
 from typing import Any, Literal, NamedTuple
 
-from .init_again import give_each_group_new_keys
+from ..linked.init_again import give_each_group_new_keys
 from .preload import READ_LATER, READERS, THREAD_VARIABLES
 
 TORCH_THREADS = ("MKL_NUM_THREADS", "OMP_NUM_THREADS")

@@ -12,9 +12,9 @@ import hashlib
 import os
 from collections.abc import Iterable
 
+from ..linked.system_calls import memfd_create
 from .log import log_line
 from .marks import marked
-from .system_calls import memfd_create
 
 # As in seamark._base.environment and seamark._worker.host_memory.
 MEMORY_FD = "SEAMARK_MEMORY_FD"

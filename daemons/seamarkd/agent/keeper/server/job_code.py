@@ -11,10 +11,10 @@ import os
 import shutil
 from collections.abc import Mapping
 
-from .child_process import PROGRAM
-from .code_copy import CodeCopy, import_from, search_path
-from .log import log_line
-from .source_files import LOG
+from ..base.log import log_line
+from ..children.child_process import PROGRAM
+from ..linked.code_copy import CodeCopy, import_from, search_path
+from ..linked.source_files import LOG
 
 DIRECTORY = "SEAMARK_CODE_DIRECTORY"
 """The variable with the directory. An option would be refused by the keepers of earlier releases."""

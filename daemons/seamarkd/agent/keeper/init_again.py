@@ -1,1 +1,0 @@
-../../../../client/seamark/_base/init_again.py

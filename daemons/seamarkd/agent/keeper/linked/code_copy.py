@@ -1,0 +1,1 @@
+../../../../../client/seamark/_base/code_copy.py

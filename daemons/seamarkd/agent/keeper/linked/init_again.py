@@ -1,0 +1,1 @@
+../../../../../client/seamark/_base/init_again.py

@@ -1,0 +1,1 @@
+../../../../../client/seamark/_base/own_descriptor.py

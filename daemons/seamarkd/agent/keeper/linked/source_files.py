@@ -1,0 +1,1 @@
+../../../../../client/seamark/_base/source_files.py

@@ -1,0 +1,1 @@
+../../../../../client/seamark/_base/system_calls.py

@@ -1,0 +1,1 @@
+../../../../../client/seamark/_base/torch_threads.py

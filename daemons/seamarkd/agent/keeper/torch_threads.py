@@ -1,1 +1,0 @@
-../../../../client/seamark/_base/torch_threads.py
