@@ -324,8 +324,8 @@ def test_a_spare_on_a_warm_node_makes_the_imports_that_hold_for_any_rank(
                 path.write_text(path.read_text() + "#" * (change == "edit"))
             env |= job.env | {"SEAMARK_ADDRESS": f"ipc://{there}/agent"}
             worker = {"argv": job.argv, "cwd": str(directory), "num_threads": 1, "env": env}
-            await warm.client.warm_spares([worker], imports)
-            while not await warm.client.are_spares_ready():
+            await warm.client.expect_workers([worker], imports)
+            while not await warm.client.are_standbys_ready():
                 await asyncio.sleep(0.05)
             job.session = warm
             assert await job.run({"RANK": "7"}, cwd=str(directory)) == (ahead, job.under_python({"RANK": "7"}))

@@ -1,7 +1,7 @@
 """The agent of a node: starts and watches workers, and replaces a dead one at once.
 
-``main`` starts the ``shell``, which joins the packages below. ``companion`` is the agent of a single process in a job
-without daemons.
+``main`` starts the ``shell``, which joins the packages below. ``companion`` is the local agent of a single process in a
+job without daemons.
 
     rules      what the agent decides; pure
     actions    what it does with processes and sockets

@@ -1,6 +1,8 @@
-"""The companion of a monitored process: its agent, and for rank 0 also the lighthouse (``seamark.autorestart``).
+"""The local agent of a monitored process. That of rank 0 also runs the lighthouse (``seamark.autorestart``).
 
     python -m seamarkd.agent.companion FD SETTINGS
+
+The module keeps its name, because monitors of earlier releases start it after an upgrade.
 
 ``FD`` is a packet socket to the monitor, ``SETTINGS`` one JSON object. Each packet is one JSON object with ``is``:
 
@@ -84,16 +86,16 @@ FAREWELL = 1.0
 
 
 class Settings(Struct, frozen=True):
-    """What the monitor tells its companion at the start.
+    """What the monitor tells its local agent at the start.
 
     Attributes:
         launch: what the launcher said.
         host: numeric address under which the lighthouse's host reaches this one.
-        hosted: whether the lighthouse runs in rank 0's companion. Then the job ends with it.
+        hosted: whether the lighthouse runs in rank 0's local agent. Then the job ends with it.
         lighthouse, events: the lighthouse's addresses for requests and for events.
-        serves: the epoch of the lighthouse that this companion runs; 0: it runs none.
+        serves: the epoch of the lighthouse that this local agent runs; 0: it runs none.
         store_ready, again: as for ``LoneAgent``.
-        directory: the directory of an earlier companion's socket; empty if there was none.
+        directory: the directory of an earlier local agent's socket; empty if there was none.
     """
 
     launch: Launch
@@ -121,7 +123,7 @@ class Process(Struct):
         os.close(self.pidfd)
 
 
-class Companion:
+class LocalAgent:
     """The agent of one monitored process.
 
     Args:
@@ -173,7 +175,7 @@ class Companion:
             events=settings.events,
             coordinator=None,
             key=key,
-            # A lighthouse in a companion uses the ranks' key.
+            # A lighthouse in a local agent uses the ranks' key.
             server=key.public if key is not None and settings.hosted else "",
         )
 
@@ -383,10 +385,10 @@ async def serve(settings: Settings, monitor: socket.socket) -> None:
             lighthouse = LighthouseShell(
                 context, settings.lighthouse, settings.events, settings.serves, authenticator=authenticator
             )
-        companion = Companion(context, settings, monitor, directory, lighthouse, key)
-        await companion.start()
-        await companion.left.wait()
-        await companion.close()
+        agent = LocalAgent(context, settings, monitor, directory, lighthouse, key)
+        await agent.start()
+        await agent.left.wait()
+        await agent.close()
     finally:
         if lighthouse is not None:
             lighthouse.close()

@@ -64,7 +64,7 @@ class ProcessInfo(Struct, frozen=True):
         kind: "worker" or "store".
         start_time: as in ``ProcessId``.
         forked: whether it was forked; if not, ``why_exec`` says why.
-        forked_at: ``time.monotonic()`` just before the fork. For a spare worker: just before it got its task.
+        forked_at: ``time.monotonic()`` just before the fork. For a standby process: just before it got its task.
         fork_seconds: how long the keeper was busy with the fork.
         port: the port of a store.
         status: None while the process lives; then its exit code, or minus the number of the signal that ended it.

@@ -88,22 +88,22 @@ class KeeperClient:
         )
 
     async def imports(self) -> str | None:
-        """What a worker has imported so far, for ``warm_spares`` on another node; None while it is importing."""
+        """What a worker has imported so far, for ``expect_workers`` on another node; None while it is importing."""
         fds = (await self.connection.ask({"type": "imports"}, REQUEST_TIMEOUT)).fds
         try:
             return os.pread(fds[0], os.fstat(fds[0]).st_size, 0).decode() if fds else None
         finally:
             close_all(fds)
 
-    async def warm_spares(self, workers: Sequence[Message], imports: str) -> None:
-        """Forks a spare for each of these workers, which may come later, and lets it make the imports.
+    async def expect_workers(self, workers: Sequence[Message], imports: str) -> None:
+        """Forks a standby process for each of these workers, which may come later, and lets it make the imports.
 
         A worker has ``argv``, ``env``, ``cwd``, ``num_threads``, ``module`` and ``cpus`` as in ``start_worker``.
         """
         await self._ask({"type": "warm", "workers": list(workers), "imports": imports})
 
-    async def are_spares_ready(self) -> bool:
-        """Whether the spares of ``warm_spares`` have imported all that they can."""
+    async def are_standbys_ready(self) -> bool:
+        """Whether the standby processes of ``expect_workers`` have imported all that they can."""
         return bool((await self._ask({"type": "spares"}))["ready"])
 
     async def release(self, slot: str, incarnation: str) -> None:

@@ -1,4 +1,4 @@
-"""Starts the keeper and the spare processes of a job that runs elsewhere, and tells what the workers here import."""
+"""Starts the keeper and the standby processes of a job that runs elsewhere, and tells what the workers here import."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from seamarkd.agent.rules.effects import ToCoordinator
 log = logging.getLogger(__name__)
 
 LOOK_INTERVAL = 0.1
-"""Seconds between two questions whether the spares are ready. A keeper gets no event when one is."""
+"""Seconds between two questions whether the standby processes are ready. A keeper gets no event when one is."""
 QUIET_SECONDS = 1.0
 """A worker counts as done with its imports when it has made none for so long."""
 
@@ -37,7 +37,7 @@ class WarmSpares:
         self._telling: set[str] = set()
 
     async def warm_up(self, order: KeepWarm) -> None:
-        """Starts the keeper. If the order has imports, also the spares, and reports when these are ready."""
+        """Starts the keeper. If the order has imports, also the standby processes, and reports when these are ready."""
         job = self._core.node.jobs.get(order.job)
 
         def is_wanted() -> bool:
@@ -49,8 +49,8 @@ class WarmSpares:
             keeper = await self._keepers.of(order.job).keeper
             if order.imports is None or not is_wanted():
                 return
-            await keeper.warm_spares(self._workers.expected(order), order.imports)
-            while is_wanted() and not await keeper.are_spares_ready():
+            await keeper.expect_workers(self._workers.expected(order), order.imports)
+            while is_wanted() and not await keeper.are_standbys_ready():
                 await asyncio.sleep(LOOK_INTERVAL)
         except Exception as error:  # no failure of a warm keeper may reach its job
             if is_wanted():

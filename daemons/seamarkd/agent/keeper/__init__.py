@@ -20,7 +20,7 @@ descriptor comes with a short packet.
     acknowledge {slot, incarnation}                 acknowledged
     stop {grace, final, hasty}                      stopped {left}; after a final stop the keeper ends
     imports                                         imports + a file with a worker's imports, unless it is importing
-    warm {workers, imports}                         warming; spares for workers that may come make these imports
+    warm {workers, imports}                         warming; standby processes for expected workers make these imports
     spares                                          spares {ready}
     any                                             error {code, error}
     (not requested)                                 exited {slot, incarnation, status, core, at, ...}; for a failure

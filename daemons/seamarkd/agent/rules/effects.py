@@ -80,7 +80,7 @@ class StartKeeper(Struct, frozen=True):
 
 
 class WarmUp(Struct, frozen=True):
-    """Start the keeper of a job that runs elsewhere; with the order's imports, also its spare processes."""
+    """Start the keeper of a job that runs elsewhere; with the order's imports, also its standby processes."""
 
     order: KeepWarm
 

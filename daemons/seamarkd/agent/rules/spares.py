@@ -55,7 +55,7 @@ class Spares:
     # --- warm jobs -----------------------------------------------------------------------------------------
 
     def keep_warm(self, order: KeepWarm) -> list[Effect]:
-        """Starts a job's keeper, and its spare processes once the order has their imports."""
+        """Starts a job's keeper, and its standby processes once the order has their imports."""
         effects = self._make_way(order.spec)
         job = self._node.jobs.get(order.job)
         if self._node.draining or (job is not None and not job.warm and not job.ended):
@@ -73,7 +73,7 @@ class Spares:
         return name in self._node.jobs and bool(self._node.jobs[name].warm)
 
     def ready(self, name: str) -> list[Effect]:
-        """The keeper and its spare processes have made their imports."""
+        """The keeper and its standby processes have made their imports."""
         if not self.is_warm(name):
             return []
         self._node.jobs[name].warm = "ready"

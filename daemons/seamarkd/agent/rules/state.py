@@ -85,7 +85,7 @@ class Job(Struct):
     code: str = ""
     """The digest of the Seamark with which the job's workers may start here; empty before the first one."""
     warm: Literal["", "starting", "ready"] = ""
-    """Not empty if the job runs elsewhere, and has only a keeper with spares here (``spares.py``)."""
+    """Not empty if the job runs elsewhere, and has only a keeper with standby processes here (``spares.py``)."""
 
     @property
     def has_store(self) -> bool:

@@ -80,7 +80,7 @@ class Runs:
         """The exit code for that."""
         self._env = {"WANDB_MODE": "disabled", **os.environ, "PWD": str(scratch.inside(scratch.cwd))}
         self._env |= {"TMPDIR": str(home / "tmp"), "XDG_STATE_HOME": str(home / "state")}
-        # A spare process would make the script's imports before the guard is in place.
+        # A standby process would make the script's imports before the guard is in place.
         self._env["SEAMARK_SPARE_MEGABYTES"] = "0"
         inductor = f"{tempfile.gettempdir()}/torchinductor_{_user()}"
         writable: list[str | Path] = [*plan.writable, home, run_directory()]

@@ -1,6 +1,6 @@
 """Which free nodes are kept warm for a job, and where its ranks go when a node drains. Pure rules.
 
-A warm node has the job's keeper and spare processes, but no slot of the job. So any job may still take it.
+A warm node has the job's keeper and standby processes, but no slot of the job. So any job may still take it.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ from seamarkd.coordinator.storage.database_file import HEAD_SIZE, connect_immuta
 
 KEPT = 2
 """The number of backups."""
-COMPANIONS = ("", "-wal", "-shm")
+FILE_SUFFIXES = ("", "-wal", "-shm")
 """The suffixes of the files that belong to one database."""
 
 
@@ -93,10 +93,10 @@ def restore(path: Path, why: str) -> str:
     fresh = path.with_name(f"{path.name}.restored")
     remove_unfinished(fresh)
     damaged = _path_for_damaged(path)
-    for companion in COMPANIONS:
-        part = path.with_name(path.name + companion)
+    for suffix in FILE_SUFFIXES:
+        part = path.with_name(path.name + suffix)
         if part.exists():
-            part.rename(damaged.with_name(damaged.name + companion))
+            part.rename(damaged.with_name(damaged.name + suffix))
     write(path, intact, unfinished=fresh)
     kept = f", and was moved to {damaged.name}" if damaged.exists() else ""
     return f"{path} {why}{kept}; the copy {intact.name} takes its place: later changes are lost"
@@ -109,7 +109,7 @@ def newest_intact(path: Path) -> Path | None:
 
 def _path_for_damaged(path: Path) -> Path:
     names = (path.with_name(f"{path.name}.damaged-{number}") for number in count(1))
-    return next(name for name in names if not any(os.path.lexists(f"{name}{suffix}") for suffix in COMPANIONS))
+    return next(name for name in names if not any(os.path.lexists(f"{name}{suffix}") for suffix in FILE_SUFFIXES))
 
 
 def _is_intact(copy: Path) -> bool:

@@ -22,7 +22,7 @@ from seamark._base.files import fsync
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.json_records import from_json, to_json
 from seamarkd.coordinator.model.job import JobRecord
-from seamarkd.coordinator.storage.backups import COMPANIONS, backup_paths, remove_unfinished
+from seamarkd.coordinator.storage.backups import FILE_SUFFIXES, backup_paths, remove_unfinished
 from seamarkd.coordinator.storage.database_file import FileKind, file_kind, foreign_logs
 from seamarkd.coordinator.storage.head_copies import NAME_FILE, PREVIOUS, forget_name
 from seamarkd.coordinator.storage.job_copies import clock_of, copy_path, record_in
@@ -222,5 +222,5 @@ def _adopt_newer_shards(connection: sqlite3.Connection, record: JobRecord, datab
 def _remove(*databases: Path) -> None:
     """Removes these databases with their logs, because SQLite would take a log for that of the next database."""
     for path in databases:
-        for suffix in COMPANIONS:
+        for suffix in FILE_SUFFIXES:
             path.with_name(path.name + suffix).unlink(missing_ok=True)

@@ -243,7 +243,7 @@ def test_the_command_line_of_an_execed_process_names_its_task(task: Worker | Sto
 def test_a_keeper_passes_on_no_imports_while_its_worker_is_importing() -> None:
     launcher, log = Launcher({}, Preloaded(), JobCode(""), None), ImportLog()
     spec = ChildSpec(Worker(["train.py"], False, "/", 1, []), {}, -1, -1, None)
-    launcher.spares._ranks["job/0"] = Rank(os.getpid(), spec, log)
+    launcher.standbys._ranks["job/0"] = Rank(os.getpid(), spec, log)
     assert launcher.imports() == ""
     log.note_import("numpy")
     assert launcher.imports() is None

@@ -92,7 +92,7 @@ class ForkedChild:
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
         if spec.gate is not None:
             wait_at_gate(spec.gate)
-        # A spare has done this before its imports, which may have seeded a generator.
+        # A standby process has done this before its imports, which may have seeded a generator.
         if not isinstance(spec.task, Worker) or spec.task.head_start is None:
             reseed()
         return spec.task

@@ -38,7 +38,7 @@ KEEPER_DIRECTORY = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 
 @dataclass
 class HeadStart:
-    """What is left of the imports that a worker has made as a spare.
+    """What is left of the imports that a worker has made as a standby process.
 
     Attributes:
         main: the `__main__` that they have seen.
@@ -68,14 +68,14 @@ class Worker:
     cpus: list[int]
     """The processors that it is bound to; if empty, it may use all that the keeper has."""
     import_log: ImportLog | None = None
-    """Where it describes its imports for its spare. This and the next field are set in the worker's own process."""
+    """Where it describes its imports for its standby process. This and the next field are set after the fork."""
     head_start: HeadStart | None = None
 
     def command_line(self) -> list[str]:
         return [sys.executable, *(["-m"] if self.module else []), *self.argv]
 
     def prepare_imports(self) -> ModuleType:
-        """Do what has to precede the script's imports, also those that a spare makes. Returns the new `__main__`."""
+        """Do what has to precede the script's imports, also in a standby process. Returns the new `__main__`."""
         use_threads(self.num_threads)
         hide_torch()
         prepare_auto_resume()

@@ -1,4 +1,4 @@
-"""The log in which a worker describes its imports for its spare, and what both need to watch an import."""
+"""The log in which a worker describes its imports for its standby process, and what both need to watch an import."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Step:
 
 
 class ImportLog:
-    """Memory that one process writes, and that its keeper and its spare read.
+    """Memory that one process writes, and that its keeper and its standby process read.
 
     It needs no descriptor, which a script could close, and no file, which would hold the script's secret variables.
     """
@@ -75,7 +75,7 @@ class ImportLog:
         self.status = IMPORTING
 
     def last_import(self) -> tuple[str, str]:
-        """The module that the spare was importing when it ended, and its reason if it gave one."""
+        """The module that the standby process was importing when it ended, and its reason if it gave one."""
         module, reason, *_ = self._memory[1:STATUS_BYTES].decode(errors="replace").split("\0")
         return module, reason
 

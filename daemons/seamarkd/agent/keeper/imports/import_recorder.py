@@ -1,4 +1,4 @@
-"""A worker describes its imports of installed packages, so that its spare can make them before the script runs.
+"""A worker describes its imports of installed packages, so that its standby process can make them in advance.
 
 The description ends before the first import whose time matters: one that changes something which the script has changed
 before it, such as a seeded generator, or that opens a file for writing or a socket, or loads a module of the user.

@@ -21,7 +21,7 @@ from ..children.worker import Worker
 from ..imports.preload import Preloaded, why_environment_needs_exec, why_unsafe_to_fork
 from ..linked.system_calls import pidfd_open
 from ..standby.foreign_imports import pack, unpack
-from ..standby.pool import Spares
+from ..standby.pool import StandbyPool
 from .endings import exit_timeout
 from .job_code import JobCode
 
@@ -46,7 +46,7 @@ class Launcher:
         self._preloaded = preloaded
         self._store_sockets: dict[tuple[str, int], socket.socket] = {}
         # With `--preload none`, the user asks for workers that import everything themselves.
-        self.spares = Spares(import_ahead=bool(preloaded.modules))
+        self.standbys = StandbyPool(import_ahead=bool(preloaded.modules))
 
     def launch(self, request: Message, records: Records) -> Record | ForkedChild:
         """Returns the new process's record; in a forked child itself, the `ForkedChild`."""
@@ -58,7 +58,7 @@ class Launcher:
         raise Refused("malformed", f"kind must be 'worker' or 'store', not {kind[:80]!r}")
 
     def expect(self, request: Message) -> None:
-        """Have spares for the request's workers, which may come later."""
+        """Have standby processes for the request's workers, which may come later."""
         workers, imports = request.get("workers"), request.get("imports")
         if not isinstance(workers, list) or not all(isinstance(one, dict) for one in workers) or not is_text(imports):
             raise Refused("malformed", "workers must be a list of objects, and imports a string")
@@ -68,25 +68,25 @@ class Launcher:
             spec = ChildSpec(task, self._environment(worker, task), -1, -1, None)
             spec.env |= self.code.variables(spec.env)
             expected.append((spec, unpack(str(imports), self.code.directory, task.argv)))
-        self.spares.expect(expected)
+        self.standbys.expect(expected)
 
     def imports(self) -> str | None:
         """What a worker has imported, for the `expect` of another keeper; None while it is importing."""
-        found = self.spares.imports()
+        found = self.standbys.imports()
         if found is None:
             return None
         argv, steps = found
         return pack(steps, self.code.directory, argv)
 
-    def fork_spares(self) -> ForkedChild | None:
-        """Fork the missing spares if workers can be forked. In a spare itself, returns a `ForkedChild`."""
+    def fork_standbys(self) -> ForkedChild | None:
+        """Fork the missing standby processes if workers can be forked. In each of them, returns a `ForkedChild`."""
         with contextlib.suppress(OSError):
             if not self._preloaded.reason and not why_unsafe_to_fork("the preloaded modules"):
-                return self.spares.fork_missing()
+                return self.standbys.fork_missing()
         return None
 
     def close(self) -> None:
-        self.spares.close()
+        self.standbys.close()
         for sock in self._store_sockets.values():
             sock.close()
 
@@ -118,7 +118,7 @@ class Launcher:
             if why_exec is not None:
                 pid = spawn(spec, self.code.program)
             else:
-                pid = self.spares.start(slot, spec, records.workers()) if isinstance(task, Worker) else fork()
+                pid = self.standbys.start(slot, spec, records.workers()) if isinstance(task, Worker) else fork()
             if pid == 0:
                 child_owned.pop_all()
                 undo.pop_all()

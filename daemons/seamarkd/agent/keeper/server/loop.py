@@ -37,9 +37,9 @@ FIRST_AGENT_SECONDS = 60.0
 LINGER_GRACE_SECONDS = 5.0
 # Slurm and systemd signal every process of a job, so the keeper gets SIGTERM while its workers save.
 SIGTERM_GRACE_SECONDS = 30.0
-# The time from a start to the fork of the next spares. A fork takes a processor for milliseconds, and the workers that
-# were just started need it more.
-SPARE_DELAY_SECONDS = 0.5
+# The time from a start to the fork of the next standby processes. A fork takes a processor for milliseconds, and
+# the workers that were just started need it more.
+STANDBY_DELAY_SECONDS = 0.5
 
 
 class Keeper:
@@ -62,7 +62,7 @@ class Keeper:
         self._preloaded = preloaded
         self._linger = linger
         self._stop_without_agent_at = None if linger is None else time.monotonic() + max(linger, FIRST_AGENT_SECONDS)
-        self._fork_spare_at: float | None = None
+        self._fork_standbys_at: float | None = None
         self._connections: dict[int, Connection] = {}
         self._agent: Connection | None = None
         self._epoch = 0
@@ -140,11 +140,11 @@ class Keeper:
                 self._stop_without_agent_at = None
                 log_line("no agent has connected in time: the keeper stops the workers")
                 self._begin_stop(now + LINGER_GRACE_SECONDS, final=True)
-            if self._fork_spare_at is not None and now >= self._fork_spare_at:
-                self._fork_spare_at = None
-                spare = self._launcher.fork_spares()
-                if spare is not None:
-                    return spare
+            if self._fork_standbys_at is not None and now >= self._fork_standbys_at:
+                self._fork_standbys_at = None
+                standby = self._launcher.fork_standbys()
+                if standby is not None:
+                    return standby
                 # The first search after a fork is slow, because it copies the memory that it writes to. Done now, it
                 # delays no replacement.
                 self._find_leftovers()
@@ -183,7 +183,7 @@ class Keeper:
         for fd, connection in self._connections.items():
             poll.register(fd, connection.events)
         now = time.monotonic()
-        pauses = [at - now for at in (self._stop_without_agent_at, self._fork_spare_at) if at is not None]
+        pauses = [at - now for at in (self._stop_without_agent_at, self._fork_standbys_at) if at is not None]
         pauses += [one.deadline - now for one in self._endings.values() if not one.record.hung]
         if pause := self._listener.pause(now):
             pauses.append(pause)
@@ -240,8 +240,8 @@ class Keeper:
             self._has_children = True
             if pid == 0:
                 return
-            if self._launcher.spares.reaped(pid) and self._stop is None:
-                self._fork_spare_at = time.monotonic() + SPARE_DELAY_SECONDS
+            if self._launcher.standbys.reaped(pid) and self._stop is None:
+                self._fork_standbys_at = time.monotonic() + STANDBY_DELAY_SECONDS
             ending = self._endings.pop(pid, None)
             hung = ending if ending is not None and ending.record.hung else None
             if pid in self._records.living:
@@ -347,7 +347,7 @@ class Keeper:
             self._records.add(record)
             if not held:
                 self._run_ready_workers(time.monotonic())
-            self._fork_spare_at = time.monotonic() + SPARE_DELAY_SECONDS
+            self._fork_standbys_at = time.monotonic() + STANDBY_DELAY_SECONDS
         answer = {**record.describe(), "type": "started", "id": request_id(request)}
         connection.send(answer, [record.pidfd, record.page])
         return None
@@ -403,20 +403,20 @@ class Keeper:
         if self._stop is not None:
             raise Refused("stopping", "the keeper is stopping, and starts no more processes")
         self._launcher.expect(request)
-        self._fork_spare_at = time.monotonic()
+        self._fork_standbys_at = time.monotonic()
         connection.send({"type": "warming", "id": request_id(request)})
 
     def _on_spares(self, connection: Connection, request: Message) -> None:
-        ready = self._fork_spare_at is None and self._launcher.spares.are_ready()
+        ready = self._fork_standbys_at is None and self._launcher.standbys.are_ready()
         connection.send({"type": "spares", "id": request_id(request), "ready": ready})
 
     # -- the stop ----------------------------------------------------------------------------------------
 
     def _begin_stop(self, deadline: float, final: bool) -> None:
         if final:
-            self._launcher.spares.end()
+            self._launcher.standbys.end()
         if self._stop is None:
-            self._fork_spare_at = None
+            self._fork_standbys_at = None
             # The stop ends all workers and their leftovers, so none of them waits any more.
             self._waiting = WaitingWorkers()
             self._search_failed = False
@@ -437,9 +437,9 @@ class Keeper:
         awaited = {pid for pid in self._failed_endings() if ends_all or self._endings[pid].is_in_the_way()}
         below = self._descendants()
         if below is not None:
-            # The spares stay for the restart that follows.
-            ignored, spares = self._failed_endings() - awaited, self._launcher.spares.pids()
-            below = {pid: group for pid, group in below.items() if pid not in ignored and not {pid, group} & spares}
+            # The standby processes stay for the restart that follows.
+            ignored, standbys = self._failed_endings() - awaited, self._launcher.standbys.pids()
+            below = {pid: group for pid, group in below.items() if pid not in ignored and not {pid, group} & standbys}
         alive = Alive(self._records.workers() | awaited, self._records.stores(), below)
         if not stop.over(now, alive):
             send_signals(stop.signals(now, alive))

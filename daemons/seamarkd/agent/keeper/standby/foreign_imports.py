@@ -1,4 +1,4 @@
-"""Carries a worker's imports to the spares of a warm node, which has no worker to follow.
+"""Carries a worker's imports to the standby processes of a warm node, which has no worker to follow.
 
 It is not known which rank will come there. So only imports that the script has not prepared are carried: a variable
 that it sets may depend on the rank or the host.

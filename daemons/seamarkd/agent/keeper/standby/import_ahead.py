@@ -1,7 +1,7 @@
-"""A spare repeats the imports that the worker of its rank has recorded, each under the conditions that it had there.
+"""A standby process repeats the imports that its worker has recorded, each under the conditions that it had there.
 
-An import can't be undone. So a spare ends as soon as one does something that it must not, or gives another result than
-in the worker. The keeper then forks another spare, which stops before that import.
+An import can't be undone. So a standby process ends as soon as one does something that it must not, or gives
+another result than in the worker. The keeper then forks another standby process, which stops before that import.
 """
 
 from __future__ import annotations
@@ -58,19 +58,19 @@ PER_START = frozenset((
 PER_PLACE = frozenset((
     "RANK", "ROLE_RANK", "GROUP_RANK", "WORLD_SIZE", "ROLE_WORLD_SIZE", "GROUP_WORLD_SIZE", "SEAMARK_MEMBER",
 ))  # fmt: skip
-"""The same for a spare on a warm node, in addition: it does not know which node's ranks will come."""
+"""The same for a standby process on a warm node, in addition: it does not know which node's ranks will come."""
 WITHOUT_CUDA = "PYTORCH_NVML_BASED_CUDA_CHECK"
 """With this variable, `torch.cuda.is_available()` does not start CUDA."""
 
 QUIET_SECONDS = 2.0
-"""A spare begins when its worker has imported nothing for so long. Until then, the worker needs the processor more."""
+"""A standby process begins when its worker has imported nothing for so long. Until then, that needs the processor."""
 # A process without privileges can't take back a nice value or SCHED_IDLE, and threads would inherit them. Instead,
-# after each turn a spare sleeps for as long as it had to wait for a processor.
+# after each turn a standby process sleeps for as long as it had to wait for a processor.
 TURN_SECONDS = 0.05
 
 
 def memory_limit(env: Mapping[str, str]) -> int:
-    """The bytes that the imports of a spare may take. A word such as `none` turns them off, as 0 does."""
+    """The bytes that the imports of a standby process may take. A word such as `none` turns them off, as 0 does."""
     text = env.get(SPARE_MEGABYTES, "").strip()
     return (int(text) if text.isdecimal() else 0 if text else DEFAULT_MEGABYTES) << 20
 
@@ -82,14 +82,14 @@ def same_rank(old: ChildSpec, new: ChildSpec, unknown: Collection[str] = PER_STA
 
 
 class ImportsAhead:
-    """The imports of a spare.
+    """The imports of a standby process.
 
     Args:
-        sock: becomes readable when the keeper needs the spare, or has ended.
+        sock: becomes readable when the keeper needs the standby process, or has ended.
         spec: what the running worker was started with.
         source: that worker's log.
         log: this process's log.
-        refused: the modules at which earlier spares have ended.
+        refused: the modules at which earlier standby processes have ended.
         foreign: the worker runs on another node, and its log is complete.
     """
 
@@ -128,7 +128,7 @@ class ImportsAhead:
         self._turn_began = 0.0
 
     def run(self) -> None:
-        """Returns when the keeper needs this spare."""
+        """Returns when the keeper needs this standby process."""
         if self._is_foreign:
             self._steps = self._source.all_steps()
             self._import_useful()
@@ -199,7 +199,7 @@ class ImportsAhead:
 
     def _import_up_to(self, end: int) -> None:
         self._log.note_import(self._steps[self._done].name)
-        # The keeper sends first and reads the status then. So it never waits for a spare that is importing.
+        # The keeper sends first and reads the status then. So it never waits for a standby process that is importing.
         if self._is_needed(0):
             return
         began = self._turn_began = time.monotonic()

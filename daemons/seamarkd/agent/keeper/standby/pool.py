@@ -1,8 +1,8 @@
-"""The spares: one process for each rank, forked in advance, which waits to replace that rank's worker.
+"""The standby processes: one process for each rank, forked in advance, which waits to replace that rank's worker.
 
-A spare has already dropped the keeper's state. While it waits on a socket for what it has to run, it imports what the
-worker has imported (`import_ahead`). If a rank has no spare that is ready, the keeper forks. On a warm node, spares
-wait for workers that may come, and import what a worker on another node has.
+A standby process has already dropped the keeper's state. While it waits on a socket for what it has to run, it
+imports what the worker has imported (`import_ahead`). If a rank has no standby process that is ready, the keeper
+forks. On a warm node, they wait for workers that may come, and import what a worker on another node has.
 """
 
 from __future__ import annotations
@@ -24,22 +24,22 @@ from ..imports.first_import import rehearse_import
 from ..imports.import_log import BLANK, IMPORTING, WARM, ImportLog, Step
 from .import_ahead import ImportsAhead, memory_limit
 
-# How long the keeper may wait for a spare, while it serves nothing else.
+# How long the keeper may wait for a standby process, while it serves nothing else.
 HAND_OVER_SECONDS = 1.0
 LENGTH = struct.Struct("=Q")
 TAKEN = b"\1"
 
 
 @dataclass
-class Spare:
-    """A spare, as the keeper sees it. It is forgotten when it is reaped, so its process id is never another's."""
+class StandbyProcess:
+    """A standby process, as the keeper sees it. It is forgotten when it is reaped, so its pid is never another's."""
 
     pid: int
     sock: socket.socket
     log: ImportLog
 
     def hand_over(self, spec: ChildSpec) -> bool:
-        """Tell the spare what to run. Returns whether it has confirmed that; otherwise it is killed.
+        """Tell the standby process what to run. Returns whether it has confirmed that; otherwise it is killed.
 
         Without a confirmation it may be dead: sending also succeeds to a process that is being killed.
         """
@@ -62,17 +62,17 @@ class Spare:
 
 @dataclass(eq=False)
 class Rank:
-    """The newest worker of a slot, and its spare."""
+    """The newest worker of a slot, and its standby process."""
 
     pid: int
     """0 for a worker that may come to a warm node."""
     spec: ChildSpec
     log: ImportLog
-    spare: Spare | None = None
+    standby: StandbyProcess | None = None
 
 
-class Spares:
-    """The spares of one keeper.
+class StandbyPool:
+    """The standby processes of one keeper.
 
     Args:
         import_ahead: whether they may import modules.
@@ -84,34 +84,34 @@ class Spares:
         self._refused: set[str] = set()
 
     def pids(self) -> set[int]:
-        return {rank.spare.pid for rank in self._ranks.values() if rank.spare is not None}
+        return {rank.standby.pid for rank in self._ranks.values() if rank.standby is not None}
 
     def start(self, slot: str, spec: ChildSpec, living: Collection[int]) -> int:
-        """Make a spare this worker, or else fork. Returns as `os.fork` does.
+        """Make a standby process this worker, or else fork. Returns as `os.fork` does.
 
         Args:
             slot, spec: the new worker.
             living: the process ids of the living workers.
         """
         self._arrive(slot, spec)
-        spare = self._take(slot)
-        if spare is not None and spare.hand_over(spec):
-            pid, log = spare.pid, spare.log
+        standby = self._take(slot)
+        if standby is not None and standby.hand_over(spec):
+            pid, log = standby.pid, standby.log
         else:
             log = ImportLog()
             if (pid := fork()) == 0:
                 self._record_in(log, spec)
                 return 0
         if slot not in self._ranks:
-            # A rank has moved to this node, perhaps for one that has left. So spares don't pile up.
+            # A rank has moved to this node, perhaps for one that has left. So standby processes don't pile up.
             left = next((name for name, rank in self._ranks.items() if rank.pid and rank.pid not in living), None)
-            if left is not None and (unused := self._ranks.pop(left).spare) is not None:
+            if left is not None and (unused := self._ranks.pop(left).standby) is not None:
                 unused.end()
         self._ranks[slot] = Rank(pid, spec, log)
         return pid
 
     def expect(self, workers: Iterable[tuple[ChildSpec, ImportLog]]) -> None:
-        """From now on, keep a spare for each of these workers, which makes the imports of its log."""
+        """From now on, keep a standby process for each of these workers, which makes the imports of its log."""
         if not any(rank.pid for rank in self._ranks.values()):
             self.end()
             for spec, log in workers:
@@ -119,9 +119,9 @@ class Spares:
                 self._ranks[_expected(spec)] = Rank(0, spec, imports)
 
     def are_ready(self) -> bool:
-        """Whether all spares of expected workers have made their imports."""
-        spares = (rank.spare for rank in self._ranks.values() if not rank.pid)
-        return all(spare is None or spare.log.status == WARM for spare in spares)
+        """Whether all standby processes of expected workers have made their imports."""
+        standbys = (rank.standby for rank in self._ranks.values() if not rank.pid)
+        return all(standby is None or standby.log.status == WARM for standby in standbys)
 
     def imports(self) -> tuple[list[str], list[Step]] | None:
         """The arguments of one of the workers, and what it has imported; None while it is importing."""
@@ -131,22 +131,22 @@ class Spares:
         return [], []
 
     def fork_missing(self) -> ForkedChild | None:
-        """Fork a spare for each rank that has none. In such a spare, returns a `ForkedChild`."""
+        """Fork a standby process for each rank that has none. In such a standby process, returns a `ForkedChild`."""
         # If the system is out of processes, memory or descriptors, the next start takes longer, and nothing else.
         with contextlib.suppress(OSError):
             for rank in self._ranks.values():
-                if rank.spare is None and (forked := self._fork(rank)) is not None:
+                if rank.standby is None and (forked := self._fork(rank)) is not None:
                     return forked
         return None
 
     def reaped(self, pid: int) -> bool:
-        """A child has ended. Returns whether it was a spare that could not finish an import, and needs a successor."""
+        """A child has ended. Returns whether it was a standby process that ended in an import and needs a successor."""
         for rank in self._ranks.values():
-            if (spare := rank.spare) is not None and spare.pid == pid:
-                rank.spare = None
-                spare.sock.close()
-                if spare.log.status == IMPORTING:
-                    module, reason = spare.log.last_import()
+            if (standby := rank.standby) is not None and standby.pid == pid:
+                rank.standby = None
+                standby.sock.close()
+                if standby.log.status == IMPORTING:
+                    module, reason = standby.log.last_import()
                     if module not in self._refused:
                         log_line(f"spares stop before they import {module}: {reason or 'a spare has died of it'}")
                     self._refused.add(module)
@@ -155,31 +155,31 @@ class Spares:
 
     def end(self) -> None:
         for rank in self._ranks.values():
-            if rank.spare is not None:
-                rank.spare.end()
+            if rank.standby is not None:
+                rank.standby.end()
         self._ranks.clear()
 
     def close(self) -> None:
         """Close the keeper's descriptors and logs in a forked child."""
         for rank in self._ranks.values():
-            if rank.spare is not None:
-                rank.spare.sock.close()
+            if rank.standby is not None:
+                rank.standby.sock.close()
         self._ranks.clear()
 
     def _arrive(self, slot: str, spec: ChildSpec) -> None:
         """An expected worker has come."""
         if slot not in self._ranks and _expected(spec) in self._ranks:
             self._ranks[slot] = self._ranks.pop(_expected(spec))
-            # Later spares know their rank, so they may get further.
+            # Later standby processes know their rank, so they may get further.
             self._refused.clear()
 
-    def _take(self, slot: str) -> Spare | None:
-        """The spare of this slot, or else one that has imported nothing."""
+    def _take(self, slot: str) -> StandbyProcess | None:
+        """The standby process of this slot, or else one that has imported nothing."""
         own = [self._ranks[slot]] if slot in self._ranks else []
         for rank in (*own, *self._ranks.values()):
-            if rank.spare is not None and (rank in own or rank.spare.log.status == BLANK):
-                spare, rank.spare = rank.spare, None
-                return spare
+            if rank.standby is not None and (rank in own or rank.standby.log.status == BLANK):
+                standby, rank.standby = rank.standby, None
+                return standby
         return None
 
     def _record_in(self, log: ImportLog, spec: ChildSpec) -> ChildSpec:
@@ -190,20 +190,20 @@ class Spares:
 
     def _fork(self, rank: Rank) -> ForkedChild | None:
         log = ImportLog()
-        keeper_end, spare_end = socket.socketpair()
+        keeper_end, standby_end = socket.socketpair()
         try:
             pid = fork()
         except OSError:
             keeper_end.close()
-            spare_end.close()
+            standby_end.close()
             raise
         if pid == 0:
             keeper_end.close()
-            ahead = ImportsAhead(spare_end, rank.spec, rank.log, log, self._refused, foreign=not rank.pid)
-            return ForkedChild(lambda: self._record_in(log, wait_as_spare(spare_end, ahead)))
-        spare_end.close()
+            ahead = ImportsAhead(standby_end, rank.spec, rank.log, log, self._refused, foreign=not rank.pid)
+            return ForkedChild(lambda: self._record_in(log, stand_by(standby_end, ahead)))
+        standby_end.close()
         keeper_end.settimeout(HAND_OVER_SECONDS)
-        rank.spare = Spare(pid, keeper_end, log)
+        rank.standby = StandbyProcess(pid, keeper_end, log)
         return None
 
 
@@ -214,8 +214,8 @@ def _expected(spec: ChildSpec) -> str:
     return "\0"
 
 
-def wait_as_spare(sock: socket.socket, ahead: ImportsAhead) -> ChildSpec:
-    """Wait for what the spare has to run. The process ends if the keeper closes the socket."""
+def stand_by(sock: socket.socket, ahead: ImportsAhead) -> ChildSpec:
+    """Wait for what the standby process has to run. The process ends if the keeper closes the socket."""
     show_command_line(["seamark-spare"])
     rehearse_import()
     ahead.run()
