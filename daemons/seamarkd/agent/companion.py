@@ -185,7 +185,7 @@ class LocalAgent:
         Raises:
             NotThisHostError: the agent can't listen on the host's address.
         """
-        recorded = next((one.job for one in self._records.read()), None)
+        recorded = next((record.job for record in self._records.read()), None)
         self._perform(self._core.begin(time.monotonic(), recorded))
         await self._sockets.start(self._settings.host, 1)
         self._sockets.repeat(self._look)
@@ -351,7 +351,7 @@ class LocalAgent:
         group = core.groups.get(self._job)
         now = time.monotonic()
         others = [node for node in core.nodes.nodes.values() if node.name != self._core.node.name]
-        if (group is not None and group.over) or all(now - one.last_beat > LEFT for one in others):
+        if (group is not None and group.over) or all(now - node.last_beat > LEFT for node in others):
             self._tell("over")
 
     def _look_for_lighthouse(self) -> None:

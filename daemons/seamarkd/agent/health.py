@@ -74,7 +74,7 @@ class Finding(Struct, frozen=True):
 
 def summary(findings: Sequence[Finding]) -> str:
     """All problems in one line, cut to ``LONGEST_REASON``; empty if there are none."""
-    text = "; ".join(f"{Path(one.check).name}: {one.problem}" for one in findings if one.problem)
+    text = "; ".join(f"{Path(finding.check).name}: {finding.problem}" for finding in findings if finding.problem)
     return text if len(text) <= LONGEST_REASON else text[: LONGEST_REASON - 1] + "…"
 
 

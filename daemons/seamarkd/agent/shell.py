@@ -137,7 +137,7 @@ class AgentShell:
         oom_kills = OomKills(own_counter(Path("/proc/self/cgroup").read_text()))
         news = CheckpointNews(self._jobs, lambda job: core.node.spec(job).checkpoint_dir, sockets.send_to_coordinator)
         self._exits = exits = Exits(parts, oom_kills, news, records.error_file)
-        leftovers = Leftovers(sockets.address, run_directory, [one.job.name for one in self._records])
+        leftovers = Leftovers(sockets.address, run_directory, [record.job.name for record in self._records])
         for job in sorted(leftovers.jobs):
             log.warning("job %s runs here without a record of it: a start of it here ends those processes first", job)
         self._keepers = keepers = Keepers(

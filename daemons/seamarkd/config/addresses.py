@@ -19,7 +19,7 @@ def connectable(address: str) -> str:
 
 def on_loopback(address: str) -> bool:
     """Whether only this host can reach the address."""
-    return not address.startswith("tcp://") or all(is_loopback(host_of(one)) for one in each_address(address))
+    return not address.startswith("tcp://") or all(is_loopback(host_of(endpoint)) for endpoint in each_address(address))
 
 
 def own_part(address: str, host: str) -> str:
@@ -31,10 +31,10 @@ def own_part(address: str, host: str) -> str:
     heads = each_address(address)
     if len(heads) == 1:
         return address
-    own = [one for one in heads if host_of(one) == host]
+    own = [head for head in heads if host_of(head) == host]
     if not own:
         here = {ip for addresses in interface_addresses().values() for ip in addresses}
-        own = [one for one in heads if any(ip in here or is_loopback(ip) for ip in look_up(host_of(one)))]
+        own = [head for head in heads if any(ip in here or is_loopback(ip) for ip in look_up(host_of(head)))]
     if len(own) != 1:
         which = "none" if not own else "more than one"
         raise ValueError(f"{which} of {', '.join(heads)} is an address of this host: set agent.host to the right one")

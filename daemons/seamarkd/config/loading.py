@@ -226,7 +226,7 @@ def _convert(key: str, value: object) -> object:
         return float(value)
     if kind == list[str] and isinstance(value, list):
         return _health_checks(value)
-    if key in ADDRESSES and isinstance(value, list) and value and all(isinstance(one, str) for one in value):
+    if key in ADDRESSES and isinstance(value, list) and value and all(isinstance(item, str) for item in value):
         value = ",".join(value)
     if (key in METRICS or key == "web.address") and type(value) is int:
         value = str(value)  # a port alone

@@ -71,7 +71,9 @@ def decode(data: bytes, comments: Pattern[str] | None = None) -> str:
     if "\0" in text:
         raise EncodingError(_line(text, text.index("\0")), "has zero bytes, so it is not text: save the file as UTF-8")
     if comments is not None and NOT_UTF8.search(text):
-        text = comments.sub(lambda one: NOT_UTF8.sub("\ufffd", one[0]) if one[0].startswith("#") else one[0], text)
+        text = comments.sub(
+            lambda match: NOT_UTF8.sub("\ufffd", match[0]) if match[0].startswith("#") else match[0], text
+        )
     if found := NOT_UTF8.search(text):
         raise EncodingError(
             _line(text, found.start()),

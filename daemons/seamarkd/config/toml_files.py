@@ -41,6 +41,6 @@ def _hint(text: str, error: str) -> str:
         line = text.split("\n")[int(place[1]) - 1]
         return next((f": {hint}" for pattern, hint in HINTS if re.match(pattern, line)), "")
     # The parser reached the end of the file: a quote or bracket is still open.
-    rest = TOML_COMMENTS.sub(lambda one: "\n" * one[0].count("\n"), text)
+    rest = TOML_COMMENTS.sub(lambda match: "\n" * match[0].count("\n"), text)
     quote = re.search("[\"']", rest)
     return f": a quote in line {rest.count(chr(10), 0, quote.start()) + 1} is not closed" if quote else ""

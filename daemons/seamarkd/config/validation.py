@@ -57,7 +57,7 @@ def find_problems(values: Mapping[str, object]) -> list[tuple[str, str]]:
             problems += [(key, problem) for problem in map(problem_of_one, value) if problem]
         elif key in ADDRESSES and value:
             try:
-                endpoints[key] = [parse_endpoint(one, ADDRESSES[key]) for one in _each(str(value))]
+                endpoints[key] = [parse_endpoint(address, ADDRESSES[key]) for address in _each(str(value))]
             except ValueError as error:
                 problems.append((key, str(error)))
         elif key == "web.address":
@@ -76,7 +76,7 @@ def find_problems(values: Mapping[str, object]) -> list[tuple[str, str]]:
         (second, f"is the same address as {first} ({values[second]}): each needs its own")
         for index, second in enumerate(keys)
         for first in keys[:index]
-        if any(_collide(one, other) for one in places[first] for other in places[second])
+        if any(_collide(place, other) for place in places[first] for other in places[second])
     ]
     if not any(key in ADDRESSES for key, _ in problems):
         problems += heads_problems(endpoints)
@@ -186,7 +186,7 @@ def is_url(text: str) -> bool:
 
 def _has_type(value: object, kind: Any) -> bool:
     if kind == list[str]:
-        return isinstance(value, list) and all(type(one) is str for one in value)
+        return isinstance(value, list) and all(type(item) is str for item in value)
     return type(value) is kind
 
 

@@ -362,7 +362,7 @@ class Lighthouse:
             request.request,
             completed=group is not None and group.session.done,
             reason=group.quorum.reason if group else replicas.reason if replicas else "",
-            groups=[one.status(now) for one in (group, replicas) if one is not None],
+            groups=[part.status(now) for part in (group, replicas) if part is not None],
         )
         return [Send(route, snapshot)]
 

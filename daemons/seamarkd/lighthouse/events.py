@@ -133,11 +133,11 @@ class EventLog:
 
 
 def _shortened(failures: list[FailureEvent]) -> list[FailureEvent]:
-    long = [one for one in failures[:-WHOLE_TEXTS] if len(one.failure.cause.text) > TEXT_TOLD]
+    long = [event for event in failures[:-WHOLE_TEXTS] if len(event.failure.cause.text) > TEXT_TOLD]
     if not long:
         return failures
-    short = {one.sequence: _with_less_text(one) for one in long}
-    return [short.get(one.sequence, one) for one in failures]
+    short = {event.sequence: _with_less_text(event) for event in long}
+    return [short.get(event.sequence, event) for event in failures]
 
 
 def _with_less_text(event: FailureEvent) -> FailureEvent:

@@ -228,11 +228,13 @@ class GroupFailures:
             return []
         inside = session.active & membership.living if session.active_in == membership.generation else frozenset()
         newcomers = joins.keys() - session.active
-        coming = any(now < at for one, at in membership.expected.items() if one not in inside)
+        coming = any(now < at for member, at in membership.expected.items() if member not in inside)
         if not newcomers or coming or not inside - joins.keys():
             return []
-        first, *_ = states = sorted((membership.members[one] for one in newcomers), key=lambda one: one.slot.rank)
-        ranks = listed(one.slot.rank for one in states)
+        first, *_ = states = sorted(
+            (membership.members[member] for member in newcomers), key=lambda state: state.slot.rank
+        )
+        ranks = listed(state.slot.rank for state in states)
         cause = Cause(kind="joined", text=f"rank{'s' * (len(states) > 1)} {ranks} joined")
         return self._fault(now, first.slot.member, first.incarnation, cause)
 

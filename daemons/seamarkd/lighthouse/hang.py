@@ -18,4 +18,4 @@ def all_idle(now: float, members: Iterable[str], returned: Collection[str], idle
         returned: those whose function has returned, and which wait for the others.
         idle: by rank, until when its report that it makes no progress is valid, in seconds.
     """
-    return all(one in returned or now < idle.get(one, now) for one in members)
+    return all(member in returned or now < idle.get(member, now) for member in members)

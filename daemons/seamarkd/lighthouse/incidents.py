@@ -32,7 +32,10 @@ class Incident(Struct):
     def add(self, failure: Failure) -> None:
         """Adds a consequence, unless it is known or there are enough."""
         key = (failure.kind, failure.member, failure.incarnation, failure.cause.kind)
-        known = {(one.kind, one.member, one.incarnation, one.cause.kind) for one in self.consequences}
+        known = {
+            (consequence.kind, consequence.member, consequence.incarnation, consequence.cause.kind)
+            for consequence in self.consequences
+        }
         if len(self.consequences) < CONSEQUENCES_KEPT and key not in known:
             self.consequences.append(failure)
 

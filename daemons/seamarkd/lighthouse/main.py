@@ -79,7 +79,7 @@ def command(
     chosen = daemon.settings(config, insecure, log_level, log_format, flags)
     check_database(chosen)
     asked = chosen.lighthouse
-    own, own_events = (own_head(one, chosen.agent.host) for one in (asked.address, asked.events))
+    own, own_events = (own_head(endpoint, chosen.agent.host) for endpoint in (asked.address, asked.events))
     epoch_file = chosen.state_directory / "lighthouse.epoch"
     leadership = None
     if chosen.coordinator.database:

@@ -192,8 +192,10 @@ class NodeWatch:
             if node.is_of_a_client:
                 continue
             node.question = next(self._questions)
-            witnesses = islice((one for one in heard if one.host != node.host), WITNESSES)
-            effects += [Send(one.route, ProbeNodes(node.question, {node.name: node.address})) for one in witnesses]
+            witnesses = islice((other for other in heard if other.host != node.host), WITNESSES)
+            effects += [
+                Send(witness.route, ProbeNodes(node.question, {node.name: node.address})) for witness in witnesses
+            ]
         return effects
 
     def late(self, seconds: float) -> None:

@@ -70,7 +70,11 @@ class Recovery:
 
     def forget_empty_nodes(self, now: float) -> None:
         """Nodes that have announced no living worker by now have none."""
-        self._iterations = {node: one for node, one in self._iterations.items() if now - one[1] <= ANNOUNCEMENT_TIME}
+        self._iterations = {
+            node: announcement
+            for node, announcement in self._iterations.items()
+            if now - announcement[1] <= ANNOUNCEMENT_TIME
+        }
 
     def give_up(self) -> None:
         """Stops waiting."""
@@ -98,11 +102,11 @@ class Recovery:
         """
         found: list[Failure] = []
         for node, (last, _) in list(self._iterations.items()):
-            here = [one for one in membership.on_node(node) if one.slot.member in membership.living]
+            here = [state for state in membership.on_node(node) if state.slot.member in membership.living]
             if not here:
                 continue
             del self._iterations[node]
-            if last < iteration and not any(one.slot.member in active for one in here):
+            if last < iteration and not any(state.slot.member in active for state in here):
                 found.append(away(now, here[0].slot, here[0].incarnation, last, iteration))
         return found
 
@@ -126,6 +130,6 @@ def follow_replacements(
         if state.lost or member in answered:
             continue
         announced, state.incarnation = state.incarnation, chain[0].incarnation
-        if announced and all(one.incarnation != announced for one in chain):
+        if announced and all(link.incarnation != announced for link in chain):
             followed[id(last)] = replace(last, replacement=announced)
     return [followed.get(id(report), report) for report in deferred]

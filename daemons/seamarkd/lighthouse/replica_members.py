@@ -147,7 +147,7 @@ class ReplicaMembers:
         """Forgets old failures; returns the incarnations that are still known."""
         self._rivals = {rival: since for rival, since in self._rivals.items() if now - since < RIVALS_KEPT}
         self.failed = {member: failed for member, failed in self.failed.items() if now - failed.at < FORGET_AFTER}
-        self._ended = {one: at for one, at in self._ended.items() if now - at < FORGET_AFTER}
+        self._ended = {incarnation: at for incarnation, at in self._ended.items() if now - at < FORGET_AFTER}
         known = {living.incarnation for living in self.living.values()}
         return known | {failed.event.failure.incarnation for failed in self.failed.values()}
 

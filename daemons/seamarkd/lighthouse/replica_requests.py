@@ -70,8 +70,8 @@ class ReplicaRequests:
         effects: list[Effect] = []
         for route, recipients in _by_route(chosen).items():
             effects.append(Send(route, ReplicaQuorum(self._job, recipients, quorum_id, participants)))
-            for one in recipients:
-                self._answered[one.incarnation] = (one.request, self._answer)
+            for recipient in recipients:
+                self._answered[recipient.incarnation] = (recipient.request, self._answer)
         return effects
 
     def invalidate_answer(self) -> None:
@@ -81,9 +81,9 @@ class ReplicaRequests:
     def reset(self, why: str) -> list[Effect]:
         """Tells all waiting members to join again."""
         waiting, self.joins = self.joins, {}
-        for one in waiting.values():
+        for waiter in waiting.values():
             # A repetition of the request may be under way: each request has one answer.
-            self._answered[one.request.replica.incarnation] = (one.request.request, OVER)
+            self._answered[waiter.request.replica.incarnation] = (waiter.request.request, OVER)
         return [
             Send(route, QuorumReset(self._job, REPLICAS, recipients, f"quorum reset: {why}"))
             for route, recipients in _by_route(waiting.values()).items()
@@ -106,7 +106,9 @@ class ReplicaRequests:
 
     def forget_all_but(self, incarnations: set[str]) -> None:
         """Forgets the answers to other processes."""
-        self._answered = {one: answered for one, answered in self._answered.items() if one in incarnations}
+        self._answered = {
+            incarnation: answered for incarnation, answered in self._answered.items() if incarnation in incarnations
+        }
 
     def _last_answered(self, incarnation: str) -> tuple[int, int]:
         return self._answered.get(incarnation, (-1, OVER))
@@ -118,6 +120,6 @@ def _recipient(request: ReplicaJoin) -> Recipient:
 
 def _by_route(waiting: Iterable[Waiting]) -> dict[bytes, list[Recipient]]:
     routes: dict[bytes, list[Recipient]] = {}
-    for one in waiting:
-        routes.setdefault(one.route, []).append(_recipient(one.request))
+    for waiter in waiting:
+        routes.setdefault(waiter.route, []).append(_recipient(waiter.request))
     return routes

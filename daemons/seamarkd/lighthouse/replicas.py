@@ -136,8 +136,8 @@ class ReplicaGroup:
             for member, living in self.members.living.items()
             if living.incarnation.partition("#")[0] == incarnation
         }
-        for one in gone.values():
-            self.members.end(now, one)
+        for departed in gone.values():
+            self.members.end(now, departed)
         return self._lose(now, dict.fromkeys(gone, cause), detector) if gone else []
 
     def inject(self, now: float, member: str) -> list[Effect] | None:
@@ -217,7 +217,7 @@ class ReplicaGroup:
         self._break_quorum()
         event = self._absence(now, replica, f"in quorum {previous.quorum_id}: its caller had given up")
         living = self.members.living
-        return [Send(living[one].route, event) for one in previous.members if one in living]
+        return [Send(living[member].route, event) for member in previous.members if member in living]
 
     def _absent_in_step(self, now: float, beat: ReplicaBeat) -> list[FailureEvent]:
         """The members that still wait for the quorum of this sender's step: an earlier lighthouse lost their answers.
@@ -271,7 +271,7 @@ class ReplicaGroup:
             return []
         pause = max(PROBE_AGAIN, PROBE_COST * len(living))
         self._probe_at = now + pause
-        absent = sorted((one.last_beat, member) for member, one in living.items() if member not in joins)
+        absent = sorted((state.last_beat, member) for member, state in living.items() if member not in joins)
         return [Wake(pause), *(self.members.probe(member) for _, member in absent[:PROBES_AT_ONCE])]
 
     # --- quorum --------------------------------------------------------------------------------------------

@@ -35,7 +35,9 @@ def node_view(
     status = next((node for node in (*coordinator.nodes, *coordinator.absent_nodes) if node.node == name), None)
     if status is None:
         return None
-    here = {job: [one.rank for one in members if one.node == name] for job, members in coordinator.members.items()}
+    here = {
+        job: [member.rank for member in members if member.node == name] for job, members in coordinator.members.items()
+    }
     return NodeView(
         row=next(row for row in assess(coordinator, lighthouse).nodes if row.name == name),
         status=status,

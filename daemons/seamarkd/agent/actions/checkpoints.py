@@ -106,7 +106,10 @@ def newest_checkpoint(directory: Path) -> float | None:
         directory: the job's checkpoints, each a file or a directory. It may be missing.
     """
     found = sorted(_candidates(str(directory)), reverse=True)
-    return next((one.finished_at for one in found[:MAX_TRIED] if one.proven or _is_whole(one.path)), None)
+    return next(
+        (checkpoint.finished_at for checkpoint in found[:MAX_TRIED] if checkpoint.proven or _is_whole(checkpoint.path)),
+        None,
+    )
 
 
 def _candidates(top: str) -> Iterator[Found]:
@@ -122,7 +125,7 @@ def _candidates(top: str) -> Iterator[Found]:
             continue
         left -= len(inside)
         if depth < MAX_DEPTH:
-            waiting += [(one.path, depth + 1) for one in inside.values() if one.is_dir(follow_symlinks=False)]
+            waiting += [(child.path, depth + 1) for child in inside.values() if child.is_dir(follow_symlinks=False)]
         last = next((last for name, last in LAST_FILES if name.search(os.path.basename(directory))), "")
         if not last and any(name.endswith(".distcp") for name in inside):
             last = DISTRIBUTED
@@ -159,7 +162,7 @@ def _is_whole_safetensors(head: bytes, size: int, descriptor: int) -> bool:
         return False
     try:
         tensors = json.loads(os.pread(descriptor, length, 8))
-        ends = [one["data_offsets"][1] for name, one in tensors.items() if name != "__metadata__"]
+        ends = [tensor["data_offsets"][1] for name, tensor in tensors.items() if name != "__metadata__"]
         return bool(8 + length + max(ends, default=0) == size)
     except (ValueError, KeyError, TypeError, IndexError, AttributeError):
         return False

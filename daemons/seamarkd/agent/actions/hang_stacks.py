@@ -150,7 +150,10 @@ class HangFinder:
         loop = asyncio.get_running_loop()
         done: asyncio.Future[Whereabouts] = loop.create_future()
         way = Way(pid, *(page.stacks if locked else (0, 0)), page.monitor)
-        known = [*(f"in section {one.name!r}" for one in page.sections), f"{page.pings - page.pings_before} steps done"]
+        known = [
+            *(f"in section {section.name!r}" for section in page.sections),
+            f"{page.pings - page.pings_before} steps done",
+        ]
 
         def finish(whereabouts: Whereabouts) -> None:
             if not done.done():

@@ -54,12 +54,14 @@ class Recovery:
             # The earlier agent ended before it had started the job's keeper.
             self._perform(self._core.adopt(time.monotonic(), job, {}))
             return
-        has_keeper = any(one.process.pid and not one.orphan for one in (*job.workers.values(), *job.exited.values()))
+        has_keeper = any(
+            entry.process.pid and not entry.orphan for entry in (*job.workers.values(), *job.exited.values())
+        )
         if has_keeper and not job.code:
             # An agent of an earlier release has started these workers.
             job.code = UNKNOWN
         # A keeper with workers has finished its imports, and answers soon. Another one may still import torch.
-        ready = any(one.process.pid and not one.orphan for one in job.workers.values())
+        ready = any(entry.process.pid and not entry.orphan for entry in job.workers.values())
         timeout = REQUEST_TIMEOUT if ready else READY_TIMEOUT
         keeper_process = self._keepers.process_of(record)
         running = self._jobs.add(
@@ -75,7 +77,7 @@ class Recovery:
             ),
         )
         running.hold_memory(keeper_process.pid, *(worker.process.pid for worker in job.workers.values()))
-        for worker in [one for one in job.workers.values() if one.orphan]:
+        for worker in [entry for entry in job.workers.values() if entry.orphan]:
             self._recover_orphan(job, running, worker)
         work = asyncio.ensure_future(self._finish(job, running, job.stopping))
         if has_keeper:
@@ -117,9 +119,9 @@ class Recovery:
                 self._watch(job, running, handle)
         self._recover_logs(job, running)
         known = {handle.process.incarnation: (handle.process.id, handle.process.forked_at) for handle in processes}
-        others = [one for one in (*job.workers.values(), *job.exited.values()) if one.incarnation not in known]
+        others = [entry for entry in (*job.workers.values(), *job.exited.values()) if entry.incarnation not in known]
         # The keeper doesn't know these workers: they are orphans, or have ended.
-        unknown = [one for one in others if one.process.pid or one.incarnation in job.exited]
+        unknown = [other for other in others if other.process.pid or other.incarnation in job.exited]
         for worker in unknown:
             if worker.incarnation in job.workers and worker.incarnation not in running.workers:
                 self._recover_orphan(job, running, worker)

@@ -105,8 +105,8 @@ class Stopper:
             running.close_workers()
 
     async def _stop_orphans(self, job: str, running: RunningJob, grace: float, *, store: bool = False) -> None:
-        left = [one for one in running.orphans.values() if store or one.handle is not running.store_handle]
-        await asyncio.gather(*(self._stop_orphan(job, one, grace) for one in left))
+        left = [orphan for orphan in running.orphans.values() if store or orphan.handle is not running.store_handle]
+        await asyncio.gather(*(self._stop_orphan(job, orphan, grace) for orphan in left))
 
     @staticmethod
     async def _stop_orphan(job: str, orphan: Orphan, grace: float) -> None:

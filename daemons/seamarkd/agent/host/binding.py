@@ -65,7 +65,7 @@ def cpu_sets(topology: Topology, count: int, mode: CpuBinding) -> list[frozenset
         return [_numbers(nodes[node]) for node in rank_nodes]
     if mode == "socket":
         sockets = [{cpu.socket for cpu in nodes[node]} for node in rank_nodes]
-        return [_numbers(cpu for cpu in topology.cpus if cpu.socket in one) for one in sockets]
+        return [_numbers(cpu for cpu in topology.cpus if cpu.socket in group) for group in sockets]
     sets: list[frozenset[int]] = []
     for rank, node in enumerate(rank_nodes):
         index, sharing = rank_nodes[:rank].count(node), rank_nodes.count(node)

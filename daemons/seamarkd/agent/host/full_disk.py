@@ -71,9 +71,12 @@ def _missing(directory: Path) -> int:
 def _remove_oldest(jobs_directories: Iterable[Path], in_use: Collection[Path], full: Path) -> None:
     device = full.stat().st_dev
     directories = {
-        found for one in jobs_directories for job in jobs_with_logs([one]) if (found := find_log_directory([one], job))
+        found
+        for parent in jobs_directories
+        for job in jobs_with_logs([parent])
+        if (found := find_log_directory([parent], job))
     }
-    ended = [(files, one) for one in directories - set(in_use) if (files := _own_logs(one, device))]
+    ended = [(files, candidate) for candidate in directories - set(in_use) if (files := _own_logs(candidate, device))]
     missing = _missing(full)
     for files, directory in sorted(ended, key=lambda found: max(path.stat().st_mtime for path in found[0])):
         if missing <= 0:

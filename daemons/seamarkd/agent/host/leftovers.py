@@ -67,7 +67,7 @@ def without_agents(run: Path) -> list[Leftovers]:
     for pid in _own_processes(run):
         found.add(Path(_options(pid).get("--socket", "/")).parent)
     agents = sorted(path for path in found if path.parent == run and path.name.startswith("agent-"))
-    return [Leftovers(f"ipc://{one}/agent", one, ()) for one in agents]
+    return [Leftovers(f"ipc://{directory}/agent", directory, ()) for directory in agents]
 
 
 class Leftovers:
@@ -98,7 +98,7 @@ class Leftovers:
         self.jobs.discard(job)
         left = await asyncio.to_thread(self._kill, job)
         if left:
-            log.error("job %s: processes that not even SIGKILL ended: %s", job, [one.pid for one in left])
+            log.error("job %s: processes that not even SIGKILL ended: %s", job, [process.pid for process in left])
 
     def stop(self, grace: float) -> set[str]:
         """Ends all processes: SIGTERM, and SIGKILL ``grace`` seconds later. Returns their jobs."""
@@ -119,7 +119,7 @@ class Leftovers:
                     found += _process_id(pid)
         for worker in workers(self._address):
             if worker.job == job:
-                found += [one for one in (worker.process, *worker.children) if one.pid]
+                found += [process for process in (worker.process, *worker.children) if process.pid]
         return found
 
 
@@ -127,8 +127,10 @@ def workers(address: str) -> list[LivingWorker]:
     """The living workers and TCPStores of the agent with this socket (the workers' ``SEAMARK_ADDRESS``)."""
     directory = Path(address.removeprefix("ipc://")).parent
     pages = {identity for pid in _own_processes(directory) for identity in _identities(pid)}
-    marked = {one: mark for pid, mark in marks.marked().items() for one in _process_id(pid) if _runs(one)}
-    return group_by_worker(address, pages, marked, filter(_runs, {ProcessId(one.pid, one.start_time) for one in pages}))
+    marked = {process: mark for pid, mark in marks.marked().items() for process in _process_id(pid) if _runs(process)}
+    return group_by_worker(
+        address, pages, marked, filter(_runs, {ProcessId(page.pid, page.start_time) for page in pages})
+    )
 
 
 def group_by_worker(
@@ -146,7 +148,7 @@ def group_by_worker(
     found = []
     for page in sorted(set(pages)):
         process = ProcessId(page.pid, page.start_time)
-        children = tuple(sorted(one for one, mark in marked.items() if mark == page.mark and one != process))
+        children = tuple(sorted(child for child, mark in marked.items() if mark == page.mark and child != process))
         if page.door == address and (process in alive or children):
             itself = process if process in alive else ProcessId()
             found.append(LivingWorker(page.job, page.member, page.incarnation, itself, children))

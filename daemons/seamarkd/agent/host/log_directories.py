@@ -50,7 +50,7 @@ def find_log_directory(jobs_directories: Iterable[Path], job: str) -> Path | Non
             found.append((os.stat(directory / RECORD).st_mtime, Path(os.fsdecode(text.removesuffix(b"\n")))))
         elif (directory / "logs").is_dir():
             found.append((0.0, directory / "logs"))
-    return max(found, key=lambda one: one[0])[1] if found else None
+    return max(found, key=lambda pair: pair[0])[1] if found else None
 
 
 def jobs_with_logs(jobs_directories: Iterable[Path]) -> list[str]:

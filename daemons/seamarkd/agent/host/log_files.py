@@ -56,7 +56,7 @@ def outdated(names: Iterable[str], current: str, generations: int) -> list[str]:
     assert match is not None
     rank, newest = match[1], int(match[2] or 0)
     found = ((name, FILE_NAME.fullmatch(name)) for name in names)
-    return [name for name, one in found if one and one[1] == rank and int(one[2] or 0) <= newest - generations]
+    return [name for name, parts in found if parts and parts[1] == rank and int(parts[2] or 0) <= newest - generations]
 
 
 def remove_outdated(path: Path, generations: int) -> None:

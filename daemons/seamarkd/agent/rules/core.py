@@ -162,12 +162,12 @@ class Agent:
             case Acknowledged():
                 return self.answered(message.request)
             case QuorumReset():
-                return [ToWorker(one.incarnation, message) for one in message.recipients]
+                return [ToWorker(recipient.incarnation, message) for recipient in message.recipients]
             case QuorumAnswer():
                 # The record comes first: after a restart the agent must know of each iteration that workers have begun.
                 return [
                     *self.sessions.quorum(message),
-                    *(ToWorker(one.incarnation, message) for one in message.recipients),
+                    *(ToWorker(recipient.incarnation, message) for recipient in message.recipients),
                 ]
             case Completed():
                 return self.sessions.completed(message)
@@ -269,9 +269,9 @@ class Agent:
             return self.spares.recovered(job.name)
         # The keeper may have reported an exit while the agent was asking it.
         reporting = self.reports.exits()
-        again = {one: worker for one, worker in job.exited.items() if one not in reporting}
+        again = {incarnation: worker for incarnation, worker in job.exited.items() if incarnation not in reporting}
         job.workers |= again
-        job.exited = {one: worker for one, worker in job.exited.items() if one not in again}
+        job.exited = {incarnation: worker for incarnation, worker in job.exited.items() if incarnation not in again}
         effects: list[Effect] = []
         for worker in list(job.workers.values()):
             worker.process, worker.forked_at = known.get(worker.incarnation, (worker.process, worker.forked_at))

@@ -233,10 +233,10 @@ class HangWatch:
         if reading.sections or not self._had_section:
             self._outside = now
         self._had_section = self._had_section or bool(reading.sections)
-        if any(one.timeout for one in reading.sections):
+        if any(section.timeout for section in reading.sections):
             # A section with its own timeout is exempt from the general ones.
             self._sign = self._ping = self._work = now
-        open_now = {one.number: one.name for one in reading.sections}
+        open_now = {section.number: section.name for section in reading.sections}
         for number, name in self._names.items():
             if number not in open_now and not fresh:
                 self._in_section[name].add(now - self._opened[number])
@@ -268,11 +268,11 @@ class HangWatch:
             (now - self._outside, limits.outside, "was in no section"),
             *(
                 (
-                    now - self._opened[one.number],
-                    self._limit_of(one, limits.safety),
-                    f"has been in section {one.name!r}",
+                    now - self._opened[section.number],
+                    self._limit_of(section, limits.safety),
+                    f"has been in section {section.name!r}",
                 )
-                for one in reading.sections
+                for section in reading.sections
             ),
         ]
         more = max(0.0, limits.hard - limits.soft)
@@ -287,7 +287,7 @@ class HangWatch:
         if not late:
             given_up = now - self._given_up if self._given_up is not None else 0.0
             return judge(limits, Clocks(now - self._work, 0.0 if first else now - self._ping, given_up))
-        over, sentence = max(late, key=lambda one: one[0])  # the first of equal ones: only a wrapper gives signs
+        over, sentence = max(late, key=lambda pair: pair[0])  # the first of equal ones: only a wrapper gives signs
         return Verdict("hard" if limits.hard > 0 and over >= more else "soft", sentence)
 
     def _limit_of(self, section: OpenSection, safety: float) -> float:

@@ -79,8 +79,10 @@ class Reports:
 
     def forget_lighthouse(self) -> list[Effect]:
         """Drops all reports to the old lighthouse, and returns the effects that have waited for its answers."""
-        dropped = {number: one for number, one in self._waiting.items() if isinstance(one.effect, ToLighthouse)}
-        self._waiting = {number: one for number, one in self._waiting.items() if number not in dropped}
+        dropped = {
+            number: report for number, report in self._waiting.items() if isinstance(report.effect, ToLighthouse)
+        }
+        self._waiting = {number: report for number, report in self._waiting.items() if number not in dropped}
         return [effect for report in dropped.values() for effect in report.then]
 
     def exits(self) -> set[str]:

@@ -70,8 +70,8 @@ class Sessions:
             node=self._node.name,
             call=answer.call,
         )
-        for one in answer.recipients:
-            worker = job.workers.get(one.incarnation)
+        for recipient in answer.recipients:
+            worker = job.workers.get(recipient.incarnation)
             if worker is not None:
                 # It had completed the previous call of the wrapped function.
                 worker.completed = False
@@ -86,23 +86,25 @@ class Sessions:
         job = self._node.jobs.get(message.job)
         effects: list[Effect] = []
         if job is not None:
-            for one in message.recipients:
-                worker = job.workers.get(one.incarnation)
+            for recipient in message.recipients:
+                worker = job.workers.get(recipient.incarnation)
                 if worker is not None:
                     worker.completed = True
             if job.quorum is not None and message.call == job.quorum.call:
                 job.quorum = replace(job.quorum, completed=True)
             # After a restart the agent must not take a worker that ends next for a lost one.
             effects.append(Remember(job.name))
-        return [*effects, *(ToWorker(one.incarnation, message) for one in message.recipients)]
+        return [*effects, *(ToWorker(recipient.incarnation, message) for recipient in message.recipients)]
 
     def refused(self, message: Refused) -> list[Effect]:
         """The lighthouse refuses a member's request: tells the worker that has sent it."""
         job = self._node.jobs.get(message.job)
         workers = job.workers.values() if job else ()
         # If the message names an incarnation that has ended, it is not for its replacement.
-        recipients = [one.incarnation for one in workers if one.member == message.member]
-        return [ToWorker(one, message) for one in recipients if message.incarnation in ("", one)]
+        recipients = [worker.incarnation for worker in workers if worker.member == message.member]
+        return [
+            ToWorker(incarnation, message) for incarnation in recipients if message.incarnation in ("", incarnation)
+        ]
 
     def heard(self, message: Event | EventBeat | Snapshot) -> list[Effect]:
         """The lighthouse has published an event: passes failures on to the workers, and asks for missed events."""

@@ -50,13 +50,15 @@ class Signals:
         signum = signal.Signals[order.signal]
         job = self._node.jobs.get(order.job)
         workers = job.workers.values() if job else ()
-        living = [one for one in workers if one.process.pid and not (one.lost or one.end_ordered)]
-        handling = [one for one in living if self._handles(one.process.pid, signum)]
+        living = [worker for worker in workers if worker.process.pid and not (worker.lost or worker.end_ordered)]
+        handling = [worker for worker in living if self._handles(worker.process.pid, signum)]
         answer = JobSignalled(
             order.request, order.job, order.signal_id, len(handling), len(living) - len(handling), self._node.name
         )
         self._answers[order.signal_id] = answer
         if len(self._answers) > REMEMBERED:
             del self._answers[next(iter(self._answers))]
-        signals = [SignalWorker(order.job, one.member, one.incarnation, signum, group=False) for one in handling]
+        signals = [
+            SignalWorker(order.job, worker.member, worker.incarnation, signum, group=False) for worker in handling
+        ]
         return [*signals, ToCoordinator(answer)]

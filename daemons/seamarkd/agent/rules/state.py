@@ -188,7 +188,11 @@ class Node:
             return []
         self.staying.remove(job_name)
         job = self.jobs[job_name]
-        workers = [] if job.ended else [one for one in job.workers.values() if not one.lost and not one.end_ordered]
+        workers = (
+            []
+            if job.ended
+            else [worker for worker in job.workers.values() if not worker.lost and not worker.end_ordered]
+        )
         return [EndWorker(job_name, worker.incarnation, self.grace) for worker in workers]
 
     def undrain(self) -> list[Effect]:

@@ -144,8 +144,8 @@ class Quarantine:
 
     def tick(self, now: float) -> list[Effect]:
         """Ends trials, and moves the jobs that have found room."""
-        self._checking = {node: one for node, one in self._checking.items() if now - one[0] <= CHECKED_WITHIN}
-        self._ended = {job: one for job, one in self._ended.items() if now - one[0] < SAME_FAULT}
+        self._checking = {node: check for node, check in self._checking.items() if now - check[0] <= CHECKED_WITHIN}
+        self._ended = {job: ending for job, ending in self._ended.items() if now - ending[0] < SAME_FAULT}
         self.follow_trials(now)
         cluster = self._cluster
         effects = [effect for node in sorted(cluster.quarantined) for effect in self._drain_if_possible(now, node)]
@@ -187,12 +187,12 @@ class Quarantine:
             return self._quarantine(now, job, node, _evidence(job, verdict.signs), trial)
         if verdict.kind == "watch":
             return []
-        for one in (node, *verdict.cleared):
-            history.excuse(one, job.submission)
+        for suspect in (node, *verdict.cleared):
+            history.excuse(suspect, job.submission)
         if not verdict.cleared:
             return []
-        for one in verdict.cleared:
-            history.clear(now, one, f"the fault of job {job.spec.name} came again on node {node}", keep=True)
+        for cleared in verdict.cleared:
+            history.clear(now, cleared, f"the fault of job {job.spec.name} came again on node {node}", keep=True)
         went_on = f"the fault came again on node {node} ({sign.text}), so {listed(verdict.cleared)} is cleared"
         return self._tell(job, f"{NOT_THE_HOST}: {went_on}")
 

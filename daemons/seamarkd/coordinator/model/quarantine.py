@@ -125,7 +125,7 @@ def decide(case: Case) -> Verdict:
     if len(here) < case.repeats or not has_room or not case.can_compare:
         return WATCH
     since = sign.at - min(KEPT_FOR, period(span_of(here)))
-    recent = [one for one in here if one.at >= since]
+    recent = [earlier for earlier in here if earlier.at >= since]
     others = len(_hosts_with_signs(case, sign.job, since) - {case.node})
     return Verdict("quarantine", recent) if stands_out(len(recent), others, len(case.groups)) else WATCH
 
@@ -167,10 +167,10 @@ def is_confirmed(trial: Trial, now: float, hosts: int, *, has_succeeded: bool) -
 
 def _counted(case: Case, sign: Sign) -> list[Sign]:
     """The signs against the host. Another job may have been faulty: it counts once, if it had none on other hosts."""
-    here = [one for one in case.signs[case.node] if not one.is_excused and one.at > sign.at - KEPT_FOR]
-    elsewhere = {one.job for node, signs in case.signs.items() if node != case.node for one in signs}
-    last = {one.job: one for one in here if one.job not in elsewhere}
-    return [one for one in here if one.job == sign.job or one is last.get(one.job)]
+    here = [earlier for earlier in case.signs[case.node] if not earlier.is_excused and earlier.at > sign.at - KEPT_FOR]
+    elsewhere = {other.job for node, signs in case.signs.items() if node != case.node for other in signs}
+    last = {earlier.job: earlier for earlier in here if earlier.job not in elsewhere}
+    return [earlier for earlier in here if earlier.job == sign.job or earlier is last.get(earlier.job)]
 
 
 def _goes_on(case: Case, sign: Sign, trial: Trial) -> bool:
@@ -189,9 +189,9 @@ def _heirs(group: int, groups: Collection[int]) -> set[int]:
 
 def _has_followed(case: Case, sign: Sign) -> bool:
     return any(
-        one.is_excused and (one.job, one.group) == (sign.job, sign.group) and one.at > sign.at - KEPT_FOR
+        other.is_excused and (other.job, other.group) == (sign.job, sign.group) and other.at > sign.at - KEPT_FOR
         for signs in case.signs.values()
-        for one in signs
+        for other in signs
     )
 
 
@@ -199,5 +199,5 @@ def _hosts_with_signs(case: Case, job: str, since: float) -> set[str]:
     return {
         node
         for node, signs in case.signs.items()
-        if node not in case.quarantined and any(one.job == job and one.at >= since for one in signs)
+        if node not in case.quarantined and any(sign.job == job and sign.at >= since for sign in signs)
     }

@@ -60,7 +60,7 @@ class Launcher:
     def expect(self, request: Message) -> None:
         """Have standby processes for the request's workers, which may come later."""
         workers, imports = request.get("workers"), request.get("imports")
-        if not isinstance(workers, list) or not all(isinstance(one, dict) for one in workers) or not is_text(imports):
+        if not isinstance(workers, list) or not all(isinstance(item, dict) for item in workers) or not is_text(imports):
             raise Refused("malformed", "workers must be a list of objects, and imports a string")
         expected = []
         for worker in workers:

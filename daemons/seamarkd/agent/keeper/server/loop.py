@@ -184,7 +184,7 @@ class Keeper:
             poll.register(fd, connection.events)
         now = time.monotonic()
         pauses = [at - now for at in (self._stop_without_agent_at, self._fork_standbys_at) if at is not None]
-        pauses += [one.deadline - now for one in self._endings.values() if not one.record.hung]
+        pauses += [ending.deadline - now for ending in self._endings.values() if not ending.record.hung]
         if pause := self._listener.pause(now):
             pauses.append(pause)
         else:
@@ -272,7 +272,7 @@ class Keeper:
 
     def _failed_endings(self) -> set[int]:
         """The process ids of workers whose failure was reported, and which still run their destructors."""
-        return {pid for pid, one in self._endings.items() if one.status != 0 and not one.record.hung}
+        return {pid for pid, ending in self._endings.items() if ending.status != 0 and not ending.record.hung}
 
     def _push_exit(self, record: Record) -> None:
         if self._agent is not None:
