@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader
 from torchmetrics import MeanMetric
 
 import seamark
-from seamark import preemption
+from seamark._worker import preemption
 from seamark._worker.notices import tell_user
 from seamark.integrations.lightning import fit
 from support.proofs import size
