@@ -412,7 +412,11 @@ class Manager:
     def _heal(self, plan: HealingPlan, quorum: Quorum) -> None:
         """Fetch the state of another replica group. It is applied later, on the main thread."""
         self._healing = True
-        source = next(one.incarnation for one in quorum.participants if one.address == plan.recover_src_manager_address)
+        source = next(
+            participant.incarnation
+            for participant in quorum.participants
+            if participant.address == plan.recover_src_manager_address
+        )
         self._pending_state = self._source.fetch(
             plan,
             connect_timeout=self._connect_timeout,
@@ -539,7 +543,9 @@ class Manager:
         limit = self._timeout if timeout is None else options.seconds("timeout", timeout)
         commit = self._error is None and self.num_participants() >= self._step_min_replicas
         # The step with which the whole replica group joined: some of its ranks may have healed, and others not.
-        step = next(one.step for one in quorum.participants if one.replica_id == self.replica_id)
+        step = next(
+            participant.step for participant in quorum.participants if participant.replica_id == self.replica_id
+        )
         answer = self._session.ask(
             lambda request: CommitVote(request, self._rank, plan.quorum_id, step, commit, limit), limit
         )

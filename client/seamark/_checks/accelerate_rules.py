@@ -56,7 +56,7 @@ class AccelerateRules:
             )
         objects = self._state.objects.values()
         ranks = accelerator["num_processes"]
-        has_schedule = any(isinstance(one, LRScheduler) for one in objects)
+        has_schedule = any(isinstance(thing, LRScheduler) for thing in objects)
         if has_schedule and not self.is_ported and ranks > 1 and dist.get_rank() == 0:
             # No error, because the script may have divided the lengths of its schedule already.
             tell_user(
@@ -64,8 +64,8 @@ class AccelerateRules:
                 f"rates of this loop may differ from those without Seamark: {PORT}"
             )
         self._optimizer_steps = self._state.optimizer_steps
-        scalers = (one for one in objects if isinstance(one, torch.amp.GradScaler))
-        self._stages = [(one, getattr(one, "_per_optimizer_states", None)) for one in scalers]
+        scalers = (thing for thing in objects if isinstance(thing, torch.amp.GradScaler))
+        self._stages = [(scaler, getattr(scaler, "_per_optimizer_states", None)) for scaler in scalers]
 
     def after_commit(self, step: int) -> None:
         """Ends the job, before anything is saved, if an optimizer has stepped without a GradScaler of the state."""
@@ -73,7 +73,7 @@ class AccelerateRules:
         if accelerator.get("_mixed_precision") != "fp16" or accelerator["device"].type == "cpu":
             return
         # GradScaler.update() replaces the record of its stages. A scaler that is turned off has none.
-        updated = any(stages is None or stages is not one._per_optimizer_states for one, stages in self._stages)
+        updated = any(stages is None or stages is not scaler._per_optimizer_states for scaler, stages in self._stages)
         if self._state.optimizer_steps != self._optimizer_steps and not updated:
             raise WrongAccelerateLoop(
                 f"with fp16, accelerator.backward() scales the gradients, but the optimizer of step {step} has not "

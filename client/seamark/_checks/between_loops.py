@@ -19,11 +19,14 @@ class IdleParameters:
     def __init__(self, state: TrainingState) -> None:
         self._state = state
         self.checksums = state.checksums()
-        self._types = [one.dtype for one in state.all_parameters()]
+        self._types = [parameter.dtype for parameter in state.all_parameters()]
 
     def changed(self) -> dict[str, int]:
         """The new checksums of those with other values. To convert a model's type again changes nothing."""
-        same_type = (one.dtype == before for one, before in zip(self._state.all_parameters(), self._types, strict=True))
+        same_type = (
+            parameter.dtype == before
+            for parameter, before in zip(self._state.all_parameters(), self._types, strict=True)
+        )
         now = zip(self._state.checksums().items(), same_type, strict=True)
         return {name: value for (name, value), is_compared in now if is_compared and value != self.checksums[name]}
 

@@ -22,7 +22,11 @@ def name_unsaved(callbacks: Iterable[object], cure: str, module: object = None) 
         cure: how one saves it in this framework.
         module: a model whose own attributes are not saved.
     """
-    names = [type(one).__name__ for one in callbacks if _methods(one) and (_assigned(one) or _holds_objects(one))]
+    names = [
+        type(callback).__name__
+        for callback in callbacks
+        if _methods(callback) and (_assigned(callback) or _holds_objects(callback))
+    ]
     names += [f"{type(module).__name__}.{name}" for name in _assigned(module)]
     if names:
         tell_user(
@@ -33,10 +37,10 @@ def name_unsaved(callbacks: Iterable[object], cure: str, module: object = None) 
 def _methods(thing: object) -> list[tuple[str, FunctionType]]:
     """Those that the script has defined."""
     found = (
-        (name, inspect.unwrap(one))
+        (name, inspect.unwrap(member))
         for kind in type(thing).__mro__
-        for name, one in vars(kind).items()
-        if inspect.isfunction(one)
+        for name, member in vars(kind).items()
+        if inspect.isfunction(member)
     )
     return [(name, method) for name, method in found if is_of_script(method)]
 
@@ -50,11 +54,15 @@ def _assigned(thing: object) -> list[str]:
 
 def _set_on_self(method: FunctionType) -> Iterator[str]:
     nodes = [node for function in definitions_of(method) for node in ast.walk(function)]
-    for node in (one for one in nodes if isinstance(one, ast.Attribute) and isinstance(one.ctx, ast.Store)):
+    for node in (
+        candidate
+        for candidate in nodes
+        if isinstance(candidate, ast.Attribute) and isinstance(candidate.ctx, ast.Store)
+    ):
         if ast.unparse(node.value) in method.__code__.co_varnames[:1]:
             yield node.attr
 
 
 def _holds_objects(callback: object) -> bool:
     """Whether it has something that it can change in place, such as a list or a copy of the model."""
-    return any(isinstance(one, list | dict | set) or hasattr(one, "to") for one in vars(callback).values())
+    return any(isinstance(value, list | dict | set) or hasattr(value, "to") for value in vars(callback).values())

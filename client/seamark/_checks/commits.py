@@ -36,7 +36,7 @@ class StepChecks:
     """The checks of each step, which need no other rank.
 
     Each step compares the versions of the parameters. These miss a write to ``.data`` or to a shard, and other objects
-    have none. So a thorough step also compares values.
+    have none. So a full check also compares values.
 
     Args:
         state: what is checked.
@@ -191,7 +191,7 @@ class LeftGradients:
         self._left = {}
         self._commits += 1
         for name, optimizer in self._state.optimizers() if self._commits < WATCHED_STEPS else ():
-            parameter = next((one for one in parameters_of(optimizer) if one.grad is not None), None)
+            parameter = next((weight for weight in parameters_of(optimizer) if weight.grad is not None), None)
             if parameter is not None and parameter.requires_grad and _has_gradient(parameter):
                 self._left[name] = parameter, weakref.ref(parameter.grad)
                 # The hook runs before a backward pass adds to the gradient. It must not keep an old state alive.
@@ -208,7 +208,7 @@ def _unsaved_inner_optimizers(state: TrainingState) -> Iterator[tuple[str, torch
     """By the name of a wrapper such as SAM, the optimizer inside it whose tensors the wrapper does not save."""
 
     def checksums(found: object) -> set[int]:
-        return {checksum(local(one)) for one in tensors_in(found) if one.layout is torch.strided}
+        return {checksum(local(tensor)) for tensor in tensors_in(found) if tensor.layout is torch.strided}
 
     for name, holder in state.objects.items():
         attributes = {} if isinstance(holder, torch.nn.Module) else getattr(holder, "__dict__", {})
@@ -255,4 +255,4 @@ def _owners(update: Callable[[], object]) -> Iterator[object]:
         yield owner
     if owner is None and isinstance(update, FunctionType):
         with_state = torch.optim.Optimizer | LRScheduler | torch.nn.Module
-        yield from (one for one in used_by(update) if isinstance(unprepared(one), with_state))
+        yield from (used for used in used_by(update) if isinstance(unprepared(used), with_state))

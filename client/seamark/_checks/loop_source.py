@@ -40,12 +40,14 @@ class ForStatement:
 
     def __init__(self, file: str, line: int) -> None:
         nodes = _nodes_in(file)
-        loops = (one for one in nodes if isinstance(one, ast.For) and one.lineno <= line <= (one.iter.end_lineno or 0))
+        loops = (
+            node for node in nodes if isinstance(node, ast.For) and node.lineno <= line <= (node.iter.end_lineno or 0)
+        )
         self._loop = next(loops, None)
-        functions = [one for one in nodes if isinstance(one, ast.FunctionDef) and one.lineno <= line]
+        functions = [node for node in nodes if isinstance(node, ast.FunctionDef) and node.lineno <= line]
         # The nodes go from the outside in.
-        innermost = [one for one in functions if line <= (one.end_lineno or 0)][-1:]
-        self._before = [node for one in innermost for node in ast.walk(one) if getattr(node, "lineno", line) < line]
+        innermost = [definition for definition in functions if line <= (definition.end_lineno or 0)][-1:]
+        self._before = [node for loop in innermost for node in ast.walk(loop) if getattr(node, "lineno", line) < line]
 
     @property
     def has_code_after_commit(self) -> bool:
@@ -80,7 +82,7 @@ class ForStatement:
         try:
             effects.read([self._loop.target, *self._loop.body] if self._loop else [], variables, outer={})
         except Exception:
-            # The script's objects may be anything, and a note must not end the training.
+            # The script's objects may be anything, and a warning must not end the training.
             log.warning("the loop could not be read to its end", exc_info=True)
         return effects
 
@@ -115,7 +117,7 @@ class Effects:
         seen: set[str] = set()
         for node, is_certain in nodes:
             if isinstance(node, ast.Call):
-                self._follow(node, {name: one for name, one in variables.items() if name not in fresh}, outer)
+                self._follow(node, {name: value for name, value in variables.items() if name not in fresh}, outer)
             if not isinstance(node, ast.Name | ast.Attribute | ast.Subscript):
                 continue
             is_set = isinstance(node.ctx, ast.Store)
@@ -149,7 +151,9 @@ class Effects:
         """Reads the function that is called, if it is one of the script."""
         name = ast.unparse(call.func)
         owner, _, method = name.rpartition(".")
-        to_file = name == "print" and any(one.arg == "file" and "std" not in ast.unparse(one) for one in call.keywords)
+        to_file = name == "print" and any(
+            keyword.arg == "file" and "std" not in ast.unparse(keyword) for keyword in call.keywords
+        )
         is_stream = owner.endswith(("stdout", "stderr", "tqdm", "bar"))
         self.writes_files |= to_file or (method in WRITING_METHODS and not is_stream)
         if method.startswith("register_") and method.endswith("hook") and f"{name}()" not in self.carried:
@@ -167,8 +171,8 @@ class Effects:
         code = function.__code__
         given = [bound] * bool(bound) + [ast.unparse(argument) for argument in call.args]
         texts = dict(zip(code.co_varnames[: code.co_argcount], given, strict=False))
-        texts |= {one.arg: ast.unparse(one.value) for one in call.keywords if one.arg}
-        inner = {name: one for name, one in function.__globals__.items() if name in code.co_names}
+        texts |= {keyword.arg: ast.unparse(keyword.value) for keyword in call.keywords if keyword.arg}
+        inner = {name: value for name, value in function.__globals__.items() if name in code.co_names}
         for variable, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             with contextlib.suppress(ValueError):  # the variable has no value yet
                 inner[variable] = cell.cell_contents
@@ -190,8 +194,8 @@ def is_of_script(function: object) -> bool:
 def definitions_of(function: FunctionType) -> Iterator[ast.FunctionDef]:
     """Its ``def`` statement, if the file still has it."""
     code = function.__code__
-    for node in (one for one in _nodes_in(code.co_filename) if isinstance(one, ast.FunctionDef)):
-        if min([node.lineno, *(one.lineno for one in node.decorator_list)]) == code.co_firstlineno:
+    for node in (candidate for candidate in _nodes_in(code.co_filename) if isinstance(candidate, ast.FunctionDef)):
+        if min([node.lineno, *(decorator.lineno for decorator in node.decorator_list)]) == code.co_firstlineno:
             yield node
 
 
@@ -210,7 +214,7 @@ def _callee(name: str, variables: Variables) -> tuple[FunctionType | None, str]:
         found, owner = path[-1], ""
         if not isinstance(found, FunctionType | MethodType):
             # DDP and torch.compile only hand the call on.
-            inside = next((one for one in ("module", "_orig_mod") if one in getattr(found, "_modules", ())), "")
+            inside = next((child for child in ("module", "_orig_mod") if child in getattr(found, "_modules", ())), "")
             entry = "forward" if isinstance(found, torch.nn.Module) else "__call__"
             return _callee(f"{name}.{inside or entry}", variables)
     else:
@@ -251,7 +255,7 @@ def _in_order(nodes: Iterable[ast.AST], is_certain: bool = True) -> Iterator[tup
             children.reverse()
         elif isinstance(node, ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp):
             # Their variables are their own.
-            yield from ((one, True) for one, _ in _in_order(node.generators))
+            yield from ((child, True) for child, _ in _in_order(node.generators))
             children = [child for child in children if not isinstance(child, ast.comprehension)]
         elif isinstance(node, ast.For):
             yield node.target, True

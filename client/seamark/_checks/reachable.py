@@ -40,10 +40,10 @@ def reachable(roots: Iterable[object]) -> list[Any]:
 def shared_with(function: object, objects: Iterable[Any]) -> set[int]:
     """The ids of those models, optimizers and containers among the objects that a function does not only return."""
     found = reachable([function])
-    known = {id(one) for thing in found for one in (thing, *_parameters_of(thing))}
+    known = {id(part) for thing in found for part in (thing, *_parameters_of(thing))}
     kinds = torch.nn.Module | torch.optim.Optimizer | dict | list
     wanted = (thing for thing in objects if isinstance(thing, kinds))
-    return known & {id(one) for thing in wanted for one in (thing, *_parameters_of(thing))}
+    return known & {id(part) for thing in wanted for part in (thing, *_parameters_of(thing))}
 
 
 def _parameters_of(thing: Any) -> Iterable[object]:

@@ -25,43 +25,47 @@ class UntrackedObjects:
     def __init__(self, state: TrainingState, roots: Iterable[object]) -> None:
         self._state = state
         kinds = (torch.nn.Module, torch.optim.Optimizer, LRScheduler, torch.amp.GradScaler)
-        found = (unprepared(one) for one in reachable(roots) if issubclass(type(one), kinds))
+        found = (unprepared(thing) for thing in reachable(roots) if issubclass(type(thing), kinds))
         # A layer of a sharded model may have other parameters for the moment, so it is known by itself.
         layers = {id(layer) for _, model in state.models() for layer in model.modules()}
-        outside = [one for one in found if id(one) not in layers and (isinstance(one, nn.Module) or not state.has(one))]
+        outside = [
+            thing
+            for thing in found
+            if id(thing) not in layers and (isinstance(thing, nn.Module) or not state.has(thing))
+        ]
         # An object of the state answers for those inside it, as a SequentialLR does.
-        holders = (one for one in state.objects.values() if outside and not isinstance(one, torch.nn.Module))
-        inside = set(map(id, reachable(getattr(one, "__dict__", None) for one in holders)))
-        self._before = [(weakref.ref(one), self._values(one)) for one in outside if id(one) not in inside]
+        holders = (thing for thing in state.objects.values() if outside and not isinstance(thing, torch.nn.Module))
+        inside = set(map(id, reachable(getattr(holder, "__dict__", None) for holder in holders)))
+        self._before = [(weakref.ref(thing), self._values(thing)) for thing in outside if id(thing) not in inside]
 
     def changed(self) -> list[Any]:
         """Those that have changed since."""
         found = ((reference(), before) for reference, before in self._before)
-        return [one for one, before in found if one is not None and self._values(one) != before]
+        return [thing for thing, before in found if thing is not None and self._values(thing) != before]
 
-    def _values(self, one: Any) -> object:
-        if isinstance(one, torch.optim.Optimizer):
-            return len(one.state), [checksum(local(parameter)) for parameter in self._outside(parameters_of(one))]
-        if isinstance(one, torch.nn.Module):
+    def _values(self, thing: Any) -> object:
+        if isinstance(thing, torch.optim.Optimizer):
+            return len(thing.state), [checksum(local(parameter)) for parameter in self._outside(parameters_of(thing))]
+        if isinstance(thing, torch.nn.Module):
             kept = (
                 buffer
-                for layer in one.modules()
+                for layer in thing.modules()
                 for name, buffer in layer.named_buffers(recurse=False)
                 if name not in layer._non_persistent_buffers_set
             )
-            return [checksum(local(tensor)) for tensor in self._outside([*one.parameters(), *kept])]
-        return one.last_epoch if isinstance(one, LRScheduler) else one.state_dict()
+            return [checksum(local(tensor)) for tensor in self._outside([*thing.parameters(), *kept])]
+        return thing.last_epoch if isinstance(thing, LRScheduler) else thing.state_dict()
 
     def _outside(self, tensors: Iterable[Any]) -> list[Any]:
         known = set(map(id, (*self._state.all_parameters(), *self._state.buffers.named().values())))
-        return [one for one in tensors if id(one) not in known and not one.is_meta and not _is_lazy(one)]
+        return [tensor for tensor in tensors if id(tensor) not in known and not tensor.is_meta and not _is_lazy(tensor)]
 
 
 class UntrackedVariables:
     """The models, optimizers and schedules that these variables lead to, and that are not tracked."""
 
     def __init__(self, state: TrainingState, variables: Mapping[str, Any]) -> None:
-        self._outsiders = UntrackedObjects(state, variables.values())
+        self._untracked_objects = UntrackedObjects(state, variables.values())
         self._names = {id(thing): name for name, thing in variables.items()}
         for name, thing in variables.items():
             is_accelerator = type(thing).__name__ == "Accelerator" and id(thing) not in map(id, state.also_restored)
@@ -70,7 +74,7 @@ class UntrackedVariables:
 
     def name_changes(self) -> None:
         """Names those that have changed since."""
-        for thing in self._outsiders.changed():
+        for thing in self._untracked_objects.changed():
             kind = with_article(type(thing).__name__)
             what = f"{self._names[id(thing)]}, {kind}," if id(thing) in self._names else kind
             tell_user(f"the loop changes {what} that is not tracked, so a fault resets it: give it to seamark.track()")

@@ -20,10 +20,10 @@ from seamark._worker.notices import tell_user
 from seamark.checkpointing.job_lock import WrongDirectory, lock_directory, new_job_label, unlock_all
 
 LIST = "trainings "
-"""With the rank behind it, the note in a host's memory with the `Known` trainings."""
+"""With the rank behind it, the header in a host's memory with the `Known` trainings."""
 
 FINISHED = "finished steps"
-"""The note in a training's memory with their number."""
+"""The header in a training's memory with their number."""
 
 Place = tuple[int, int]
 """The number of a wrapped call in the script, and the number of a training in it."""
@@ -71,17 +71,17 @@ def identify(known: Sequence[Training], place: Place, directories: Sequence[str]
         place: where the script is.
         directories: the absolute paths that the ranks have named; only an empty one if they have named none.
     """
-    here = [one for one in known if one.place == place]
+    here = [other for other in known if other.place == place]
     candidates = [
-        *(one for one in here if one.directory in directories),
+        *(other for other in here if other.directory in directories),
         # The script leaves out the trainings that it has finished, so this one has moved up.
-        *(one for one in known if one.directory and one.directory in directories and one.place > place),
+        *(other for other in known if other.directory and other.directory in directories and other.place > place),
         # The name of the directory is new after a restart, for example because it has the time in it.
-        *(one for one in here if not one.has_ended),
+        *(other for other in here if not other.has_ended),
     ]
     if candidates:
         return candidates[0]._replace(place=place)
-    earlier_uses = sum(one.directory == directories[0] for one in known) if directories[0] else 0
+    earlier_uses = sum(other.directory == directories[0] for other in known) if directories[0] else 0
     return Training(len(known), place, directories[0], earlier_uses)
 
 
@@ -121,7 +121,7 @@ class OpenTraining:
         self._host_memory = host_memory()
         own = max(_process.known, self._read(), Known(job=new_job_label()))
         told = gather((own, directory, directory and os.path.abspath(directory)))
-        known: Known = max(one for one, _, _ in told)
+        known: Known = max(theirs for theirs, _, _ in told)
         given = list(dict.fromkeys(name for _, name, _ in told if name)) or [""]
         paths = list(dict.fromkeys(path for _, _, path in told if path)) or [""]
         training = identify(known.trainings, place, paths)
@@ -214,8 +214,8 @@ class OpenTraining:
                     area.free()
 
     def _read(self) -> Known:
-        notes = (area.read_header() for area in self._host_memory.areas(LIST).values()) if self._host_memory else ()
-        return max((pickle.loads(header) for header in notes if header), default=Known())
+        headers = (area.read_header() for area in self._host_memory.areas(LIST).values()) if self._host_memory else ()
+        return max((pickle.loads(header) for header in headers if header), default=Known())
 
     def _write(self, known: Known) -> None:
         _process.known = known

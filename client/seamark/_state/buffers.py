@@ -33,7 +33,9 @@ class Buffers:
 
     def __init__(self, models: Mapping[str, nn.Module]) -> None:
         self._models = models
-        self._modules = {(name, path): one for name, model in models.items() for path, one in model.named_modules()}
+        self._modules = {
+            (name, path): module for name, model in models.items() for path, module in model.named_modules()
+        }
         self._committed = {key: buffer.detach().clone() for key, buffer in self._all().items()}
         self._shared: dict[Key, tuple[torch.Size, torch.dtype]] = {}
         """The buffers that rank 0 sends in each step, with shape and type. All ranks have the same ones."""
@@ -163,7 +165,7 @@ class Buffers:
         """The device of a buffer, or that of its model if there is no such buffer."""
         module, name = self._owner(key)
         tensors = itertools.chain([module._buffers.get(name)], self._models[key[0]].parameters())
-        return next((one.device for one in tensors if one is not None), torch.device("cpu"))
+        return next((tensor.device for tensor in tensors if tensor is not None), torch.device("cpu"))
 
 
 def _layout(tensor: torch.Tensor) -> tuple[torch.Size, torch.dtype]:

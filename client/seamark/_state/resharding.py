@@ -48,11 +48,11 @@ class NewPart:
                 for index, entry in value["state"].items():
                     model, key = saved[name + OPTIMIZED][index]
                     into = optimizer["state"].setdefault(index, {})
-                    for field, one in entry.items():
-                        if isinstance(one, torch.Tensor) and one.dim() and one.shape == saved[model][key].shape:
+                    for field, item in entry.items():
+                        if isinstance(item, torch.Tensor) and item.dim() and item.shape == saved[model][key].shape:
                             self._take(model, key, entry, into, field, saved)
                         else:
-                            into[field] = one
+                            into[field] = item
             elif name + OPTIMIZED in self._wanted:
                 raise Indivisible(
                     f"the saved state can't be divided again, because the state_dict() of {name} has a format of its "
@@ -121,7 +121,7 @@ def copy_overlap(into: torch.Tensor, at: Sequence[int], source: torch.Tensor, so
 
 def offsets(parameters: Mapping[str, Any]) -> dict[str, list[int]]:
     """Where the part of each parameter begins that this rank has."""
-    return {key: list(_offset(one)) for key, one in parameters.items()}
+    return {key: list(_offset(parameter)) for key, parameter in parameters.items()}
 
 
 def _offset(parameter: Any) -> Iterator[int] | Sequence[int]:

@@ -26,9 +26,9 @@ class Settings:
     """The settings of the objects that ``build`` has returned, as of the last committed step."""
 
     def __init__(self, objects: Mapping[str, Any]) -> None:
-        self._optimizers = {name: one for name, one in objects.items() if isinstance(one, torch.optim.Optimizer)}
-        self._schedules = {name: one for name, one in objects.items() if isinstance(one, LRScheduler)}
-        models = {name: one for name, one in objects.items() if isinstance(one, nn.Module)}
+        self._optimizers = {name: thing for name, thing in objects.items() if isinstance(thing, torch.optim.Optimizer)}
+        self._schedules = {name: thing for name, thing in objects.items() if isinstance(thing, LRScheduler)}
+        models = {name: thing for name, thing in objects.items() if isinstance(thing, nn.Module)}
         self._flags: dict[str, tuple[Any, str]] = {
             f"{path}.{flag}": (owner, flag)
             for name, model in models.items()
@@ -45,8 +45,8 @@ class Settings:
     def keep(self) -> None:
         """Remembers the present settings: the step is committed."""
         self._committed: dict[str, bool] = {name: getattr(*flag) for name, flag in self._flags.items()}
-        self._hyperparameters = {name: _hyperparameters(one) for name, one in self._optimizers.items()}
-        self._states = {name: copy.deepcopy(one.state_dict()) for name, one in self._schedules.items()}
+        self._hyperparameters = {name: _hyperparameters(optimizer) for name, optimizer in self._optimizers.items()}
+        self._states = {name: copy.deepcopy(schedule.state_dict()) for name, schedule in self._schedules.items()}
 
     def put_back(self) -> None:
         """Undoes the changes since the last committed step."""
@@ -93,10 +93,10 @@ class Settings:
                 found |= {f"{owner} {key}": value for key, value in group.items() if key != "initial_lr"}
                 found |= {f"{owner} lr": group["initial_lr"]} if "initial_lr" in group else {}
         wanted = (name for name in found if " _" not in name and not name.endswith((" last_epoch", " base_lrs")))
-        plain = (
-            name for name in wanted if all(type(one) in UNCHANGING for one in tree_leaves(to_builtin(found[name])))
+        builtin = (
+            name for name in wanted if all(type(leaf) in UNCHANGING for leaf in tree_leaves(to_builtin(found[name])))
         )
-        return {name: str(to_builtin(found[name])) for name in plain}
+        return {name: str(to_builtin(found[name])) for name in builtin}
 
     def changed(self) -> str:
         """A schedule or optimizer with other settings than at the last committed step; empty if there is none."""
@@ -113,7 +113,9 @@ class Settings:
 
 def name_continuation(step: int, directory: str, wanted: Mapping[str, str], saved: Mapping[str, str]) -> None:
     """Tells the user that a run continues a saved state, and which settings of the script have no effect."""
-    replaced = [f"{name} is {saved[name]}, not {one}" for name, one in wanted.items() if saved.get(name, one) != one]
+    replaced = [
+        f"{name} is {saved[name]}, not {value}" for name, value in wanted.items() if saved.get(name, value) != value
+    ]
     settings = f", with its settings: {some(replaced, '; ')}. For a new training, name another directory"
     tell_user(f"the training continues from step {step}, which is saved in {directory}{settings if replaced else ''}")
 

@@ -53,7 +53,7 @@ def from_builtin(state: Any, like: Any) -> Any:
 
 
 def on_gpu(state: Any) -> list[str]:
-    """The paths of the tensors in a plain state that are on a GPU."""
+    """The paths of the tensors in a builtin state that are on a GPU."""
     if not torch.cuda.is_initialized():
         return []
     return [keystr(path) for path, leaf in tree_leaves_with_path(state) if getattr(leaf, "is_cuda", False)]
@@ -97,7 +97,7 @@ def load_exactly(optimizer: torch.optim.Optimizer, state: Any, *, types: bool, d
 
     Args:
         optimizer: gets the state.
-        state: plain, as `to_builtin` returns it.
+        state: as `to_builtin` returns it.
         types, devices: whether the tensors of the state have the right ones.
     """
     state = for_optimizer(state, optimizer)
@@ -124,7 +124,7 @@ def load_exactly(optimizer: torch.optim.Optimizer, state: Any, *, types: bool, d
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[nn.Parameter]:
     """The parameters of all groups, in the order of the ``state_dict``."""
-    return [one for group in optimizer.param_groups for one in group["params"]]
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def unprepared(owner: object) -> object:
@@ -135,7 +135,7 @@ def unprepared(owner: object) -> object:
 
 def tensors_in(values: Any) -> list[torch.Tensor]:
     """All tensors in nested lists, tuples and dicts."""
-    return [one for one in tree_leaves(values) if isinstance(one, torch.Tensor)]
+    return [leaf for leaf in tree_leaves(values) if isinstance(leaf, torch.Tensor)]
 
 
 def copied(state: Any) -> Any:

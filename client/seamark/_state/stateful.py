@@ -32,11 +32,11 @@ def as_value(thing: Any) -> Value | None:
         bits = thing.bit_generator
         return Value(lambda: bits.state, lambda state: setattr(bits, "state", state))
     if isinstance(thing, np.random.RandomState):
-        return Value(lambda: plain_state_of(thing), thing.set_state)
+        return Value(lambda: builtin_state_of(thing), thing.set_state)
     return None
 
 
-def plain_state_of(generator: np.random.RandomState) -> tuple[Any, ...]:
+def builtin_state_of(generator: np.random.RandomState) -> tuple[Any, ...]:
     """Its state, with a list in place of the array."""
     kind, keys, *rest = generator.get_state()
     return kind, np.array(keys).tolist(), *rest

@@ -49,7 +49,9 @@ class TrainingState:
         self.also_restored: list[object] = []
         """Objects of the script that one of these stands for."""
         self.settings = Settings(self.objects)
-        self._stateful = {name: as_value(one) or one for name, one in objects.items() if not isinstance(one, nn.Module)}
+        self._stateful = {
+            name: as_value(thing) or thing for name, thing in objects.items() if not isinstance(thing, nn.Module)
+        }
         """All objects but the models."""
         # Kept here because FSDP2 puts other parameters into its modules during a forward pass.
         self.parameters = {
@@ -58,12 +60,12 @@ class TrainingState:
         }
         # The hooks must not refer to this object: its memory has to be free as soon as a new state replaces it.
         self.steps_of_optimizers = steps = Counter[str]()
-        for name, one in self.objects.items():
-            if isinstance(one, torch.optim.Optimizer):
-                one.register_step_post_hook(lambda *_, name=name: steps.update([name]))
+        for name, thing in self.objects.items():
+            if isinstance(thing, torch.optim.Optimizer):
+                thing.register_step_post_hook(lambda *_, name=name: steps.update([name]))
                 known = {id(parameter) for _, _, parameter in self._all_parameters()}
-                if others := [parameter for parameter in parameters_of(one) if id(parameter) not in known]:
-                    self.parameters[name + WITHOUT_MODEL] = {str(index): one for index, one in enumerate(others)}
+                if others := [parameter for parameter in parameters_of(thing) if id(parameter) not in known]:
+                    self.parameters[name + WITHOUT_MODEL] = {str(index): tensor for index, tensor in enumerate(others)}
         self.shard = self._find_shard()
         """This rank's place among the ranks that share a model; empty if it has the whole one."""
         self.buffers = Buffers(dict(self.models()))
@@ -76,7 +78,7 @@ class TrainingState:
         """What modules have beside parameters and buffers."""
         self._metrics = {f"{path}.metric_state": metric for path, module in modules if (metric := as_metric(module))}
         self._in_modules |= self._metrics
-        self.is_sharded = any(is_sharded(one) for _, _, one in self._all_parameters())
+        self.is_sharded = any(is_sharded(weight) for _, _, weight in self._all_parameters())
         """Whether parameters are sharded: then the objects refer to process groups, and don't outlive these."""
         self._watched = {} if self.is_sharded else self.named_parameters()
         self._versions: list[int] = []
@@ -93,16 +95,16 @@ class TrainingState:
 
     def models(self) -> Iterator[tuple[str, nn.Module]]:
         """The models, by name."""
-        return ((name, one) for name, one in self.objects.items() if isinstance(one, nn.Module))
+        return ((name, thing) for name, thing in self.objects.items() if isinstance(thing, nn.Module))
 
     def optimizers(self) -> Iterator[tuple[str, torch.optim.Optimizer]]:
         """The optimizers, by name."""
-        return ((name, one) for name, one in self.objects.items() if isinstance(one, torch.optim.Optimizer))
+        return ((name, thing) for name, thing in self.objects.items() if isinstance(thing, torch.optim.Optimizer))
 
     def of_this_rank(self) -> dict[str, Any]:
         """The objects that may differ by rank, by name. Each has a ``state_dict``."""
         alike = torch.optim.Optimizer | LRScheduler | torch.amp.GradScaler
-        return {name: one for name, one in self._stateful.items() if not isinstance(one, alike)} | self._metrics
+        return {name: thing for name, thing in self._stateful.items() if not isinstance(thing, alike)} | self._metrics
 
     def is_tensor_parallel(self) -> bool:
         """Whether a mesh divides parameters in another way than FSDP2, so that ranks compute on the same batch."""
@@ -110,12 +112,12 @@ class TrainingState:
             return False
         from torch.distributed.fsdp import FSDPModule
 
-        modules = (one for _, model in self.models() for one in model.modules() if isinstance(one, FSDPModule))
+        modules = (module for _, model in self.models() for module in model.modules() if isinstance(module, FSDPModule))
         by_fsdp = {id(parameter) for module in modules for parameter in module.parameters()}
         return any(
-            id(one) not in by_fsdp or not all(placement.is_replicate() for placement in one.placements[:-1])
-            for one in self.all_parameters()
-            if is_sharded(one)
+            id(parameter) not in by_fsdp or not all(placement.is_replicate() for placement in parameter.placements[:-1])
+            for parameter in self.all_parameters()
+            if is_sharded(parameter)
         )
 
     def _find_shard(self) -> tuple[int, ...]:
@@ -134,17 +136,17 @@ class TrainingState:
         for _, _, parameter in self._all_parameters():
             parameter.grad = None
         self.buffers.put_back()
-        for one in self.objects.values():
-            if isinstance(one, torch.amp.GradScaler) and one.is_enabled():
-                one._per_optimizer_states.clear()
+        for thing in self.objects.values():
+            if isinstance(thing, torch.amp.GradScaler) and thing.is_enabled():
+                thing._per_optimizer_states.clear()
 
     def back_up_parameters(self) -> None:
         """Copies the parameters into the host's memory, until all ranks have made a step with them.
 
         DDP's constructor overwrites them with those of rank 0. If NCCL aborts that broadcast, they get wrong values.
         """
-        whole = (one for one in self.all_parameters() if not is_sharded(one))
-        self._backup = [(one, one.detach().to("cpu", copy=True)) for one in whole]
+        whole = (parameter for parameter in self.all_parameters() if not is_sharded(parameter))
+        self._backup = [(parameter, parameter.detach().to("cpu", copy=True)) for parameter in whole]
 
     def restore_parameters(self) -> None:
         """Puts the backup back, if there is one, and frees it: an update may follow, which it must not undo."""
@@ -161,12 +163,12 @@ class TrainingState:
     def begin_step(self) -> None:
         """From now on, parameters may change only by a commit."""
         self._committed_steps = dict(self.steps_of_optimizers)
-        self._versions = [one._version for one in self._watched.values()]
+        self._versions = [parameter._version for parameter in self._watched.values()]
 
     def changed_parameter(self) -> str:
         """A parameter whose version has changed since the step began; empty if there is none."""
-        for (name, one), version in zip(self._watched.items(), self._versions, strict=False):
-            if one._version != version:
+        for (name, parameter), version in zip(self._watched.items(), self._versions, strict=False):
+            if parameter._version != version:
                 return name
         return ""
 
@@ -177,31 +179,31 @@ class TrainingState:
 
     def checksums(self) -> dict[str, int]:
         """Those of this rank's parameters, by their full names."""
-        return {name: checksum(local(one)) for name, one in self.named_parameters().items()}
+        return {name: checksum(local(parameter)) for name, parameter in self.named_parameters().items()}
 
     def gradients(self) -> list[torch.Tensor]:
         """The gradients that backward passes have left."""
-        return [one.grad for _, _, one in self._all_parameters() if one.grad is not None]
+        return [parameter.grad for _, _, parameter in self._all_parameters() if parameter.grad is not None]
 
     @property
     def optimizer_steps(self) -> int:
         """How many steps all optimizers have made in this process."""
         return self.steps_of_optimizers.total()
 
-    def has(self, one: object) -> bool:
+    def has(self, thing: object) -> bool:
         """Whether the state of this object is a part of this one. DDP has the model as its module."""
-        if {id(one), id(getattr(one, "module", None))} & set(map(id, self.objects.values())):
+        if {id(thing), id(getattr(thing, "module", None))} & set(map(id, self.objects.values())):
             return True
         known = set(map(id, self.all_parameters()))
-        return isinstance(one, nn.Module) and {id(parameter) for parameter in one.parameters()} <= known
+        return isinstance(thing, nn.Module) and {id(parameter) for parameter in thing.parameters()} <= known
 
     def all_parameters(self) -> Iterator[nn.Parameter]:
         """The parameters of all models and optimizers."""
-        return (one for _, _, one in self._all_parameters())
+        return (parameter for _, _, parameter in self._all_parameters())
 
     def named_parameters(self) -> dict[str, nn.Parameter]:
         """The same by their full names."""
-        return {f"{name}.{key}": one for name, key, one in self._all_parameters()}
+        return {f"{name}.{key}": parameter for name, key, parameter in self._all_parameters()}
 
     def stable_addresses(self) -> set[int]:
         """Where the tensors on GPUs are that only the step of an optimizer changes, unless the script does."""
@@ -218,7 +220,11 @@ class TrainingState:
         return {local(tensor).data_ptr() for tensor in tensors if tensor.is_cuda and id(tensor) not in unknown}
 
     def _all_parameters(self) -> Iterator[tuple[str, str, nn.Parameter]]:
-        return ((name, key, one) for name, parameters in self.parameters.items() for key, one in parameters.items())
+        return (
+            (name, key, parameter)
+            for name, parameters in self.parameters.items()
+            for key, parameter in parameters.items()
+        )
 
     def tensors(self) -> Iterator[torch.Tensor]:
         """All tensors that `load` replaces."""
@@ -226,8 +232,8 @@ class TrainingState:
             yield from model.buffers()
         for _, _, parameter in self._all_parameters():
             yield parameter
-        for one in self._stateful.values():
-            yield from (leaf for leaf in tree_leaves(one.state_dict()) if isinstance(leaf, torch.Tensor))
+        for thing in self._stateful.values():
+            yield from (leaf for leaf in tree_leaves(thing.state_dict()) if isinstance(leaf, torch.Tensor))
 
     # --- packing -------------------------------------------------------------------------------------------
 
@@ -242,14 +248,14 @@ class TrainingState:
         # For sharded tensors, they take longer than all the rest.
         self._offsets = self._offsets or {name + OFFSETS: offsets(found) for name, found in self.parameters.items()}
         state |= self._offsets
-        for name, one in self.objects.items():
-            if isinstance(one, nn.Module):
+        for name, thing in self.objects.items():
+            if isinstance(thing, nn.Module):
                 state[name + BUFFERS] = self.buffers.packed(name) if is_committed else self.buffers.present(name)
             elif name not in state:
-                state[name] = to_builtin(one.state_dict())
-            if isinstance(one, torch.optim.Optimizer):
+                state[name] = to_builtin(thing.state_dict())
+            if isinstance(thing, torch.optim.Optimizer):
                 names = {id(parameter): [model, key] for model, key, parameter in self._all_parameters()}
-                state[name + OPTIMIZED] = [names.get(id(parameter), ["", ""]) for parameter in parameters_of(one)]
+                state[name + OPTIMIZED] = [names.get(id(parameter), ["", ""]) for parameter in parameters_of(thing)]
         paths = {name: found for name in (*self._in_modules, *self._stateful) if (found := on_gpu(state[name]))}
         if paths or self._not_on_gpu_yet:
             state |= entries(on_a_GPU={**paths, **self._not_on_gpu_yet})
@@ -258,15 +264,15 @@ class TrainingState:
     def other_states(self, but: Container[str] = ()) -> dict[str, Any]:
         """The packed states of all objects but models, optimizers and schedules, and the extra states of modules."""
         return {
-            name: to_builtin(one.state_dict())
-            for name, one in (self._stateful | self._in_modules).items()
-            if name not in but and not isinstance(one, torch.optim.Optimizer | LRScheduler)
+            name: to_builtin(thing.state_dict())
+            for name, thing in (self._stateful | self._in_modules).items()
+            if name not in but and not isinstance(thing, torch.optim.Optimizer | LRScheduler)
         }
 
     def memory(self) -> dict[str, dict[str, torch.Tensor]]:
         """The memory of the parameters, by their keys in a packed state."""
         return {
-            name: {key: local(one).detach() for key, one in parameters.items()}
+            name: {key: local(parameter).detach() for key, parameter in parameters.items()}
             for name, parameters in self.parameters.items()
         }
 
@@ -277,7 +283,10 @@ class TrainingState:
         """
         if "flags" not in metadata(state):
             # An earlier Seamark has saved neither flags nor the parameters without a model.
-            state = {**{name: one for name, one in self.memory().items() if name.endswith(WITHOUT_MODEL)}, **state}
+            state = {
+                **{name: tensor for name, tensor in self.memory().items() if name.endswith(WITHOUT_MODEL)},
+                **state,
+            }
         self.load_models(state, {name: state[name + BUFFERS] for name, _ in self.models()})
         self._load_others(state)
         self.settings.set_flags(metadata(state).get("flags", {}))
@@ -304,8 +313,8 @@ class TrainingState:
         moved = {name: to_gpu(state[name], paths[name], device) for name in paths if (device := self._gpu_for(name))}
         state, self._not_on_gpu_yet = {**state, **moved}, {name: paths[name] for name in paths if name not in moved}
         # A training may continue in another precision, and then the optimizers follow the parameters.
-        saved = (state.get(name, {}).get(key, one) for name, key, one in self._all_parameters())
-        same_types = [one.dtype for one in saved] == [one.dtype for one in self.all_parameters()]
+        saved = (state.get(name, {}).get(key, parameter) for name, key, parameter in self._all_parameters())
+        same_types = [tensor.dtype for tensor in saved] == [parameter.dtype for parameter in self.all_parameters()]
         for name in self._stateful:
             try:
                 self._load_object(name, state, types=same_types, devices=name in moved)
@@ -342,7 +351,7 @@ class TrainingState:
                 entry.update(sharded_as(entry, parameter))
 
     def _layouts(self) -> list[tuple[torch.device, tuple[int, ...]]]:
-        return [(one.device, one.stride()) for one in self.all_parameters()]
+        return [(parameter.device, parameter.stride()) for parameter in self.all_parameters()]
 
 
 def _check(objects: object, given_by: str) -> None:
@@ -350,32 +359,32 @@ def _check(objects: object, given_by: str) -> None:
     if not isinstance(objects, Mapping):
         kind = type(objects).__name__
         raise TypeError(f'build() returned a {kind}: return a dict, as {{"model": model, "optimizer": optimizer}}')
-    for name, one in objects.items():
-        if isinstance(one, nn.parallel.DistributedDataParallel):
+    for name, thing in objects.items():
+        if isinstance(thing, nn.parallel.DistributedDataParallel):
             raise TypeError(
                 f"build() returned {name!r} in DistributedDataParallel, which communicates: return the model itself, "
                 f"and wrap live.{name} after call.live()"
             )
-        if type(one).__name__ == "ZeroRedundancyOptimizer":
+        if type(thing).__name__ == "ZeroRedundancyOptimizer":
             raise TypeError(
                 f"build() returned {name!r}, a ZeroRedundancyOptimizer, whose step communicates and so can't be "
                 "committed: use a plain optimizer, and fully_shard() to divide its state among the ranks"
             )
         if (
             given_by == BUILD
-            and as_value(one)
+            and as_value(thing)
             and name in ("state", "step", "steps", "data", "commit", "update", "report")
         ):
             raise TypeError(f"build() returned {name!r}, but live.{name} is Seamark's own: give it another name")
-        leaves = [leaf for leaf in tree_leaves(one) if not isinstance(leaf, dict | list) and leaf is not one]
-        if as_value(one) and any(hasattr(leaf, "state_dict") or as_value(leaf) for leaf in leaves):
+        leaves = [leaf for leaf in tree_leaves(thing) if not isinstance(leaf, dict | list) and leaf is not thing]
+        if as_value(thing) and any(hasattr(leaf, "state_dict") or as_value(leaf) for leaf in leaves):
             raise TypeError(
-                f"{given_by} {name!r}, a {type(one).__name__} with a model, optimizer or generator in it: hand over "
+                f"{given_by} {name!r}, a {type(thing).__name__} with a model, optimizer or generator in it: hand over "
                 "each of these under its own name"
             )
-        if not hasattr(one, "state_dict") and not as_value(one):
+        if not hasattr(thing, "state_dict") and not as_value(thing):
             raise TypeError(
-                f"{given_by} {name!r}, a {type(one).__name__} without state_dict(): put numbers and tensors into "
+                f"{given_by} {name!r}, a {type(thing).__name__} without state_dict(): put numbers and tensors into "
                 f'a dict, as {{"{name}": ...}}, and change them there. Use a list in place of a deque or set, and a '
                 "tensor in place of an array"
             )

@@ -20,8 +20,8 @@ from typing import Any
 from seamark._torch import communicators, nccl
 from seamark._torch.gloo_sockets import Creation, GlooLoop, GroupWatch, Socket
 
-_FIRST_LOOK_AGAIN = 0.001
-_LAST_LOOK_AGAIN = 0.02
+_FIRST_POLL_INTERVAL = 0.001
+_LAST_POLL_INTERVAL = 0.02
 _CALL_TIMEOUT = 1.0
 _DROP_TIMEOUT = 2.0
 
@@ -49,7 +49,7 @@ class ProcessGroups:
         self._store_sockets: list[Socket] = []
         self._cut_in_creation: set[Socket] = set()
         """Connections and listeners of groups that were cut while they were being created."""
-        self._held: list[socket.socket] = []
+        self._duplicates: list[socket.socket] = []
         self._made: list[Any] = []
         self._given_up: list[Any] = []
         """Groups of the last iteration, which are destroyed when there is time for it."""
@@ -115,7 +115,7 @@ class ProcessGroups:
         with self._changed:
             self._aborted = True
         deadline = time.monotonic() + patience
-        pause = _FIRST_LOOK_AGAIN
+        pause = _FIRST_POLL_INTERVAL
         count = self._cut_known()
         while True:
             with self._changed:
@@ -128,7 +128,7 @@ class ProcessGroups:
                 return count
             with self._changed:
                 self._changed.wait(min(pause, remaining))
-            pause = min(2 * pause, _LAST_LOOK_AGAIN)
+            pause = min(2 * pause, _LAST_POLL_INTERVAL)
 
     def release(self) -> None:
         """Destroy the groups and forget their sockets, so that a new iteration can begin.
@@ -143,7 +143,7 @@ class ProcessGroups:
             _forget_groups(c10d)
             _unwrap_excepthook(c10d)
         with self._changed:
-            self._under_way = [one for one in self._under_way if one.thread != threading.get_ident()]
+            self._under_way = [other for other in self._under_way if other.thread != threading.get_ident()]
             self._ended.clear()
             self._store_sockets.clear()
             self._cut_in_creation.clear()
@@ -167,8 +167,8 @@ class ProcessGroups:
         a send (see ``end_reading``).
         """
         with self._changed:
-            held, self._held = self._held, []
-        for connection in held:
+            duplicates, self._duplicates = self._duplicates, []
+        for connection in duplicates:
             connection.close()
 
     def _drop(self, groups: list[Any]) -> threading.Thread | None:
@@ -220,11 +220,11 @@ class ProcessGroups:
         return sum(map(self._end_reading, groups)) + sum(map(shut_down, stores))
 
     def _end_reading(self, connection: Socket) -> bool:
-        held = end_reading(connection)
-        if held is None:
+        duplicate = end_reading(connection)
+        if duplicate is None:
             return False
         with self._changed:
-            self._held.append(held)
+            self._duplicates.append(duplicate)
         return True
 
 
@@ -239,15 +239,15 @@ def end_reading(connection: Socket) -> socket.socket | None:
     connection is gone.
     """
     try:
-        held = connection.duplicate()
+        duplicate = connection.duplicate()
     except OSError:
         return None
     try:
-        held.shutdown(socket.SHUT_RD)
+        duplicate.shutdown(socket.SHUT_RD)
     except OSError:
-        held.close()
+        duplicate.close()
         return None
-    return held
+    return duplicate
 
 
 def cut_growing(loop: GlooLoop, size: int, cut: set[Socket], end: Callable[[Socket], bool]) -> int:

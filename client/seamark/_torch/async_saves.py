@@ -15,7 +15,7 @@ from typing import Any
 _PACKAGE = "torch.distributed.checkpoint"
 _BY_PROCESS = f"{_PACKAGE}._async_process_executor"
 _THREAD_NAMES = ("AsyncCheckpointExecutor", "ThreadPoolExecutor")
-_LOOK_AGAIN = 0.1
+_POLL_INTERVAL = 0.1
 
 
 def running() -> list[threading.Thread]:
@@ -28,7 +28,7 @@ def wait() -> None:
     for thread in running():
         # If an interrupt hits join(), Python takes the thread for ended.
         while thread.is_alive():
-            time.sleep(_LOOK_AGAIN)
+            time.sleep(_POLL_INTERVAL)
 
 
 def end() -> None:
@@ -42,7 +42,7 @@ def end() -> None:
             # The thread may be starting a helper, which torch does not have in its variable yet.
             for helper in _objects(_BY_PROCESS, "_AsyncCheckpointProcess"):
                 _kill(helper)
-            thread.join(_LOOK_AGAIN)
+            thread.join(_POLL_INTERVAL)
     module: Any = sys.modules.get(_BY_PROCESS)
     if getattr(module, "_CHECKPOINT_PROCESS", None) is not None:
         _kill(module._CHECKPOINT_PROCESS)

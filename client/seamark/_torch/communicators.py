@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 ABORT_TIMEOUT = 1.0
-LOOK_AGAIN = 0.01
+POLL_INTERVAL = 0.01
 LOWEST_PRIORITY = 19
 CONNECTING = (
     ("Backend", "eager_connect_single_device"),
@@ -93,7 +93,7 @@ def connect(backend: Any, device: Any, make: Callable[[], object], given_up: Cal
         results: list[Exception | None] = []
         while not results:
             with contextlib.suppress(queue.Empty):
-                results.append(errors.get(timeout=LOOK_AGAIN))
+                results.append(errors.get(timeout=POLL_INTERVAL))
             # Also after a success, because an abort just before it has found no communicator.
             if given_up():
                 raise RuntimeError("NCCL communicator was aborted while it was made")
@@ -117,7 +117,9 @@ def interruptible(given_up: Callable[[], bool]) -> Iterator[None]:
         def method(backend: Any, *args: Any, **kwargs: Any) -> None:
             make = functools.partial(original, backend, *args, **kwargs)
             given = (*args, *kwargs.values())
-            if gpus := [one for one in given if isinstance(one, torch.device) and one.type == "cuda"]:
+            if gpus := [
+                argument for argument in given if isinstance(argument, torch.device) and argument.type == "cuda"
+            ]:
                 connect(backend, gpus[0], make, given_up)
             else:
                 make()

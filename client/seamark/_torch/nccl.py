@@ -113,9 +113,9 @@ def has_failed() -> bool:
 def collectives_begun(groups_or_backends: Iterable[Any]) -> int:
     """How many collectives this process has begun in them."""
     count = 0
-    for one in groups_or_backends:
+    for owner in groups_or_backends:
         with contextlib.suppress(RuntimeError):  # some backends don't count, such as "nccl-lazy"
-            count += one._get_sequence_number_for_group()
+            count += owner._get_sequence_number_for_group()
     return count
 
 
@@ -125,5 +125,5 @@ def why_too_old(version: tuple[int, ...] | None = None) -> str:
         version = sys.modules["torch"].cuda.nccl.version()
     if version is None or version[:3] >= OLDEST:
         return ""
-    found, needed = (".".join(map(str, one[:3])) for one in (version, OLDEST))
+    found, needed = (".".join(map(str, numbers[:3])) for numbers in (version, OLDEST))
     return f"NCCL {found} is too old for restarts in process, which need {needed} (torch 2.7 has it)"

@@ -20,7 +20,7 @@ from seamark._torch.aborts import shut_down
 from seamark._torch.gloo_sockets import Socket, open_sockets
 from seamark._torch.resolver import no_name_server
 
-LOOK_AGAIN = 0.02
+POLL_INTERVAL = 0.02
 """Seconds between two checks for connections of a given-up client, because torch retries until its timeout."""
 
 ANSWER_PATIENCE = 0.5
@@ -122,7 +122,7 @@ class StoreConnection:
         while not self._given_up:
             with _telling_apart:
                 _connecting.add(self)
-                self._before = {one.inode for one in open_sockets()}
+                self._before = {connection.inode for connection in open_sockets()}
             with no_name_server():
                 client = TCPStore(self._host, self._port, is_master=False, timeout=timedelta(seconds=self._timeout))
             with _telling_apart:
@@ -141,19 +141,23 @@ class StoreConnection:
         before = self._before
         if before is None:
             return []
-        return [one for one in open_sockets() if one.inode not in before and (one.peer() or ("", 0))[1] == self._port]
+        return [
+            connection
+            for connection in open_sockets()
+            if connection.inode not in before and (connection.peer() or ("", 0))[1] == self._port
+        ]
 
     def _cut(self) -> None:
         self._thread.join(ANSWER_PATIENCE)
         while self._thread.is_alive():
             # Without a free descriptor the sockets can't be listed: try again.
             with suppress(OSError), _telling_apart:
-                for one in self._to_cut():
-                    shut_down(one)
-            self._thread.join(LOOK_AGAIN)
+                for connection in self._to_cut():
+                    shut_down(connection)
+            self._thread.join(POLL_INTERVAL)
 
     def _to_cut(self) -> list[Socket]:
         if self._own is not None:
             return [self._own]
-        wanted = (one for one in _connecting if one is not self and not one._given_up)
-        return [] if any(one._port == self._port for one in wanted) else self._opened()
+        wanted = (attempt for attempt in _connecting if attempt is not self and not attempt._given_up)
+        return [] if any(other._port == self._port for other in wanted) else self._opened()

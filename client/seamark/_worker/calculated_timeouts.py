@@ -99,8 +99,8 @@ class Durations:
 def largest(*several: Mapping[Kind, float]) -> dict[Kind, float]:
     """The largest value of each kind."""
     found: dict[Kind, float] = {}
-    for one in several:
-        for kind, value in one.items():
+    for durations in several:
+        for kind, value in durations.items():
             found[kind] = max(value, found.get(kind, value))
     return found
 

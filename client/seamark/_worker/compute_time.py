@@ -29,7 +29,7 @@ SHARE = 0.0015
 MARK_SECONDS = 15e-6
 """What it costs to make, record and read a CUDA event."""
 LEAST_INTERVAL = 0.15
-"""Seconds between the beginnings of two measured steps. The page then has room for all since the agent's last look."""
+"""Seconds between the beginnings of two measured steps. The page then has room for all since the agent's last poll."""
 MOST_MARKS = 4_000
 """A step with more marks, such as one with an evaluation, is not measured to its end."""
 MOST_UNREAD = 4
@@ -49,7 +49,7 @@ class TimedStep:
         self.marks: list[Any] = []
         self.waits = 0
         """How many waits are open, one inside the other."""
-        self.is_spoilt = False
+        self.is_invalid = False
         self.hooks: list[Any] = []
         self.mark()
 
@@ -61,7 +61,7 @@ class TimedStep:
             with suppress(RuntimeError):  # The script finds an error of the GPU by itself.
                 if not torch.cuda.is_current_stream_capturing():
                     self.marks.append(self.stream.record_event(torch.cuda.Event(enable_timing=True)))
-        self.is_spoilt |= len(self.marks) == count
+        self.is_invalid |= len(self.marks) == count
 
     def begin_wait(self) -> None:
         self.waits += 1
@@ -126,7 +126,7 @@ class ComputeTimer:
         if step := self._close():
             self._next_at = step.began + max(LEAST_INTERVAL, len(step.marks) * MARK_SECONDS / SHARE)
             step.mark()
-            if not step.is_spoilt and not step.waits:
+            if not step.is_invalid and not step.waits:
                 self._unread.append(step)
         # While a CUDA graph is captured, asking for an event is an error.
         if gpu.is_used() and torch.cuda.is_current_stream_capturing():
@@ -171,7 +171,7 @@ class _TimedMethod:
     def __get__(self, instance: Any, kind: type | None = None) -> Any:
         method, step = self._method.__get__(instance, kind), self._timer.step
         # For a subclass in Python, torch's C++ would take any other function for an override, and call it without end.
-        if step is None or step.is_spoilt or type(instance) is not self._owner:
+        if step is None or step.is_invalid or type(instance) is not self._owner:
             return method
         # On a GPU, another thread runs the backward pass.
         trains = threading.get_ident() == step.thread or torch._C._current_graph_task_id() >= 0

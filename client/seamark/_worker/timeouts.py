@@ -66,7 +66,7 @@ def timeouts(
         )
     together = isinstance(soft, EllipsisType)
     first = idle if isinstance(soft, EllipsisType) else soft
-    times = [0.0 if one is None else seconds(one) for one in (first, hard, grace, initial, outside)]
+    times = [0.0 if timeout is None else seconds(timeout) for timeout in (first, hard, grace, initial, outside)]
     interrupted, ended, *_ = times
     if interrupted and ended and ended <= interrupted:
         name = "idle_timeout" if together else "soft_timeout"

@@ -30,7 +30,7 @@ from seamark.protocol.sockets import check_address
 
 PEER_PATIENCE = 2.0
 """Seconds that a rank holds back an error which only says that another rank is gone."""
-LOOK_INTERVAL = 0.01
+POLL_INTERVAL = 0.01
 
 
 def timeouts_from(environ: Mapping[str, str]) -> Timeouts:
@@ -123,7 +123,7 @@ class UnwrappedLoops:
                 while time.monotonic() < deadline:
                     if preemption.has_sigterm():
                         return
-                    time.sleep(LOOK_INTERVAL)
+                    time.sleep(POLL_INTERVAL)
             print_error(kind, error, frames)
 
         sys.excepthook = excepthook

@@ -87,7 +87,7 @@ def turn(deadline: float | None) -> Iterator[None]:
             # A digest that another process adds right now is lost, and its file is read once more.
             kept = list(_read(Path(shared)))[-REMEMBERED:]
             os.ftruncate(descriptor, 0)
-            os.write(descriptor, "".join(json.dumps([*one, digest]) + "\n" for one, digest in kept).encode())
+            os.write(descriptor, "".join(json.dumps([*key, digest]) + "\n" for key, digest in kept).encode())
         yield
     finally:
         os.close(descriptor)

@@ -60,7 +60,7 @@ def latest(directory: str | os.PathLike[str]) -> Checkpoint | None:
     """
     found: Checkpoint | None = None
     refused: list[CheckpointError] = []
-    for finding in _survey(Path(directory)):
+    for finding in _scan(Path(directory)):
         if isinstance(finding, Checkpoint):
             found = finding
             break
@@ -79,7 +79,7 @@ def list_valid(directory: str | os.PathLike[str]) -> list[Checkpoint]:
         OSError: the directory exists and can't be listed.
     """
     valid: list[Checkpoint] = []
-    for finding in _survey(Path(directory)):
+    for finding in _scan(Path(directory)):
         if isinstance(finding, Checkpoint):
             valid.append(finding)
         else:
@@ -176,7 +176,7 @@ def find_marker(path: Path) -> tuple[Marker, os.stat_result] | None:
         raise CheckpointError(f"{marker} is not a valid marker: {error}. Use an earlier one.") from error
 
 
-def _survey(folder: Path) -> Iterator[Checkpoint | CheckpointError]:
+def _scan(folder: Path) -> Iterator[Checkpoint | CheckpointError]:
     """Check every ``.pt`` that has a marker, newest first.
 
     Files that a writer removes meanwhile are skipped, and those that it adds are checked, too. Otherwise a reader that

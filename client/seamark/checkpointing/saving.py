@@ -83,7 +83,7 @@ def save(directory: str | os.PathLike[str], step: int, payload: object, *, keep:
     try:
         path = save_behind(fence.current, directory, step, payload, keep=keep)
     except CheckpointError as error:
-        # A script may catch the error, or save in a thread. A save that a fault has spoiled comes again by itself.
+        # A script may catch the error, or save in a thread. A save that a fault has broken comes again by itself.
         if not isinstance(error.__context__, InvalidStateError):
             report_save(Path(directory), step, str(error))
         raise

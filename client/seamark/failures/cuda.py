@@ -32,7 +32,7 @@ HARDWARE_FAILED = ("uncorrectable ECC error", "uncorrectable NVLink error")
 
 def loses_context(error: BaseException) -> bool:
     """Whether this exception, or one of its causes, is such an error."""
-    texts = (str(one) for one in causes(error) if isinstance(one, RuntimeError))
+    texts = (str(cause) for cause in causes(error) if isinstance(cause, RuntimeError))
     return any(_names(text, CONTEXT_LOST + HARDWARE_FAILED) for text in texts)
 
 

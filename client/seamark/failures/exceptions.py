@@ -74,7 +74,7 @@ def kind_of(error: BaseException) -> Kind | Literal[""]:
     Returns:
         The kind, or "" if no exception tells.
     """
-    return next((kind for one in causes(error) if (kind := _own_kind(one))), "")
+    return next((kind for cause in causes(error) if (kind := _own_kind(cause))), "")
 
 
 def causes(error: BaseException) -> Iterator[BaseException]:
@@ -82,14 +82,14 @@ def causes(error: BaseException) -> Iterator[BaseException]:
     seen: set[int] = set()
     waiting: list[BaseException | None] = [error]
     while waiting:
-        one = waiting.pop(0)
-        if one is None or id(one) in seen:
+        cause = waiting.pop(0)
+        if cause is None or id(cause) in seen:
             continue
-        seen.add(id(one))
-        yield one
-        if isinstance(one, BaseExceptionGroup):
-            waiting += one.exceptions
-        waiting.append(one.__cause__ if one.__suppress_context__ else one.__context__)
+        seen.add(id(cause))
+        yield cause
+        if isinstance(cause, BaseExceptionGroup):
+            waiting += cause.exceptions
+        waiting.append(cause.__cause__ if cause.__suppress_context__ else cause.__context__)
 
 
 def _own_kind(error: BaseException) -> Kind | Literal[""]:

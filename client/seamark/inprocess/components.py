@@ -38,8 +38,8 @@ class Components:
     rank_assignment: Assignment | None = None
 
     def __post_init__(self) -> None:
-        for one in fields(self):
-            object.__setattr__(self, one.name, component(one.name, getattr(self, one.name)))
+        for field in fields(self):
+            object.__setattr__(self, field.name, component(field.name, getattr(self, field.name)))
 
     @property
     def assignment(self) -> Assignment:

@@ -36,7 +36,9 @@ class LeftOpen:
         if writers:
             log.info("closing %d TensorBoard writers that the function has left open", len(writers))
             try:
-                call_within(_CLOSE_TIMEOUT, "closing TensorBoard writers", lambda: [one.close() for one in writers])
+                call_within(
+                    _CLOSE_TIMEOUT, "closing TensorBoard writers", lambda: [writer.close() for writer in writers]
+                )
             except Exception as error:
                 # The training goes on without them, for example if their disk is full.
                 log.warning("TensorBoard writers stay open: %s", error)
@@ -51,8 +53,8 @@ class LeftOpen:
     def after_setup(self) -> None:
         """Close each log handler that the function has added again after a fault, or each line is logged twice."""
         now = attached_handlers()
-        added = [one for one in now if one not in self._handlers]
-        older = [one for one in now if one in self._handlers and one not in self._not_ours]
+        added = [thing for thing in now if thing not in self._handlers]
+        older = [thing for thing in now if thing in self._handlers and thing not in self._not_ours]
         for logger, handler in replaced(older, added):
             logger.removeHandler(handler)
             if any(handler is other for _, other in attached_handlers()):
@@ -67,13 +69,15 @@ class LeftOpen:
 def attached_handlers() -> list[Attached]:
     """All log handlers of this process, with their loggers."""
     loggers = [logging.root, *logging.root.manager.loggerDict.values()]
-    return [(one, handler) for one in loggers if isinstance(one, logging.Logger) for handler in one.handlers]
+    return [
+        (logger, handler) for logger in loggers if isinstance(logger, logging.Logger) for handler in logger.handlers
+    ]
 
 
 def replaced(older: Iterable[Attached], added: Iterable[Attached]) -> Iterator[Attached]:
     """The older handlers that write to the same place, for the same logger, as one that was added."""
     places = {(logger, _place(handler)) for logger, handler in added}
-    return (one for one in older if _place(one[1]) is not None and (one[0], _place(one[1])) in places)
+    return (opened for opened in older if _place(opened[1]) is not None and (opened[0], _place(opened[1])) in places)
 
 
 def _place(handler: logging.Handler) -> object:
@@ -90,7 +94,7 @@ def _open_writers() -> list[Any]:
     if not any(type(thread).__module__.startswith("tensorboard") for thread in threading.enumerate()):
         return []
     kinds = tuple(sys.modules[name].SummaryWriter for name in _WRITERS if name in sys.modules)
-    return [one for one in gc.get_objects() if issubclass(type(one), kinds)]
+    return [thing for thing in gc.get_objects() if issubclass(type(thing), kinds)]
 
 
 def _children() -> list[Any]:

@@ -33,15 +33,15 @@ def place(
     Raises:
         RestartAbort: the assignment leaves no valid ranks.
     """
-    own = next(one for one in members if one.member == member)
-    places = [Place(one.member, one.initial_rank, one.keys) for one in members]
+    own = next(peer for peer in members if peer.member == member)
+    places = [Place(peer.member, peer.initial_rank, peer.keys) for peer in members]
     ranks = assign(assignment, places, initial_world_size)
-    rank_of = {one.member: one.rank for one in ranks.places}
+    rank_of = {placed.member: placed.rank for placed in ranks.places}
     active = len(ranks.places) if ranks.active_world_size is None else ranks.active_world_size
     reason = (ranks.discarded or {}).get(member, "")
     rank = rank_of.get(member, -1)
     mode = Mode.TERMINATED if rank < 0 else Mode.ACTIVE if rank < active else Mode.INACTIVE
-    beside = [one for one in members if _host(one) == _host(own) and 0 <= rank_of.get(one.member, -1) < active]
+    beside = [peer for peer in members if _host(peer) == _host(own) and 0 <= rank_of.get(peer.member, -1) < active]
     state = State(
         iteration=iteration,
         restarts=restarts,

@@ -268,7 +268,7 @@ def _described(what: Any) -> object:
     if isinstance(what, tuple | list):
         return tuple(map(_described, what))
     if is_dataclass(what) and not isinstance(what, type):
-        return (type(what).__qualname__, *(_described(getattr(what, one.name)) for one in fields(what)))
+        return (type(what).__qualname__, *(_described(getattr(what, field.name)) for field in fields(what)))
     if isinstance(what, str | bytes | int | float | bool | None):
         return what
     return type(what).__qualname__

@@ -20,7 +20,7 @@ ABSENT = object()
 def keep(store: Any, worker: WorkerEnvironment, call: int, iteration: int, value: object) -> None:
     """Keep the value of this rank if it is plain data, and the variables that tell the script its rank."""
     store.set(_key(worker, call, f"{iteration}_{worker.member}"), _literal(value))
-    store.set(_key(worker, call, f"{iteration}_{worker.member}_place"), " ".join(os.environ[one] for one in EXPORTED))
+    store.set(_key(worker, call, f"{iteration}_{worker.member}_place"), " ".join(os.environ[name] for name in EXPORTED))
     store.set(_key(worker, call, "iteration"), str(iteration))
 
 
@@ -51,10 +51,10 @@ def _literal(value: object) -> str:
     """The text from which ``ast.literal_eval`` makes the same value; empty if there is none."""
     todo, seen = [value], 0
     while todo:
-        one, seen = todo.pop(), seen + 1
-        if type(one) in (tuple, list, set, dict) and seen + len(one) < MOST_CHARACTERS:  # type: ignore[arg-type]
-            todo += one.items() if isinstance(one, dict) else one  # type: ignore[arg-type]
-        elif type(one) not in (type(None), bool, int, float, str, bytes):
+        item, seen = todo.pop(), seen + 1
+        if type(item) in (tuple, list, set, dict) and seen + len(item) < MOST_CHARACTERS:  # type: ignore[arg-type]
+            todo += item.items() if isinstance(item, dict) else item  # type: ignore[arg-type]
+        elif type(item) not in (type(None), bool, int, float, str, bytes):
             return ""
     try:
         text = repr(value)

@@ -65,13 +65,13 @@ class SpareStore:
         spare, self._spare = self._spare, None
         if spare is not None:
             self._give_up(spare)
-        for one in self._given_up:
-            one.join()
+        for attempt in self._given_up:
+            attempt.join()
         self._given_up.clear()
 
     def _give_up(self, connection: StoreConnection) -> None:
         connection.give_up()
-        self._given_up = [one for one in (*self._given_up, connection) if not one.over]
+        self._given_up = [attempt for attempt in (*self._given_up, connection) if not attempt.over]
 
     def _wait(self, connection: StoreConnection, unwanted: Callable[[], bool]) -> tuple[Any, Socket]:
         self._awaited = connection

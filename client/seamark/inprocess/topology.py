@@ -84,7 +84,7 @@ class Tree(RankAssignment):
     def keys(self, rank: int, world_size: int, environ: Mapping[str, str]) -> dict[str, str]:
         """The names of the rank's groups."""
         state = state_at_start(rank, world_size, environ)
-        names = [str(one.key_or_fn(state) if callable(one.key_or_fn) else one.key_or_fn) for one in self.layers]
+        names = [str(layer.key_or_fn(state) if callable(layer.key_or_fn) else layer.key_or_fn) for layer in self.layers]
         return {"tree": json.dumps(names)}
 
     def __call__(self, ranks: Ranks) -> Ranks:

@@ -179,7 +179,7 @@ _REFERENCE_ONLY = frozenset(
 def _check_reference_only(given: Mapping[str, object]) -> None:
     for name in given:
         if name not in _REFERENCE_ONLY:
-            known = [one for one in inspect.signature(Wrapper).parameters if one != "reference_only"]
+            known = [parameter for parameter in inspect.signature(Wrapper).parameters if parameter != "reference_only"]
             raise TypeError(f"Wrapper has no argument {name!r}: {suggest(name, [*known, *sorted(_REFERENCE_ONLY)])}")
     ignore("Wrapper", *sorted(given))
 

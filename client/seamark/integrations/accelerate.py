@@ -45,9 +45,9 @@ def live_state(
         objects = build()
         if not isinstance(objects, Mapping):
             return objects  # type: ignore[unreachable] # call.live says what is wrong with it.
-        for one in objects.values():
-            if isinstance(one, nn.Module) and accelerator.device_placement:
-                one.to(accelerator.device)
+        for thing in objects.values():
+            if isinstance(thing, nn.Module) and accelerator.device_placement:
+                thing.to(accelerator.device)
         return objects if accelerator.scaler is None else {**objects, SCALER: accelerator.scaler}
 
     live = call.live(build_for_accelerator, directory, **options)

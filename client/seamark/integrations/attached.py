@@ -272,8 +272,8 @@ class _QuickEpoch(Epoch[Batch]):
     def _passing(self) -> AbstractContextManager[None]:
         # A worker's random numbers depend on all that it has loaded. Other loaders may look into their batches.
         loader: Any = getattr(self.loader, "stands_for", self.loader)
-        is_plain = isinstance(loader, DataLoader) and type(loader).__name__ in ("DataLoader", "DataLoaderShard")
-        return _not_loading(loader.dataset) if is_plain and not loader.num_workers else contextlib.nullcontext()
+        is_standard = isinstance(loader, DataLoader) and type(loader).__name__ in ("DataLoader", "DataLoaderShard")
+        return _not_loading(loader.dataset) if is_standard and not loader.num_workers else contextlib.nullcontext()
 
 
 @contextlib.contextmanager

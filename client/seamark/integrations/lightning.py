@@ -177,8 +177,8 @@ def _saves_state(thing: object, base: type) -> bool:
 def _with_work_at_epoch_start(trainer: Trainer, model: LightningModule) -> list[str]:
     """The classes of the module and the callbacks that have this hook, except those that only show or log something."""
     idle = Callback.on_train_epoch_start, LightningModule.on_train_epoch_start, SeamarkCallback.on_train_epoch_start
-    kinds = (type(one) for one in (model, *trainer.callbacks) if one is not trainer.progress_bar_callback)
-    return [one.__name__ for one in kinds if one.on_train_epoch_start not in idle and "Monitor" not in one.__name__]
+    kinds = (type(owner) for owner in (model, *trainer.callbacks) if owner is not trainer.progress_bar_callback)
+    return [kind.__name__ for kind in kinds if kind.on_train_epoch_start not in idle and "Monitor" not in kind.__name__]
 
 
 def _own_seed(training: str) -> int:
@@ -240,7 +240,9 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
     @contextmanager
     def attached(self, trainer: Trainer) -> Iterator[None]:
         """In this block the callback is part of the trainer, which the script may use for another training later."""
-        self._placeless = [one for one in trainer.checkpoint_callbacks if getattr(one, "dirpath", "") is None]
+        self._placeless = [
+            callback for callback in trainer.checkpoint_callbacks if getattr(callback, "dirpath", "") is None
+        ]
         trainer.callbacks.append(self)
         try:
             yield
@@ -269,9 +271,9 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
             # Checkpoints without a seed are from a release whose default was 0.
             self._seed = self._loaded.get("seed", 0)
             self.on_fit_start(trainer, pl_module)
-        for one in self._placeless:
+        for callback in self._placeless:
             # Each new trainer logs to a new directory. With that one, the callback would forget its best checkpoint.
-            one.dirpath = checkpoint["callbacks"].get(one.state_key, {}).get("dirpath", one.dirpath)
+            callback.dirpath = checkpoint["callbacks"].get(callback.state_key, {}).get("dirpath", callback.dirpath)
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Called before the trainer asks for its data, which the script may split at random."""

@@ -42,12 +42,12 @@ class Loaders:
     def watched(self) -> Iterator[None]:
         """Around the training."""
         kind = package_of(self._trainer).utilities.CombinedLoader
-        plain = kind.__iter__
+        original = kind.__iter__
 
         def begin(combined: Any) -> Any:
             if combined is combined_loader_of(self._loops["training"]):
                 self._note_begin()
-            return plain(combined)
+            return original(combined)
 
         with contextlib.ExitStack() as stack:
             stack.enter_context(replaced(kind, __iter__=begin))

@@ -103,12 +103,12 @@ def around_each_fit(block: Callable[[Any], AbstractContextManager[None]]) -> Non
 
 @functools.cache
 def _patch_run(kind: Any, block: Callable[[Any], AbstractContextManager[None]]) -> None:
-    plain = kind._run
+    original = kind._run
 
-    @functools.wraps(plain)
+    @functools.wraps(original)
     def run(trainer: Any, *arguments: Any, **named: Any) -> Any:
         with block(trainer) if trainer.state.fn == "fit" else contextlib.nullcontext():
-            return plain(trainer, *arguments, **named)
+            return original(trainer, *arguments, **named)
 
     kind._run = run
 
@@ -116,8 +116,8 @@ def _patch_run(kind: Any, block: Callable[[Any], AbstractContextManager[None]]) 
 def choosing_checkpoint(trainer: Any, choose: Callable[[Any], Any]) -> AbstractContextManager[None]:
     """In this block the trainer loads ``choose(path)`` in place of the checkpoint that it was given."""
 
-    def restore(plain: Callable[..., None], path: Any = None, *more: Any, **named: Any) -> None:
-        plain(choose(path), *more, **named)
+    def restore(original: Callable[..., None], path: Any = None, *more: Any, **named: Any) -> None:
+        original(choose(path), *more, **named)
 
     return wrapped(trainer._checkpoint_connector, _restore_modules_and_callbacks=restore)
 
@@ -125,8 +125,8 @@ def choosing_checkpoint(trainer: Any, choose: Callable[[Any], Any]) -> AbstractC
 def without_sigterm_handler(trainer: Any) -> AbstractContextManager[None]:
     """Lightning's handler communicates on one rank alone, between any two lines, and ends the process with code 0."""
 
-    def register(plain: Callable[[], None]) -> None:
-        plain()
+    def register(original: Callable[[], None]) -> None:
+        original()
         before = trainer._signal_connector._original_handlers.get(signal.SIGTERM)
         if before is not None and threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, before)

@@ -57,9 +57,9 @@ def attach() -> None:
 
 @contextlib.contextmanager
 def _resuming(trainer: Any) -> Iterator[None]:
-    def setup_environment(plain: Callable[[], None]) -> None:
+    def setup_environment(original: Callable[[], None]) -> None:
         # Only now are there a process group and the module's own callbacks.
-        plain()
+        original()
         if _has_callback(trainer, "SeamarkCallback"):
             auto_resume.note_found()
         elif not auto_resume.is_on() and not _has_callback(trainer, "AutoResume"):

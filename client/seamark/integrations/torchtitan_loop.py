@@ -245,17 +245,17 @@ def _streams_keeping_their_position() -> Iterator[None]:
 
     A loader's workers ask it just then, so after a second fault they would repeat old samples.
     """
-    plain_load = datasets.IterableDataset.load_state_dict
+    original_load = datasets.IterableDataset.load_state_dict
 
     def load(stream: Any, state: dict[str, Any]) -> None:
-        plain_load(stream, state)
+        original_load(stream, state)
         stream._state_dict = copy.deepcopy(state)
 
     datasets.IterableDataset.load_state_dict = load
     try:
         yield
     finally:
-        datasets.IterableDataset.load_state_dict = plain_load
+        datasets.IterableDataset.load_state_dict = original_load
 
 
 def _position_of(loader: Any) -> Value:

@@ -83,7 +83,7 @@ def _as_on_rank_0(value: Any) -> Any:
 def _newest_before(directory: Path) -> str | None:
     """The newest checkpoint of the trainings that have had the same ``output_dir`` before this one."""
     number = int(directory.name.rpartition("-")[2])
-    earlier = [*(directory.with_name(f"training-{one}") for one in range(number - 1, 1, -1)), directory.parent]
+    earlier = [*(directory.with_name(f"training-{index}") for index in range(number - 1, 1, -1)), directory.parent]
     return next((str(found) for found in map(newest_of_trainer, earlier) if found), None)
 
 
@@ -112,7 +112,7 @@ def _train(trainer: Trainer, call: CallWrapper, directory: Path, options: dict[s
             tell_of_continuing(state.global_step, newest)
             tell_user("in a training that continues, the trainer's train_loss leaves out the steps before")
             callbacks = trainer.callback_handler.callbacks
-            name_unsaved((one for one in callbacks if not hasattr(one, "from_state")), UNSAVED_CURE)
+            name_unsaved((callback for callback in callbacks if not hasattr(callback, "from_state")), UNSAVED_CURE)
         _restore_callbacks(trainer, state)
         if stopped or _has_ended(state, trainer.args):
             return _load_trained(trainer, state, newest)
@@ -124,9 +124,9 @@ def _train(trainer: Trainer, call: CallWrapper, directory: Path, options: dict[s
 def _restore_callbacks(trainer: Trainer, state: TrainerState) -> None:
     """Give callbacks their saved states, such as the patience that is used up. The trainer does so only on request."""
     for name, saved in (getattr(state, "stateful_callbacks", None) or {}).items():
-        callbacks = [one for one in trainer.callback_handler.callbacks if type(one).__name__ == name]
-        for callback, one in zip(callbacks, saved if isinstance(saved, list) else [saved], strict=False):
-            for attribute, value in one.get("attributes", {}).items():
+        callbacks = [candidate for candidate in trainer.callback_handler.callbacks if type(candidate).__name__ == name]
+        for callback, entry in zip(callbacks, saved if isinstance(saved, list) else [saved], strict=False):
+            for attribute, value in entry.get("attributes", {}).items():
                 setattr(callback, attribute, value)
 
 

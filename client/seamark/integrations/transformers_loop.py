@@ -270,9 +270,11 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
             self._training.before_step()
             yield batch
 
-    def _speed_metrics(self, plain: Callable[..., Any], split: str, start_time: float, *more: Any, **named: Any) -> Any:
+    def _speed_metrics(
+        self, original: Callable[..., Any], split: str, start_time: float, *more: Any, **named: Any
+    ) -> Any:
         """The trainer divides all steps by this time, so the time before a fault has to count too."""
-        return plain(split, start_time - (self._earlier_seconds if split == "train" else 0.0), *more, **named)
+        return original(split, start_time - (self._earlier_seconds if split == "train" else 0.0), *more, **named)
 
     # --- the state -----------------------------------------------------------------------------------------
 
@@ -329,9 +331,9 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
     def _frozen(self) -> list[torch.Tensor]:
         """The base of a PEFT model, and the models that TRL only asks. A callback that has one may change it."""
         trainer, callbacks = self._trainer, self._trainer.callback_handler.callbacks
-        held = {id(value) for callback in callbacks for value in vars(callback).values()}
+        of_callbacks = {id(value) for callback in callbacks for value in vars(callback).values()}
         others = (getattr(trainer, name, None) for name in NOT_TRAINED)
-        models = [model for model in others if isinstance(model, torch.nn.Module) and id(model) not in held]
+        models = [model for model in others if isinstance(model, torch.nn.Module) and id(model) not in of_callbacks]
         weights = [weight for model in models for weight in model.parameters()]
         adapters = set(getattr(trainer.model, "peft_config", ()))
         if adapters and not any(getattr(callback, "keep_frozen", False) for callback in callbacks):

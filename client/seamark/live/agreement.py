@@ -54,22 +54,22 @@ def agree(ranks: Sequence[Introduction]) -> Agreement:
     """The agreement, which each rank computes from the same messages."""
     memories = [rank.memory for rank in ranks]
     # A fault may have come while the ranks found out that they differ.
-    before = max((one.parts for one in memories), key=lambda parts: len(set(parts)))
-    differing = next((one.differing for one in memories if one.differing), ())
+    before = max((memory.parts for memory in memories), key=lambda parts: len(set(parts)))
+    differing = next((memory.differing for memory in memories if memory.differing), ())
     wanted = None if differing and len(before) != len(ranks) else parts_of(before, len(ranks))
     if wanted is None:
         plan = PeerPlan(None, why="the number of ranks has changed" if before else "no rank has a state in memory")
     else:
-        known = dict.fromkeys([*sorted(wanted), *(one.part for one in memories)])
+        known = dict.fromkeys([*sorted(wanted), *(memory.part for memory in memories)])
         numbers = {part: number for number, part in enumerate(known)}
         reports = [
-            PeerReport(one.phase, one.step, numbers[one.part], numbers[part])
-            for one, part in zip(memories, wanted, strict=True)
+            PeerReport(memory.phase, memory.step, numbers[memory.part], numbers[part])
+            for memory, part in zip(memories, wanted, strict=True)
         ]
-        # Only rank 0 of the interrupted step knows whether it has sent all buffers that it has changed. A host's note
-        # of the commit proves that all ranks have got as far as the vote.
-        certain = any(one.was_rank_0 and not one.has_own_objects for one in memories)
-        certain |= max(rank.committed for rank in ranks) == max(one.step for one in memories) + 1
+        # Only rank 0 of the interrupted step knows whether it has sent all buffers that it has changed. A host's
+        # record of the commit proves that all ranks have got as far as the vote.
+        certain = any(memory.was_rank_0 and not memory.has_own_objects for memory in memories)
+        certain |= max(rank.committed for rank in ranks) == max(memory.step for memory in memories) + 1
         plan = decide(reports, gradients_are_certain=certain)
         if plan.step == 0:
             # The script may have begun to change the first weights, as DDP does.

@@ -40,7 +40,10 @@ def first_of(parts: Sequence[Shard], rank: int) -> int:
 
 def compare_names(state: TrainingState, parts: Sequence[Shard]) -> Difference | None:
     """Finds ranks whose objects are not built alike. All ranks call this together."""
-    own = {*state.objects, *(f"{name} {list(local(one).shape)}" for name, one in state.named_parameters().items())}
+    own = {
+        *state.objects,
+        *(f"{name} {list(local(parameter).shape)}" for name, parameter in state.named_parameters().items()),
+    }
     told = gather(own)
     for rank, names in enumerate(told):
         if odd := names ^ told[first_of(parts, rank)]:
@@ -87,11 +90,15 @@ def _take_from_first(
     is_seeded: bool,
 ) -> Difference | None:
     rank, parameters = dist.get_rank(), state.named_parameters()
-    replicated = {id(one) for ddp in wrappers_of(state.all_parameters()) for one in _reduced_by(ddp)}
-    replicated |= {id(one) for one in parameters.values() if is_sharded(one) and one.device_mesh.size() == len(parts)}
-    replicated |= {id(one) for one in parameters.values() if one.requires_grad and not is_seeded}
+    replicated = {id(parameter) for ddp in wrappers_of(state.all_parameters()) for parameter in _reduced_by(ddp)}
+    replicated |= {
+        id(parameter)
+        for parameter in parameters.values()
+        if is_sharded(parameter) and parameter.device_mesh.size() == len(parts)
+    }
+    replicated |= {id(parameter) for parameter in parameters.values() if parameter.requires_grad and not is_seeded}
     # A copy of such a parameter, as in an average of the weights, is the same on all ranks too.
-    allowed = {built[name] for name, one in parameters.items() if id(one) in replicated}
+    allowed = {built[name] for name, parameter in parameters.items() if id(parameter) in replicated}
     if own := next(filter(None, gather([name for name in differing[rank] if built[name] not in allowed])), None):
         return Difference(own[0], f"{own[0]} differs between the ranks before the first step")
     memory = state.memory(), {name: state.buffers.packed(name) for name, _ in state.models()}
@@ -116,9 +123,9 @@ def compare_values(
     """
     rank, parameters = dist.get_rank(), state.named_parameters()
     buffers = state.buffers.named()
-    named = {name: hash_of(one) for name, one in {**buffers, **others}.items()}
+    named = {name: hash_of(tensor) for name, tensor in {**buffers, **others}.items()}
     sums, rest = zip(*gather((_sums(parameters), named)), strict=True)
-    limits = torch.tensor([_tolerance(one) for one in parameters.values()], device="cpu")
+    limits = torch.tensor([_tolerance(parameter) for parameter in parameters.values()], device="cpu")
     for other in range(len(parts)):
         first, own = sums[first_of(parts, other)], sums[other]
         if first.shape == own.shape == (len(limits), 2):
@@ -146,7 +153,9 @@ def _differences(told: Sequence[Mapping[str, object]], parts: Sequence[Shard], r
 
 def _reduced_by(ddp: Any) -> Iterator[nn.Parameter]:
     if ddp.process_group.size() == dist.get_world_size():
-        yield from (one for name, one in ddp.module.named_parameters() if name not in ddp.parameters_to_ignore)
+        yield from (
+            parameter for name, parameter in ddp.module.named_parameters() if name not in ddp.parameters_to_ignore
+        )
 
 
 def _sums(parameters: Mapping[str, nn.Parameter]) -> torch.Tensor:

@@ -172,7 +172,7 @@ class LiveState(CommittedState):
     def _has_part(self, part: Shard) -> bool:
         """Whether `build` has divided the model as the plan says, and as this rank had it before the fault."""
         states = self.state, (self._kept or self).state
-        shapes = [[local(one).shape for one in state.all_parameters()] for state in states]
+        shapes = [[local(parameter).shape for parameter in state.all_parameters()] for state in states]
         return self.state.shard == part and shapes[0] == shapes[1]
 
     def _read_from_peers(self, plan: PeerPlan, agreed: Agreement, receiver: Receiver | None) -> Found | None:

@@ -66,18 +66,20 @@ def decide(reports: Sequence[PeerReport], *, gradients_are_certain: bool = True)
             of rank 0. Otherwise an update counts only if a rank has passed the vote.
     """
     usable = {
-        rank: one
-        for rank, one in enumerate(reports)
-        if one.phase in (StatePhase.READY, StatePhase.WHOLE) and one.shard == one.wanted
+        rank: peer
+        for rank, peer in enumerate(reports)
+        if peer.phase in (StatePhase.READY, StatePhase.WHOLE) and peer.shard == peer.wanted
     }
     if not usable:
         return PeerPlan(None, why="no rank has a state in memory")
-    step = max(one.step for one in usable.values())
-    if gradients_are_certain and all(one.phase is StatePhase.READY and one.step == step for one in usable.values()):
+    step = max(peer.step for peer in usable.values())
+    if gradients_are_certain and all(peer.phase is StatePhase.READY and peer.step == step for peer in usable.values()):
         # All survivors can apply this step, although none has: not even the current step is lost.
         step += 1
-    updating = frozenset(rank for rank, one in usable.items() if one.phase is StatePhase.READY and one.step == step - 1)
-    holders = updating | {rank for rank, one in usable.items() if one.step == step}
+    updating = frozenset(
+        rank for rank, peer in usable.items() if peer.phase is StatePhase.READY and peer.step == step - 1
+    )
+    holders = updating | {rank for rank, peer in usable.items() if peer.step == step}
     sources: dict[int, int] = {}
     for rank, report in enumerate(reports):
         if rank in holders:

@@ -39,7 +39,7 @@ NAME_TIMEOUT = 1.0
 IDLE_INTERVAL = 0.5
 END_GRACE = 10.0
 """Seconds between SIGTERM and SIGKILL when the monitor ends the job."""
-LOOK_INTERVAL = 0.02
+POLL_INTERVAL = 0.02
 """Seconds between two checks whether the processes that a child left behind have ended."""
 KILL_TIMEOUT = 5.0
 """Seconds that the next child waits for processes that can't be killed (uninterruptible sleep)."""
@@ -145,7 +145,7 @@ class Monitor:
 
     def _wait(self) -> None:
         due = IDLE_INTERVAL if self._fork_at is None else max(0.0, self._fork_at - time.monotonic())
-        self._watched.wait(due if due > 0 else LOOK_INTERVAL if self._leftovers else IDLE_INTERVAL)
+        self._watched.wait(due if due > 0 else POLL_INTERVAL if self._leftovers else IDLE_INTERVAL)
 
     # --- signals -------------------------------------------------------------------------------------------
 

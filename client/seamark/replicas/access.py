@@ -19,7 +19,7 @@ from seamark.protocol.sockets import Received, receive
 
 log = logging.getLogger(__name__)
 
-LOOK_INTERVAL = 1.0
+REFRESH_INTERVAL = 1.0
 """Seconds between two checks of the directory of keys, when messages arrive."""
 LOG_INTERVAL = 60.0
 """Seconds between two log lines."""
@@ -30,7 +30,7 @@ class AccessCheck:
 
     def __init__(self, context: zmq.Context[Any]) -> None:
         self._allowed = AllowList(Path(os.environ[SECURITY_KEYS]))
-        self._looked_at = time.monotonic()
+        self._refreshed_at = time.monotonic()
         self._logged = -LOG_INTERVAL
         self.socket = context.socket(zmq.REP)
         """The socket to poll."""
@@ -40,7 +40,7 @@ class AccessCheck:
     def answer(self) -> None:
         """Answer the waiting questions."""
         while (frames := receive(self.socket)) is not None:
-            self._look()
+            self._refresh()
             reply = zap.answer(frames, self._allowed)
             self.socket.send_multipart(reply.frames)
             if reply.reason:
@@ -50,16 +50,16 @@ class AccessCheck:
         """Why this message is refused; None if it is not. A message without key and address comes from this process."""
         if not received.user and not received.address:
             return None
-        self._look()
+        self._refresh()
         refused = self._allowed.refusal("manager", received.user, message)
         if refused is not None:
             self._say(f"a message from {received.address}", refused.sentence)
         return refused
 
-    def _look(self) -> None:
+    def _refresh(self) -> None:
         now = time.monotonic()
-        if now - self._looked_at >= LOOK_INTERVAL:
-            self._looked_at = now
+        if now - self._refreshed_at >= REFRESH_INTERVAL:
+            self._refreshed_at = now
             self._allowed.refresh()
 
     def _say(self, what: str, why: str) -> None:

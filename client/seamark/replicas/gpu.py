@@ -13,7 +13,7 @@ import torch
 from seamark._torch import gpu
 from seamark.replicas.process_group import ReconfigurableGroup
 
-LOOK_AGAIN = 0.0002
+POLL_INTERVAL = 0.0002
 
 
 def finish_kernels(group: ReconfigurableGroup, timeout: float) -> None:
@@ -32,6 +32,6 @@ def finish_kernels(group: ReconfigurableGroup, timeout: float) -> None:
             group.cut()
         if waited > 2 * timeout:
             raise RuntimeError(f"the GPU did not finish the step within {waited:.0f} s, although its group was aborted")
-        time.sleep(LOOK_AGAIN)
+        time.sleep(POLL_INTERVAL)
     if group.backend == "nccl" and group.size == 0:
         raise RuntimeError("the process group across replicas was aborted before the GPU had finished the step")

@@ -101,7 +101,7 @@ def _for_zeromq(address: str) -> str:
 
 def own_address_towards(lighthouse: str) -> str:
     """This host's address on the route to the lighthouse. No packet is sent."""
-    heads = [host_of(one) for one in each_address(lighthouse)]
+    heads = [host_of(address) for address in each_address(lighthouse)]
     if not heads[0]:
         return "127.0.0.1"
     known = [there for there in heads if look_up(there)] or [there for there in heads[:1] if wait_for_name(there)]

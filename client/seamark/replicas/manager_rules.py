@@ -246,8 +246,8 @@ class ManagerCore:
         ballot.routes[vote.group_rank] = route
         if len(ballot.votes) < self._settings.world_size:
             return []
-        commit = all(one.commit for one in ballot.votes.values())
-        self._decided = {rank: CommitDecision(one.request, commit) for rank, one in ballot.votes.items()}
+        commit = all(cast.commit for cast in ballot.votes.values())
+        self._decided = {rank: CommitDecision(cast.request, commit) for rank, cast in ballot.votes.items()}
         ballot.votes = {}
         return [ToRank(ballot.routes[rank], decision) for rank, decision in self._decided.items()]
 
@@ -292,8 +292,8 @@ class ManagerCore:
     def _is_for_me(self, answer: ReplicaQuorum | QuorumReset) -> bool:
         pending = self._pending
         return pending is not None and any(
-            one.incarnation == self._settings.incarnation and one.request == pending.request
-            for one in answer.recipients
+            recipient.incarnation == self._settings.incarnation and recipient.request == pending.request
+            for recipient in answer.recipients
         )
 
     def _quorum(self, answer: ReplicaQuorum) -> list[Effect]:

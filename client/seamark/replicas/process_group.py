@@ -29,7 +29,7 @@ DROP_TIMEOUT = 5.0
 
 CREATION_PATIENCE = 0.5
 """Seconds during which connections of a running creation are cut. It ends by its own timeout at the latest."""
-LOOK_AGAIN = 0.002
+POLL_INTERVAL = 0.002
 CALL_TIMEOUT = 1.0
 """Seconds that the store's host has to accept a connection, before the next attempt."""
 CALL_AGAIN = 0.02
@@ -79,7 +79,7 @@ class ReconfigurableGroup:
         self._lock = threading.Lock()
         self._group: Any = None
         self._loops: list[GlooLoop] = []
-        self._held: list[socket.socket] = []
+        self._duplicates: list[socket.socket] = []
         self._dropping: list[threading.Thread] = []
         self._connecting: StoreConnection | None = None
         self._under_way: tuple[Creation, Socket] | None = None
@@ -111,7 +111,7 @@ class ReconfigurableGroup:
             self._under_way = (creation, connection)
             self._was_cut = gone()
         group: Any = None
-        held: list[socket.socket] = []
+        duplicates: list[socket.socket] = []
         try:
             if not self._was_cut:
                 with no_name_server():
@@ -126,13 +126,13 @@ class ReconfigurableGroup:
                 cut = self._was_cut
                 self._group, self._loops, self.size = group, loops, size
                 if not cut:
-                    held, self._held = self._held, []
+                    duplicates, self._duplicates = self._duplicates, []
             if cut:
                 self.cut()
         if cut:
             raise GroupUnavailable("a replica group was lost while the process group was created")
         # Every rank has left the last group, so no send can break any more (see end_reading).
-        for duplicate in held:
+        for duplicate in duplicates:
             duplicate.close()
 
     def _connected(self, host: str, port: int, timeout: float, gone: Callable[[], bool]) -> tuple[Any, Socket]:
@@ -205,15 +205,15 @@ class ReconfigurableGroup:
             communicators.abort([group])
             return
         for loop in loops:
-            for one in loop.connections():
-                self._end_reading(one)
+            for connection in loop.connections():
+                self._end_reading(connection)
         # Gloo's destructor joins threads, which can take long: run it on another thread.
         dropped = [group]
         del group
         thread = threading.Thread(target=dropped.clear, name="seamark-drop-group", daemon=True)
         thread.start()
         with self._lock:
-            self._dropping = [one for one in self._dropping if one.is_alive()] + [thread]
+            self._dropping = [running for running in self._dropping if running.is_alive()] + [thread]
 
     def _cut_creation(self) -> None:
         """Free the thread that creates a group, whether it waits for the store, on a connection, or for a peer."""
@@ -227,22 +227,22 @@ class ReconfigurableGroup:
             shut_down(connection)
             for loop in creation.loops():
                 cut_growing(loop, creation.size, seen, self._end_reading)
-            time.sleep(LOOK_AGAIN)
+            time.sleep(POLL_INTERVAL)
 
     def _end_reading(self, connection: Socket) -> bool:
-        held = end_reading(connection)
-        if held is None:
+        duplicate = end_reading(connection)
+        if duplicate is None:
             return False
         with self._lock:
-            self._held.append(held)
+            self._duplicates.append(duplicate)
         return True
 
     def close(self) -> None:
         """Drop the group and close all connections."""
         self.cut()
         with self._lock:
-            held, self._held = self._held, []
-        for duplicate in held:
+            duplicates, self._duplicates = self._duplicates, []
+        for duplicate in duplicates:
             duplicate.close()
         # If the interpreter ends while a thread is in Gloo's destructor, the process aborts (std::terminate, 134).
         for thread in self._dropping:

@@ -28,10 +28,10 @@ log = logging.getLogger(__name__)
 
 REPEAT_INTERVAL = 1.0
 """Seconds after which an unanswered request is sent again."""
-FIRST_LOOK = 0.25
+FIRST_CHECK_INTERVAL = 0.25
 """Seconds without an answer after which a rank checks where the manager listens now. The interval then doubles each
 time."""
-LONGEST_LOOK = 4.0
+LONGEST_CHECK_INTERVAL = 4.0
 """The longest interval, in seconds, because many ranks may wait for a manager that comes late."""
 CLOSED = "this Manager was shut down"
 ANSWER_MARGIN = 2.0
@@ -108,7 +108,7 @@ class RankSession:
             self._pending = request
             self._post(request)
             until = time.monotonic() + timeout + ANSWER_MARGIN
-            patience = FIRST_LOOK if self._find is not None else math.inf
+            patience = FIRST_CHECK_INTERVAL if self._find is not None else math.inf
             try:
                 while True:
                     remaining = max(0.0, until - time.monotonic())
@@ -116,8 +116,8 @@ class RankSession:
                         answer = self._answers.get(timeout=min(patience, remaining))
                     except queue.Empty:
                         if patience < remaining:
-                            patience = min(2 * patience, LONGEST_LOOK)
-                            self._look(request)
+                            patience = min(2 * patience, LONGEST_CHECK_INTERVAL)
+                            self._follow_manager(request)
                             continue
                         sentence = f"the manager at {self._address} did not answer within {timeout:g} s"
                         raise QuorumTimeout("TIMEOUT", sentence) from None
@@ -143,7 +143,7 @@ class RankSession:
         with self._lock:  # so that no thread writes to a descriptor that is reused
             os.close(self._wake)
 
-    def _look(self, request: Message) -> None:
+    def _follow_manager(self, request: Message) -> None:
         """Send the request again if another manager has replaced the first one."""
         assert self._find is not None
         address = self._find()

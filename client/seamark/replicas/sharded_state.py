@@ -34,7 +34,7 @@ def without_meshes(state: Any) -> Any:
             SHARD: value.to_local().detach(),
             "mesh": _name_of(mesh),
             "device": value.to_local().device.type,
-            "placements": [_code_of(one) for one in value.placements],
+            "placements": [_code_of(placement) for placement in value.placements],
             "shape": list(value.shape),
             "stride": list(value.stride()),
         }
@@ -60,7 +60,7 @@ def with_meshes(state: Any, own_state: Callable[[], Any]) -> Any:
         from torch.distributed.tensor import DTensor
 
         if not meshes:
-            meshes.update((_name_of(one.device_mesh), one.device_mesh) for one in _sharded_in(own_state()))
+            meshes.update((_name_of(tensor.device_mesh), tensor.device_mesh) for tensor in _sharded_in(own_state()))
         mesh = meshes.get(value["mesh"])
         if mesh is None:
             raise ValueError(

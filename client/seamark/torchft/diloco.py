@@ -134,15 +134,20 @@ class Fragment:
         self._own_share = own_share
         self._gradients: list[torch.Tensor] = []
         self._sent: list[tuple[ManagedWork, torch.Tensor, list[torch.Tensor]]] = []
-        self._shared = {name: local(one).detach().to(device, copy=True) for name, one in self._parameters.items()}
+        self._shared = {
+            name: local(parameter).detach().to(device, copy=True) for name, parameter in self._parameters.items()
+        }
         if pinned:
-            self._shared = {name: one.pin_memory() if one.is_cpu else one for name, one in self._shared.items()}
+            self._shared = {
+                name: tensor.pin_memory() if tensor.is_cpu else tensor for name, tensor in self._shared.items()
+            }
 
     def begin(self) -> None:
         """Begin to average how far the replica groups have come from the shared parameters."""
         with torch.no_grad():
             self._gradients = [
-                self._shared[name].to(local(one).device) - local(one) for name, one in self._parameters.items()
+                self._shared[name].to(local(parameter).device) - local(parameter)
+                for name, parameter in self._parameters.items()
             ]
         self._sent = [
             (self._manager.allreduce(joined), joined, tensors)
@@ -154,9 +159,9 @@ class Fragment:
         for work, joined, tensors in self._sent:
             work.wait()
             if len(tensors) > 1:
-                for tensor, part in zip(tensors, joined.split([one.numel() for one in tensors]), strict=True):
+                for tensor, part in zip(tensors, joined.split([piece.numel() for piece in tensors]), strict=True):
                     tensor.copy_(part.view_as(tensor))
-        own = [local(one).clone() for one in self._parameters.values()] if self._own_share else []
+        own = [local(weight).clone() for weight in self._parameters.values()] if self._own_share else []
         self._manager.disallow_state_dict_read()
         self._copy(self._shared, self._local())
         self._manager.allow_state_dict_read()
@@ -176,7 +181,7 @@ class Fragment:
         return committed
 
     def _local(self) -> dict[str, torch.Tensor]:
-        return {name: local(one) for name, one in self._parameters.items()}
+        return {name: local(parameter) for name, parameter in self._parameters.items()}
 
     @staticmethod
     def _copy(source: dict[str, torch.Tensor], target: dict[str, torch.Tensor]) -> None:
@@ -208,4 +213,6 @@ def _joined(tensors: list[torch.Tensor], limit: int) -> list[tuple[torch.Tensor,
         else:
             groups.append([tensor])
             room = limit - size
-    return [(group[0] if len(group) == 1 else torch.cat([one.reshape(-1) for one in group]), group) for group in groups]
+    return [
+        (group[0] if len(group) == 1 else torch.cat([piece.reshape(-1) for piece in group]), group) for group in groups
+    ]

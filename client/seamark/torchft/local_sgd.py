@@ -41,7 +41,7 @@ class LocalSGD(InnerSteps):
         """Average the parameters now."""
         self._steps = 0
         self._manager.start_quorum()
-        averages = [local(one).clone() for one in self._model.parameters()]
+        averages = [local(weight).clone() for weight in self._model.parameters()]
         for work in [self._manager.allreduce(average) for average in averages]:
             work.wait()
         if self._manager.should_commit():

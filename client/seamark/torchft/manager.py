@@ -240,7 +240,7 @@ def chosen_lighthouse(environ: Mapping[str, str]) -> str | None:
         if asked != lighthouse_address(address):
             log.warning("%s=%s is not used: %s=%s comes first", LIGHTHOUSE, torchft, LIGHTHOUSE_ADDRESS, address)
         return address
-    if not all(re.fullmatch(r"ipc://.+|tcp://[^/]+:\d+", one) for one in asked.split(",")):
+    if not all(re.fullmatch(r"ipc://.+|tcp://[^/]+:\d+", endpoint) for endpoint in asked.split(",")):
         raise ValueError(
             f"{LIGHTHOUSE} is {torchft!r}: set it to the address of a seamark-lighthouse, http://HOST:PORT"
         )

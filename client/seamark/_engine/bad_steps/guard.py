@@ -171,10 +171,13 @@ class StepGuard:
         gradients = list(self._gradients)
         self._gradients.clear()
         # A GradScaler keeps bad gradients from the weights.
-        is_scaled = any(isinstance(one, torch.amp.GradScaler) for one in self._state.objects.values())
+        is_scaled = any(isinstance(thing, torch.amp.GradScaler) for thing in self._state.objects.values())
         waiting = self._state.gradients() if accumulates and not is_scaled else []
         return StateCheck(
-            step, trained_tensors(self._state), gradients, [local(one) for one in waiting if has_floats(one)]
+            step,
+            trained_tensors(self._state),
+            gradients,
+            [local(parameter) for parameter in waiting if has_floats(parameter)],
         )
 
     def knows_of_bad(self, check: StateCheck) -> bool:
@@ -184,7 +187,9 @@ class StepGuard:
     def _begin(self, step: int) -> None:
         self._good = step
         weights, kept = trained_tensors(self._state)
-        frozen = {name: local(one) for name, one in self._state.named_parameters().items() if name not in weights}
+        frozen = {
+            name: local(parameter) for name, parameter in self._state.named_parameters().items() if name not in weights
+        }
         self._seen = {*weights, *frozen, *kept}
         # After a fault, live state may be that of a bad step which no rank has checked yet.
         if header := self._memory and self._memory.area(self._exempt_name).read_header():
@@ -201,7 +206,11 @@ class StepGuard:
 
     def _watch_gradient(self) -> None:
         """A NaN in the loss reaches the first layers, and their hooks run before DDP adds up the ranks' gradients."""
-        trained = (one for one in self._state.all_parameters() if one.requires_grad and not is_sharded(one))
+        trained = (
+            parameter
+            for parameter in self._state.all_parameters()
+            if parameter.requires_grad and not is_sharded(parameter)
+        )
         if not (first := list(itertools.islice(trained, 4))):
             return
         newest = self._newest

@@ -43,7 +43,9 @@ def begin(state: TrainingState) -> None:
         undo(optimizer)
         return arguments, named
 
-    _hooks.extend(one.register_step_pre_hook(torch._disable_dynamo(before_update)) for _, one in state.optimizers())
+    _hooks.extend(
+        optimizer.register_step_pre_hook(torch._disable_dynamo(before_update)) for _, optimizer in state.optimizers()
+    )
 
 
 def end() -> None:

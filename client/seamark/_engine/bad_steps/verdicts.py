@@ -139,7 +139,7 @@ def decide(
     steps = f"step {step - 1}" if step - good <= 1 else f"one of the steps {good} to {step - 1}"
     if any(report.not_finite for report in reports):
         origin = _origin(reports, groups)
-        what = f"{steps} {_spoiled(reports, origin)}"
+        what = f"{steps} {_where_not_finite(reports, origin)}"
         if not can_repeat:
             return _end(closed, f"{what}. That state is not saved. Under seamark run, the step would be computed again")
         if case and not case.pair and step <= case.step:
@@ -189,7 +189,7 @@ def _origin(reports: Sequence[Findings], groups: Groups) -> int | None:
     return suspects[0] if len(suspects) == 1 and has_replica else None
 
 
-def _spoiled(reports: Sequence[Findings], origin: int | None) -> str:
+def _where_not_finite(reports: Sequence[Findings], origin: int | None) -> str:
     bad = [rank for rank, report in enumerate(reports) if report.not_finite]
     rank = origin if origin is not None and origin in bad else bad[0]
     others = f" and {len(bad) - 1} more" if len(bad) > 1 else ""

@@ -131,8 +131,8 @@ class StateReader:
         states = {part: states.get(part) or self._read(part, step, origin) for part in own}
         if None in readers.values():
             return False, None
-        origins = [one for told in gather([_origin(state) for state in states.values()]) for one in told]
-        if any(one is None or one != origins[0] for one in origins):
+        origins = [answer for told in gather([_origin(state) for state in states.values()]) for answer in told]
+        if any(other is None or other != origins[0] for other in origins):
             return False, None
         # On disks of their own, only a rank with another part may see the file.
         routes = [

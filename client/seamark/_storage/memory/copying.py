@@ -127,7 +127,7 @@ class _FromGpu:
 
     def before_update(self) -> None:
         with torch.cuda.device(self._device):
-            # A wait would spoil the capture of a CUDA graph, which changes no tensor.
+            # A wait would invalidate the capture of a CUDA graph, which changes no tensor.
             if not torch.cuda.is_current_stream_capturing():
                 self._needed = self._needed or _event(torch.cuda.current_stream())
                 # The host waits rather than the stream, because an optimizer may have streams of its own.

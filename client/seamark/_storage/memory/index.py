@@ -124,17 +124,17 @@ class SnapshotIndex:
         told = gather((place, outlives, [StoredSnapshot(found.version, found.rank, place.host) for found in described]))
         self.places: list[RankHost] = [place for place, _, _ in told]
         self.outlives = all(outlives for _, outlives, _ in told)
-        self._held: set[StoredSnapshot] = {held for _, _, of_host in told for held in of_host}
+        self._stored: set[StoredSnapshot] = {stored for _, _, of_host in told for stored in of_host}
         self._neighbours = [rank for rank, other in enumerate(self.places) if other.memory == place.memory]
         self._has_received = False
 
     def newest(self, until: int) -> Version | None:
         """The newest version that seems complete, up to this step."""
-        return next((version for version in restorable(self._held) if version.step <= until), None)
+        return next((version for version in restorable(self._stored) if version.step <= until), None)
 
     def restore(self, shards: Sequence[Shard], template: Template) -> tuple[Version, Found] | tuple[None, None]:
         """The newest version that all ranks can restore, and this rank's state. ``shards`` are the present ones."""
-        for version in restorable(self._held):
+        for version in restorable(self._stored):
             on_host, self._has_received = OnHost(self._slots, version), False
             state = self._state(on_host, version, shards, template)
             if on_host.is_damaged:
@@ -149,7 +149,7 @@ class SnapshotIndex:
 
     def go_on_from(self, version: Version | None) -> Kept:
         """Drops the snapshots that are not kept. No rank may take a new one before the next collective."""
-        kept = kept_after_fault(self._held, version)
+        kept = kept_after_fault(self._stored, version)
         if self._rank == self._neighbours[0]:
             for slot in self._slots:
                 if slot.version and slot.version not in kept.versions():

@@ -37,12 +37,12 @@ def exchange(
     """
     assert own.description is not None
     copy = msgspec.structs.replace(own.description, size=own.description.mirrored)
-    note = torch.frombuffer(bytearray(copy.encode()), dtype=torch.uint8)
-    under_way = [group.send([message], receiver, SNAPSHOT) for message in (_number(len(note)), note)]
+    header = torch.frombuffer(bytearray(copy.encode()), dtype=torch.uint8)
+    under_way = [group.send([message], receiver, SNAPSHOT) for message in (_number(len(header)), header)]
     arriving = {}
     for sender, slots in senders.items():
         length = int(_receive(group, _number(0), sender))
-        description = decode(bytes(_receive(group, note.new_empty(length), sender).numpy()))
+        description = decode(bytes(_receive(group, header.new_empty(length), sender).numpy()))
         assert description is not None
         try:
             slot = None if is_over() else slots.take(description.size, kept, MOST_SLOTS)

@@ -102,18 +102,18 @@ class Kept(NamedTuple):
         return Kept(confirmed, mirrored, sending, writing)
 
 
-def restorable(held: Iterable[StoredSnapshot], copies: int = 1) -> list[Version]:
+def restorable(stored: Iterable[StoredSnapshot], copies: int = 1) -> list[Version]:
     """The versions of which the snapshot of each rank is on so many hosts, newest first."""
     hosts: dict[Version, dict[int, set[str]]] = defaultdict(lambda: defaultdict(set))
-    for version, rank, host in held:
+    for version, rank, host in stored:
         hosts[version][rank].add(host)
     whole = (version for version, of in hosts.items() if all(len(of[rank]) >= copies for rank in range(version.ranks)))
     return sorted(whole, reverse=True)
 
 
-def kept_after_fault(held: Iterable[StoredSnapshot], restored: Version | None) -> Kept:
+def kept_after_fault(stored: Iterable[StoredSnapshot], restored: Version | None) -> Kept:
     """What the ranks keep when they go on from this snapshot. All later ones are dropped."""
     if restored is None:
         return Kept()
-    mirrored = (version for version in restorable(held, copies=2) if version <= restored)
+    mirrored = (version for version in restorable(stored, copies=2) if version <= restored)
     return Kept(confirmed=restored, mirrored=next(mirrored, None))

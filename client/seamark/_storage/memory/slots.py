@@ -1,6 +1,6 @@
-"""A snapshot in the host's memory: its tensors are the data of an area, and its `Description` is the area's note.
+"""A snapshot in the host's memory: its tensors are the data of an area, and its `Description` is the area's header.
 
-The note is emptied before the data is written, and is written last. So a slot has a whole snapshot or none.
+The header is emptied before the data is written, and is written last. So a slot has a whole snapshot or none.
 """
 
 from __future__ import annotations
@@ -61,14 +61,14 @@ class Description(msgspec.Struct, array_like=True):
     mirrored: int
 
     def encode(self) -> bytes:
-        """As the note of a slot."""
+        """As the header of a slot."""
         return msgspec.msgpack.encode(self)
 
 
-def decode(note: bytes) -> Description | None:
-    """The description in a note; None if it has none."""
+def decode(header: bytes) -> Description | None:
+    """The description in a header; None if it has none."""
     try:
-        return msgspec.msgpack.decode(note, type=Description)
+        return msgspec.msgpack.decode(header, type=Description)
     except msgspec.DecodeError:
         return None
 

@@ -67,22 +67,22 @@ def gets_nowhere(calls: Iterable[tuple[CodeType, int]]) -> bool:
 @functools.lru_cache(maxsize=256)
 def analysed(code: CodeType) -> Function:
     """Find all loops of a function."""
-    listing = [one for one in dis.get_instructions(code) if one.opname != "CACHE"]
-    known = {one.offset: one for one in listing}
+    listing = [instruction for instruction in dis.get_instructions(code) if instruction.opname != "CACHE"]
+    known = {instruction.offset: instruction for instruction in listing}
     following = dict(itertools.pairwise(known))
     ways = {offset: _follow_jumps(offset, known, following) for offset in known}
     ends = {offset: end for offset, (end, _) in ways.items()}
     nexts, heads = _graph(code, known, following, ways)
     before: dict[int, set[int]] = {offset: set() for offset in known}
     for offset, found in nexts.items():
-        for one in found:
-            before[one].add(offset)
+        for successor in found:
+            before[successor].add(offset)
     loops = []
     for head, sources in heads.items():
         body = _reaching(sources, head, before)
         inside = [known[offset] for offset in sorted(body)]
-        exits = {one for offset in body for one in nexts[offset]} - body
-        is_endless = not any(_leads_on(one, body, nexts, known) for one in exits) and not _can_end(inside)
+        exits = {successor for offset in body for successor in nexts[offset]} - body
+        is_endless = not any(_leads_on(successor, body, nexts, known) for successor in exits) and not _can_end(inside)
         loops.append(BytecodeLoop(frozenset(body), is_endless or _only_checks(inside)))
     return Function(list(known), ends, tuple(loops))
 
@@ -90,9 +90,9 @@ def analysed(code: CodeType) -> Function:
 def _follow_jumps(offset: int, known: dict[int, dis.Instruction], following: dict[int, int]) -> tuple[int, bool]:
     """Where unconditional jumps lead from here, and whether one of them goes backwards."""
     seen, back = {offset}, False
-    while (one := known[offset]).opname in (*_JUMPS, "NOP"):
-        back = back or "BACKWARD" in one.opname
-        offset = int(one.argval) if one.opname in _JUMPS else following[offset]
+    while (jump := known[offset]).opname in (*_JUMPS, "NOP"):
+        back = back or "BACKWARD" in jump.opname
+        offset = int(jump.argval) if jump.opname in _JUMPS else following[offset]
         if offset in seen:
             return min(seen), True
         seen.add(offset)
@@ -105,19 +105,19 @@ def _graph(
     """The successors of each instruction, also by exceptions; and what jumps back to the head of each loop."""
     nexts: dict[int, set[int]] = {offset: set() for offset in known}
     heads: dict[int, set[int]] = {}
-    for offset, one in known.items():
+    for offset, instruction in known.items():
         if ways[offset] == (offset, True):
             # A jump to itself.
             nexts[offset], heads[offset] = {offset}, {offset}
         if ways[offset][0] != offset or offset in heads:
             continue
-        targets = [following[offset]] if offset in following and not one.opname.startswith(_ENDS) else []
-        if one.opcode in dis.hasjrel or one.opcode in dis.hasjabs:
-            targets.append(int(one.argval))
+        targets = [following[offset]] if offset in following and not instruction.opname.startswith(_ENDS) else []
+        if instruction.opcode in dis.hasjrel or instruction.opcode in dis.hasjabs:
+            targets.append(int(instruction.argval))
         for target in targets:
             end, back = ways[target]
             nexts[offset].add(end)
-            if back or ("BACKWARD" in one.opname and target == one.argval):
+            if back or ("BACKWARD" in instruction.opname and target == instruction.argval):
                 heads.setdefault(end, set()).add(offset)
     for entry in dis._parse_exception_table(code):  # type: ignore[attr-defined]
         for offset in known:
@@ -130,10 +130,10 @@ def _reaching(sources: set[int], head: int, before: dict[int, set[int]]) -> set[
     """The loop's head, and all instructions from which a source can be reached without passing the head."""
     body, waiting = {head}, list(sources)
     while waiting:
-        one = waiting.pop()
-        if one not in body:
-            body.add(one)
-            waiting += before[one]
+        reached = waiting.pop()
+        if reached not in body:
+            body.add(reached)
+            waiting += before[reached]
     return body
 
 
@@ -141,36 +141,40 @@ def _leads_on(start: int, body: set[int], nexts: dict[int, set[int]], known: dic
     """Whether the function continues from there, and does not only raise the exception again."""
     seen, waiting = set(), [start]
     while waiting:
-        one = waiting.pop()
-        if one in body or known[one].opname.startswith(("RETURN_", "RAISE_VARARGS")):
+        reached = waiting.pop()
+        if reached in body or known[reached].opname.startswith(("RETURN_", "RAISE_VARARGS")):
             return True
-        if one not in seen:
-            seen.add(one)
-            waiting += nexts[one]
+        if reached not in seen:
+            seen.add(reached)
+            waiting += nexts[reached]
     return False
 
 
 def _can_end(inside: list[dis.Instruction]) -> bool:
     """Whether the loop yields to its caller, or can end by an exception of its own or of what it calls."""
-    if any(one.opname.startswith(("YIELD_", "SEND")) for one in inside):
+    if any(instruction.opname.startswith(("YIELD_", "SEND")) for instruction in inside):
         return True
-    return any(one.opname == "RAISE_VARARGS" or one.argval in _END_BY_EXCEPTION for one in inside if _has_name(one))
+    return any(
+        instruction.opname == "RAISE_VARARGS" or instruction.argval in _END_BY_EXCEPTION
+        for instruction in inside
+        if _has_name(instruction)
+    )
 
 
-def _has_name(one: dis.Instruction) -> bool:
-    return one.opname == "RAISE_VARARGS" or one.opname.startswith(_LOADS)
+def _has_name(instruction: dis.Instruction) -> bool:
+    return instruction.opname == "RAISE_VARARGS" or instruction.opname.startswith(_LOADS)
 
 
 def _only_checks(inside: list[dis.Instruction]) -> bool:
     """Whether the loop changes nothing, and calls only functions that check something or sleep."""
-    if any(one.opname.startswith(_EFFECTS) for one in inside):
+    if any(instruction.opname.startswith(_EFFECTS) for instruction in inside):
         return False
     # In ``os.path.exists`` only the last name can be that of the called function.
     names = [
-        one
-        for one, following in itertools.zip_longest(inside, inside[1:])
-        if _has_name(one) and not (following is not None and following.opname in ("LOAD_ATTR", "LOAD_METHOD"))
+        instruction
+        for instruction, following in itertools.zip_longest(inside, inside[1:])
+        if _has_name(instruction) and not (following is not None and following.opname in ("LOAD_ATTR", "LOAD_METHOD"))
     ]
-    checks = [one for one in names if _CHECKS.fullmatch(str(one.argval))]
-    others = [one for one in names if one not in checks and not one.opname.startswith(("LOAD_FAST", "LOAD_DEREF"))]
-    return not others and sum(one.opname in _CALLS for one in inside) <= len(checks)
+    checks = [name for name in names if _CHECKS.fullmatch(str(name.argval))]
+    others = [name for name in names if name not in checks and not name.opname.startswith(("LOAD_FAST", "LOAD_DEREF"))]
+    return not others and sum(instruction.opname in _CALLS for instruction in inside) <= len(checks)

@@ -123,7 +123,7 @@ def _calls() -> list[tuple[threading.Thread | None, list[StackFrame]]]:
         if thread is not None and thread.name.startswith("seamark-"):
             continue
         found.append((thread, _calls_of(frame)))
-    return sorted(found, key=lambda one: one[0] is not main)
+    return sorted(found, key=lambda entry: entry[0] is not main)
 
 
 def _calls_of(frame: FrameType | None) -> list[StackFrame]:
@@ -135,8 +135,8 @@ def _calls_of(frame: FrameType | None) -> list[StackFrame]:
     return calls
 
 
-def _printed(one: tuple[threading.Thread | None, list[StackFrame]]) -> str:
-    thread, calls = one
+def _printed(entry: tuple[threading.Thread | None, list[StackFrame]]) -> str:
+    thread, calls = entry
     name = thread.name if thread is not None else "a thread that Python did not start"
     lines = [f'  File "{call.file}", line {call.line}, in {call.function}\n' for call in calls]
     return "".join([f"Thread {name}:\n", *lines])
@@ -177,9 +177,9 @@ def _names_of_collectives() -> dict[tuple[str, int], str]:
         return {}
     entries = json.loads(dump(True, False)).get("entries", [])
     return {
-        (one["process_group"][0], one["collective_seq_id"]): one["profiling_name"].rpartition(":")[2]
-        for one in entries
-        if not one["is_p2p"]
+        (entry["process_group"][0], entry["collective_seq_id"]): entry["profiling_name"].rpartition(":")[2]
+        for entry in entries
+        if not entry["is_p2p"]
     }
 
 

@@ -68,7 +68,7 @@ class Stillness:
         return stat_fields(self._stat)
 
     def lasted(self, handled: int) -> float:
-        """Seconds that the process has been asleep at every look; 0 at the first look and after a sign of life."""
+        """Seconds that the process has been asleep at every check; 0 at the first check and after a sign of life."""
         fields = self._fields()
         asleep, processor_ticks = fields[0] == "S", int(fields[11]) + int(fields[12])
         name_gloo_threads()

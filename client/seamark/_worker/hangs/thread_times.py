@@ -67,7 +67,7 @@ def autograd_threads(pid: int, threads: Iterable[int]) -> set[int]:
 
 def spent(before: Mapping[int, float], after: Mapping[int, float]) -> float:
     """Seconds of work between two results of ``thread_times``. A new thread counts with all its time."""
-    return sum(max(0.0, seconds - before.get(one, 0.0)) for one, seconds in after.items())
+    return sum(max(0.0, seconds - before.get(thread, 0.0)) for thread, seconds in after.items())
 
 
 def _precise(pid: int, thread: int) -> float:

@@ -11,8 +11,8 @@ from seamark.replicas.rank import QuorumTimeout, RankSession
 
 
 def test_an_unanswered_rank_keeps_looking_for_its_manager_until_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rank, "FIRST_LOOK", 0.01)
-    monkeypatch.setattr(rank, "LONGEST_LOOK", 0.02)
+    monkeypatch.setattr(rank, "FIRST_CHECK_INTERVAL", 0.01)
+    monkeypatch.setattr(rank, "LONGEST_CHECK_INTERVAL", 0.02)
     monkeypatch.setattr(rank, "ANSWER_MARGIN", 0.0)
     looks = []
 
