@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
+from seamark._base.patching import replaced
+
 ABORT_TIMEOUT = 1.0
 POLL_INTERVAL = 0.01
 LOWEST_PRIORITY = 19
@@ -130,8 +132,7 @@ def interruptible(given_up: Callable[[], bool]) -> Iterator[None]:
         for class_name, name in CONNECTING:
             owner = getattr(torch._C._distributed_c10d, class_name, None)
             if owner is not None and name in vars(owner):
-                undo.callback(setattr, owner, name, vars(owner)[name])
-                setattr(owner, name, hooked(vars(owner)[name]))
+                undo.enter_context(replaced(owner, **{name: hooked(vars(owner)[name])}))
         yield
 
 

@@ -10,7 +10,6 @@ Nothing here changes a socket.
 
 from __future__ import annotations
 
-import functools
 import inspect
 import os
 import re
@@ -20,6 +19,8 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
+
+from seamark._base.patching import Undo, patch
 
 _WATCHED = re.compile(r"^tfd:\s*(\d+) .*\bino:([0-9a-f]+)", re.MULTILINE)
 # SOCK_NONBLOCK keeps Python from applying socket.setdefaulttimeout() to a descriptor that belongs to Gloo.
@@ -128,7 +129,7 @@ class GroupWatch:
     def __init__(self, begins: Callable[[Creation], None], ends: Callable[[Creation, Any], None]) -> None:
         self._begins = begins
         self._ends = ends
-        self._undo: list[Callable[[], None]] = []
+        self._undo: list[Undo] = []
 
     def install(self) -> None:
         """Hook torch's constructors of process groups. Raises RuntimeError if they are hooked already."""
@@ -150,7 +151,6 @@ class GroupWatch:
     def _hook(self, owner: Any, name: str, size: Callable[..., int]) -> None:
         original = getattr(owner, name)
 
-        @functools.wraps(original)
         def create(*args: Any, **kwargs: Any) -> Any:
             creation = Creation(size(*args, **kwargs))
             made: Any = None
@@ -162,8 +162,7 @@ class GroupWatch:
                 # torch's helper returns the group together with its store.
                 self._ends(creation, made[0] if isinstance(made, tuple) else made)
 
-        setattr(owner, name, create)
-        self._undo.append(lambda: setattr(owner, name, original))
+        self._undo.append(patch(owner, name, create))
 
 
 def open_sockets() -> list[Socket]:

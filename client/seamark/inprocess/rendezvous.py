@@ -15,6 +15,7 @@ from typing import Any
 
 from seamark._base.environment import STORE
 from seamark._base.init_again import give_each_group_new_keys
+from seamark._base.patching import Undo, patch
 from seamark.inprocess.state import State
 
 
@@ -22,27 +23,22 @@ class EnvRendezvous:
     """Replaces torch's ``env://`` handler while the wrapped function runs."""
 
     def __init__(self) -> None:
-        self._original: Callable[..., Iterator[Any]] | None = None
-        self._make_group: Callable[..., Any] | None = None
+        self._undo: list[Undo] = []
         self._store: Any = None
         self._state: State | None = None
 
     def install(self) -> None:
         """Install the handler."""
         handlers = _handlers()
-        self._original = handlers["env"]
+        self._undo.append(functools.partial(handlers.update, env=handlers["env"]))
         handlers["env"] = self._rendezvous
         give_each_group_new_keys()
-        c10d = _c10d()
-        self._make_group = c10d._new_process_group_helper
-        c10d._new_process_group_helper = _with_store_of_iteration(c10d._new_process_group_helper)
+        self._undo.append(_use_store_of_iteration())
 
     def uninstall(self) -> None:
         """Restore torch's own handler."""
-        if self._original is not None:
-            _handlers()["env"] = self._original
-            _c10d()._new_process_group_helper = self._make_group
-            self._original = self._make_group = None
+        while self._undo:
+            self._undo.pop(0)()
 
     def offer(self, store: Any, state: State | None) -> None:
         """Set the store and the rank that ``env://`` returns from now on."""
@@ -56,24 +52,21 @@ class EnvRendezvous:
         raise RuntimeError("a rendezvous gives its store only once: call rendezvous() again")
 
 
-def _with_store_of_iteration(make_group: Callable[..., Any]) -> Callable[..., Any]:
+def _use_store_of_iteration() -> Undo:
+    c10d: Any = importlib.import_module("torch.distributed.distributed_c10d")
+    make_group = c10d._new_process_group_helper
     bind = inspect.signature(make_group).bind
 
-    @functools.wraps(make_group)
     def make(*args: Any, **kwargs: Any) -> Any:
         call = bind(*args, **kwargs)
         given = call.arguments["store"]
         if hasattr(given, "port") and f"{given.host}:{given.port}" == os.environ.get(STORE):
-            store, _, _ = next(_c10d().rendezvous("env://"))
+            store, _, _ = next(c10d.rendezvous("env://"))
             store.set_timeout(given.timeout)
             call.arguments["store"] = store
         return make_group(*call.args, **call.kwargs)
 
-    return make
-
-
-def _c10d() -> Any:
-    return importlib.import_module("torch.distributed.distributed_c10d")
+    return patch(c10d, "_new_process_group_helper", make)
 
 
 def _handlers() -> dict[str, Callable[..., Iterator[Any]]]:

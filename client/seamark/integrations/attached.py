@@ -34,6 +34,7 @@ from torch.utils.data import DataLoader
 from torch.utils.data._utils.fetch import _MapDatasetFetcher
 
 from seamark._base.environment import MAX_OVERHEAD
+from seamark._base.patching import replaced
 from seamark._engine.save_schedule import AUTO_RESUME_SCHEDULE
 from seamark._engine.training_run import TrainingRun, explained
 from seamark._state.loaders.batches import Batch, Epoch
@@ -276,14 +277,11 @@ class _QuickEpoch(Epoch[Batch]):
         return _not_loading(loader.dataset) if is_standard and not loader.num_workers else contextlib.nullcontext()
 
 
-@contextlib.contextmanager
-def _not_loading(dataset: object) -> Iterator[None]:
+def _not_loading(dataset: object) -> AbstractContextManager[None]:
     fetch = _MapDatasetFetcher.fetch
-    _MapDatasetFetcher.fetch = lambda self, indexes: None if self.dataset is dataset else fetch(self, indexes)
-    try:
-        yield
-    finally:
-        _MapDatasetFetcher.fetch = fetch
+    return replaced(
+        _MapDatasetFetcher, fetch=lambda self, indexes: None if self.dataset is dataset else fetch(self, indexes)
+    )
 
 
 def max_overhead_from(environ: Mapping[str, str]) -> float | None:

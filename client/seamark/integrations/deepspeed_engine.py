@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 from torch.optim import Optimizer
 
+from seamark._base.patching import patch
 from seamark._state.state_dicts import on_gpu, to_gpu
 from seamark._state.stateful import Value
 from seamark.integrations.attached import Unsupported
@@ -145,7 +146,6 @@ def around_updates(before: Callable[[Any], object], after: Callable[[Any], objec
     kind = sys.modules["deepspeed"].DeepSpeedEngine
     update = kind._take_model_step
 
-    @functools.wraps(update)
     def surrounded(engine: Any, *arguments: Any, **named: Any) -> None:
         zero = engine.optimizer
         if type(zero).__name__ not in NAMES:
@@ -160,7 +160,7 @@ def around_updates(before: Callable[[Any], object], after: Callable[[Any], objec
         update(engine, *arguments, **named)
         after(masters)
 
-    kind._take_model_step = surrounded
+    patch(kind, "_take_model_step", surrounded)
 
 
 class ZeRO(NamedTuple):

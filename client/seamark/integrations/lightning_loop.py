@@ -22,7 +22,7 @@ import torch
 from lightning_utilities.core.apply_func import apply_to_collection
 from torchmetrics import Metric
 
-from seamark._base.patching import replaced, wrapped
+from seamark._base.patching import patch, replaced, wrapped
 from seamark.integrations.attributes import Holder
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
@@ -105,12 +105,11 @@ def around_each_fit(block: Callable[[Any], AbstractContextManager[None]]) -> Non
 def _patch_run(kind: Any, block: Callable[[Any], AbstractContextManager[None]]) -> None:
     original = kind._run
 
-    @functools.wraps(original)
     def run(trainer: Any, *arguments: Any, **named: Any) -> Any:
         with block(trainer) if trainer.state.fn == "fit" else contextlib.nullcontext():
             return original(trainer, *arguments, **named)
 
-    kind._run = run
+    patch(kind, "_run", run)
 
 
 def choosing_checkpoint(trainer: Any, choose: Callable[[Any], Any]) -> AbstractContextManager[None]:

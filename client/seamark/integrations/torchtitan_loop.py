@@ -18,6 +18,7 @@ import torch
 import torchtitan
 from torchtitan.trainer import Trainer
 
+from seamark._base.patching import patch, replaced, wrapped
 from seamark._state.stateful import Value
 from seamark._torch.group import own_rank
 from seamark._worker.notices import tell_user
@@ -56,7 +57,6 @@ def attach() -> None:
     """From now on, ``Trainer.train`` takes snapshots."""
     original_train = Trainer.train
 
-    @functools.wraps(original_train)
     def train(trainer: Trainer, *arguments: Any, **named: Any) -> Any:
         if reason := why_not(trainer):
             auto_resume.leave_alone(reason)
@@ -67,7 +67,7 @@ def attach() -> None:
             training.end()
         return result
 
-    Trainer.train = train
+    patch(Trainer, "train", train)
 
 
 def why_not(trainer: Trainer) -> str:
@@ -107,9 +107,7 @@ class TitanLoop:
             hooks.append((validator, "validate", self._validate))
         with contextlib.ExitStack() as stack:
             for owner, name, hook in hooks:
-                own = getattr(owner, name)
-                setattr(owner, name, functools.partial(hook, own))
-                stack.callback(setattr, owner, name, own)
+                stack.enter_context(wrapped(owner, **{name: hook}))
             yield
 
     # --- the loop ------------------------------------------------------------------------------------------
@@ -239,8 +237,7 @@ def has_shuffle_buffer(source: object) -> bool:
     return is_buffer or any(has_shuffle_buffer(part) for part in parts if part is not None)
 
 
-@contextlib.contextmanager
-def _streams_keeping_their_position() -> Iterator[None]:
+def _streams_keeping_their_position() -> contextlib.AbstractContextManager[None]:
     """Until its next sample, a stream that has loaded a position says that it is at its start.
 
     A loader's workers ask it just then, so after a second fault they would repeat old samples.
@@ -251,11 +248,7 @@ def _streams_keeping_their_position() -> Iterator[None]:
         original_load(stream, state)
         stream._state_dict = copy.deepcopy(state)
 
-    datasets.IterableDataset.load_state_dict = load
-    try:
-        yield
-    finally:
-        datasets.IterableDataset.load_state_dict = original_load
+    return replaced(datasets.IterableDataset, load_state_dict=load)
 
 
 def _position_of(loader: Any) -> Value:

@@ -22,7 +22,7 @@ import transformers
 import transformers.trainer
 from transformers import Trainer, TrainerCallback
 
-from seamark._base.patching import replaced, wrapped
+from seamark._base.patching import patch, replaced, wrapped
 from seamark._torch.group import gather
 from seamark._worker.notices import tell_user
 from seamark.integrations import auto_resume, deepspeed_engine
@@ -77,7 +77,6 @@ def attach() -> None:
     """From now on, ``Trainer.train`` takes snapshots if the job or a callback asks for them."""
     original_train = Trainer.train
 
-    @functools.wraps(original_train)
     def train(trainer: Trainer, resume_from_checkpoint: Any = None, trial: Any = None, *more: Any, **named: Any) -> Any:
         def run(checkpoint: Any) -> Any:
             return original_train(trainer, checkpoint, trial, *more, **named)
@@ -95,7 +94,7 @@ def attach() -> None:
         ):
             return run(None if training.run.prefers_snapshot() else _usable(resume_from_checkpoint, trainer))
 
-    Trainer.train = train
+    patch(Trainer, "train", train)
 
 
 def why_not(trainer: Trainer, *, is_trial: bool = False) -> str:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import functools
 import itertools
 import os
 import re
 import sys
 import sysconfig
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -20,6 +19,7 @@ import xxhash
 from torch import nn
 from torch.optim import Optimizer, lr_scheduler
 
+from seamark._base.patching import after_call
 from seamark.verifying.guard import TORCH_FILES
 from seamark.verifying.records import Kind, ValueDigest, Values
 
@@ -31,19 +31,6 @@ RARE_SCHEDULES = (
 )  # fmt: skip
 """These change the learning rate so seldom that a lost count would not show in it within a few steps."""
 OF_SEAMARK = re.compile(r"step_\d{8,}\.(pt|ckpt)")
-
-
-def after_call(owner: Any, name: str, then: Callable[[Any], object]) -> None:
-    """From now on, each call of this method is followed by a call of ``then`` with its object."""
-    method = getattr(owner, name)
-
-    @functools.wraps(method)
-    def followed(self: Any, *args: Any, **kwargs: Any) -> Any:
-        result = method(self, *args, **kwargs)
-        then(self)
-        return result
-
-    setattr(owner, name, followed)
 
 
 def tracked_objects(tracked: Any) -> tuple[Mapping[str, Any], Mapping[str, Any]]:

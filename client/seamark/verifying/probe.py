@@ -6,7 +6,6 @@ kills, and counts on from there.
 
 from __future__ import annotations
 
-import functools
 import inspect
 import os
 import signal
@@ -21,11 +20,12 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from seamark._base.patching import after_call, before_call, patch
 from seamark._worker.call import Call
 from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.verifying.comparison import locate
 from seamark.verifying.guard import FileGuard
-from seamark.verifying.objects import Objects, after_call, written_files
+from seamark.verifying.objects import Objects, written_files
 from seamark.verifying.records import Kill, Moment, ProbePlan, RunFiles, Step, Stop, Values
 
 MEETING = 5.0
@@ -59,8 +59,8 @@ class Probe:
         register_optimizer_step_pre_hook(uncompiled(lambda optimizer, *_: self._before_step(optimizer)))
         register_optimizer_step_post_hook(uncompiled(lambda optimizer, *_: self._after_step(optimizer)))
         after_call(Call, "__init__", lambda call: setattr(self, "_call", call))
-        _before_call(torch.autograd, "backward", uncompiled(lambda *_, **__: self._reach("backward")))
-        _before_call(torch, "save", self._before_save)
+        before_call(torch.autograd, "backward", uncompiled(lambda *_, **__: self._reach("backward")))
+        before_call(torch, "save", self._before_save)
         after_call(Optimizer, "load_state_dict", lambda optimizer: guard.before_resume() if optimizer.state else None)
         self._adjust_arguments(CallWrapper, "live", then=self._follow)
 
@@ -75,7 +75,7 @@ class Probe:
         from seamark._state.tracked_state import TrackedState
 
         self._adjust_arguments(TrainingRun, "restore")
-        _before_call(OpenTraining, "__init__", self._before_opening)
+        before_call(OpenTraining, "__init__", self._before_opening)
         after_call(TrackedState, "begin_loop", self._follow)
 
     def watch_deepspeed(self) -> None:
@@ -92,7 +92,6 @@ class Probe:
         """Prepares each training that this method begins. ``then`` gets the method's result."""
         original = getattr(owner, name)
 
-        @functools.wraps(original)
         def adjusted(*args: Any, **kwargs: Any) -> Any:
             given = inspect.signature(original).bind(*args, **kwargs)
             if directory := given.arguments.get("directory"):
@@ -104,7 +103,7 @@ class Probe:
             then(made := original(*given.args, **given.kwargs))
             return made
 
-        setattr(owner, name, adjusted)
+        patch(owner, name, adjusted)
 
     def _follow(self, training: Any) -> None:
         self._tracked = weakref.ref(training.state)
@@ -201,17 +200,6 @@ class Probe:
         """Called when the script has ended without an error. The files are complete when it has on all ranks."""
         if os.getpid() == self._pid and self._meet("end", 0.0):
             self._finish("end")
-
-
-def _before_call(owner: Any, name: str, first: Callable[..., object]) -> None:
-    function = getattr(owner, name)
-
-    @functools.wraps(function)
-    def preceded(*args: Any, **kwargs: Any) -> Any:
-        first(*args, **kwargs)
-        return function(*args, **kwargs)
-
-    setattr(owner, name, preceded)
 
 
 def _wait_until(condition: Callable[[], bool], seconds: float) -> bool:
