@@ -8,6 +8,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from seamark._base.exceptions import RestartAbort
 from seamark._state.training_state import TrainingState
+from seamark._torch.modules import scaler_stages
 from seamark._worker import frameworks
 from seamark._worker.notices import tell_user
 
@@ -65,7 +66,7 @@ class AccelerateRules:
             )
         self._optimizer_steps = self._state.optimizer_steps
         scalers = (thing for thing in objects if isinstance(thing, torch.amp.GradScaler))
-        self._stages = [(scaler, getattr(scaler, "_per_optimizer_states", None)) for scaler in scalers]
+        self._stages = [(scaler, scaler_stages(scaler)) for scaler in scalers]
 
     def after_commit(self, step: int) -> None:
         """Ends the job, before anything is saved, if an optimizer has stepped without a GradScaler of the state."""
@@ -73,7 +74,7 @@ class AccelerateRules:
         if accelerator.get("_mixed_precision") != "fp16" or accelerator["device"].type == "cpu":
             return
         # GradScaler.update() replaces the record of its stages. A scaler that is turned off has none.
-        updated = any(stages is None or stages is not scaler._per_optimizer_states for scaler, stages in self._stages)
+        updated = any(stages is None or stages is not scaler_stages(scaler) for scaler, stages in self._stages)
         if self._state.optimizer_steps != self._optimizer_steps and not updated:
             raise WrongAccelerateLoop(
                 f"with fp16, accelerator.backward() scales the gradients, but the optimizer of step {step} has not "

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 from types import FunctionType
 
 from seamark._checks.loop_source import definitions_of, is_of_script
+from seamark._torch.modules import registered_names
 from seamark._worker.notices import tell_user
 
 SETUP = ("__init__", "setup", "configure_", "prepare_")
@@ -47,9 +48,8 @@ def _methods(thing: object) -> list[tuple[str, FunctionType]]:
 
 def _assigned(thing: object) -> list[str]:
     """The attributes that its methods set in a training. Parameters, buffers and layers are saved anyway."""
-    saved = {name for kind in ("_parameters", "_buffers", "_modules") for name in getattr(thing, kind, ())}
     methods = (method for name, method in _methods(thing) if not name.startswith(SETUP))
-    return sorted({name for method in methods for name in _set_on_self(method)} - saved)
+    return sorted({name for method in methods for name in _set_on_self(method)} - registered_names(thing))
 
 
 def _set_on_self(method: FunctionType) -> Iterator[str]:

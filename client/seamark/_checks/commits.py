@@ -17,9 +17,10 @@ from seamark._checks.reachable import used_by
 from seamark._checks.untracked import UntrackedObjects, with_article
 from seamark._state.checksums import checksum, hash_of
 from seamark._state.own_state import OwnState
-from seamark._state.state_dicts import is_sharded, local, parameters_of, tensors_in, to_builtin, unprepared
+from seamark._state.state_dicts import parameters_of, to_builtin, unprepared
 from seamark._state.training_state import TrainingState
-from seamark._torch.ddp import wrappers_of
+from seamark._torch.ddp import hook_states, wrappers_of
+from seamark._torch.tensors import is_sharded, local, tensors_in
 from seamark._worker.notices import tell_user
 
 WATCHED_STEPS = 100
@@ -116,7 +117,7 @@ class StepChecks:
                 "that: return it from build() too, under a name of its own"
             )
         for ddp in wrappers_of(self._state.all_parameters()):
-            for _, state in getattr(ddp, "_comm_hooks", ()):
+            for state in hook_states(ddp):
                 if not isinstance(state, dist.ProcessGroup | None) and not self._state.has(state):
                     tell_user(
                         f"a fault resets the {type(state).__name__} of DDP's communication hook, so the result may "

@@ -11,8 +11,8 @@ import torch
 from torch import nn
 
 from seamark._state.checksums import content_of
-from seamark._state.state_dicts import local
 from seamark._state.training_state import TrainingState
+from seamark._torch.tensors import local
 from seamark._worker.notices import some, tell_user
 
 RECENT = 3_600.0

@@ -19,6 +19,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from seamark._torch.modules import SUBMODULES, has_reducer, name_of_wrapped
+
 log = logging.getLogger("seamark.live")
 
 CHANGING_METHODS = frozenset({"append", "appendleft", "extend", "add", "update", "pop", "popleft", "setdefault"})
@@ -137,7 +139,7 @@ class Effects:
                 continue
             if is_set and not is_filled:
                 # A new wrapper around the same model, as DDP after unfreezing, has nothing of its own.
-                is_carried = (is_loop or bool(dot) or name in declared) and not hasattr(path[-1], "reducer")
+                is_carried = (is_loop or bool(dot) or name in declared) and not has_reducer(path[-1])
             else:
                 # A file is an iterator too, but one that the loop writes to carries nothing.
                 is_used_up = isinstance(path[-1], CHANGED_BY_USE) and not hasattr(path[-1], "write")
@@ -214,7 +216,7 @@ def _callee(name: str, variables: Variables) -> tuple[FunctionType | None, str]:
         found, owner = path[-1], ""
         if not isinstance(found, FunctionType | MethodType):
             # DDP and torch.compile only hand the call on.
-            inside = next((child for child in ("module", "_orig_mod") if child in getattr(found, "_modules", ())), "")
+            inside = name_of_wrapped(found)
             entry = "forward" if isinstance(found, torch.nn.Module) else "__call__"
             return _callee(f"{name}.{inside or entry}", variables)
     else:
@@ -275,5 +277,5 @@ def _objects_along(name: str, variables: Variables) -> list[Any]:
         of_classes = (item for kind in type(path[-1]).__mro__[::-1] for item in vars(kind).items())
         defaults = {name: value for name, value in of_classes if isinstance(value, int | float | str | None)}
         # Modules and live states keep what looks like their attributes elsewhere.
-        variables = {**defaults, **own.get("_modules", {}), **getattr(own.get("state"), "objects", {}), **own}
+        variables = {**defaults, **own.get(SUBMODULES, {}), **getattr(own.get("state"), "objects", {}), **own}
     return path

@@ -14,8 +14,10 @@ from seamark._checks.loop_source import ForStatement
 from seamark._checks.reachable import reachable
 from seamark._state.checksums import checksum
 from seamark._state.loaders.batches import Batches
-from seamark._state.state_dicts import local, parameters_of, unprepared
+from seamark._state.state_dicts import parameters_of, unprepared
 from seamark._state.training_state import TrainingState
+from seamark._torch.modules import non_persistent_buffers
+from seamark._torch.tensors import local
 from seamark._worker.notices import some, tell_user
 
 
@@ -51,7 +53,7 @@ class UntrackedObjects:
                 buffer
                 for layer in thing.modules()
                 for name, buffer in layer.named_buffers(recurse=False)
-                if name not in layer._non_persistent_buffers_set
+                if name not in non_persistent_buffers(layer)
             )
             return [checksum(local(tensor)) for tensor in self._outside([*thing.parameters(), *kept])]
         return thing.last_epoch if isinstance(thing, LRScheduler) else thing.state_dict()

@@ -22,8 +22,6 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import torch
-
 from seamark._base.exceptions import RestartAbort
 from seamark._engine.bad_steps.guard import StepGuard
 from seamark._engine.save_schedule import SaveSchedule, SinceSave, patience
@@ -42,6 +40,7 @@ from seamark._storage.memory.memory_storage import MemoryStorage
 from seamark._storage.memory.retention import Vote
 from seamark._torch import gpu
 from seamark._torch.group import gather, on_all_ranks, own_rank, world_size
+from seamark._torch.hooks import never_compiled
 from seamark._worker.call import Call
 from seamark._worker.notices import abort_job, report_save, tell_user
 from seamark._worker.preemption import EXIT_CODE, end_at_sigterm, preempted
@@ -318,7 +317,7 @@ class TrainingRun:
         if gpu.is_used() and not self._has_hooks:
             self._has_hooks = True
             # torch.compile must not look into a hook that waits for the GPU.
-            wait = torch._disable_dynamo(lambda *_, snapshots=self.snapshots: snapshots.before_update())
+            wait = never_compiled(lambda *_, snapshots=self.snapshots: snapshots.before_update())
             for _, optimizer in state.state.optimizers():
                 optimizer.register_step_pre_hook(wait)
 

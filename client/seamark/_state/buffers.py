@@ -16,9 +16,10 @@ import torch
 from torch import nn
 
 from seamark._state.encoding import CARRIERS, pack
-from seamark._state.state_dicts import local
 from seamark._state.transfer import broadcast
 from seamark._torch.group import gather
+from seamark._torch.modules import non_persistent_buffers, own_buffers
+from seamark._torch.tensors import local
 
 Key = tuple[str, str]
 """The name of a model, and the name of a buffer in it."""
@@ -116,7 +117,7 @@ class Buffers:
         return {
             (model, f"{path}.{name}" if path else name): buffer
             for (model, path), module in self._modules.items()
-            for name, buffer in module._buffers.items()
+            for name, buffer in own_buffers(module).items()
             if buffer is not None
         }
 
@@ -143,7 +144,7 @@ class Buffers:
 
     def _is_persistent(self, key: Key) -> bool:
         module, name = self._owner(key)
-        return name not in module._non_persistent_buffers_set
+        return name not in non_persistent_buffers(module)
 
     def _owner(self, key: Key) -> tuple[nn.Module, str]:
         path, _, name = key[1].rpartition(".")
@@ -151,11 +152,11 @@ class Buffers:
 
     def _set(self, key: Key, value: torch.Tensor | None) -> None:
         module, name = self._owner(key)
-        buffer = module._buffers.get(name)
+        buffer = own_buffers(module).get(name)
         if value is not None and buffer is not None and _layout(value) == _layout(buffer):
             buffer.detach().copy_(value)
         else:
-            module._buffers[name] = None if value is None else value.to(self._device(key), copy=True)
+            own_buffers(module)[name] = None if value is None else value.to(self._device(key), copy=True)
 
     def _zeros(self, key: Key) -> torch.Tensor:
         shape, dtype = self._shared[key]
@@ -164,7 +165,7 @@ class Buffers:
     def _device(self, key: Key) -> torch.device:
         """The device of a buffer, or that of its model if there is no such buffer."""
         module, name = self._owner(key)
-        tensors = itertools.chain([module._buffers.get(name)], self._models[key[0]].parameters())
+        tensors = itertools.chain([own_buffers(module).get(name)], self._models[key[0]].parameters())
         return next((tensor.device for tensor in tensors if tensor is not None), torch.device("cpu"))
 
 

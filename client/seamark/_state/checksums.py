@@ -18,8 +18,8 @@ import torch
 import xxhash
 
 from seamark._state.encoding import bytes_of, dense, pack
-from seamark._state.state_dicts import local
 from seamark._torch import gpu
+from seamark._torch.tensors import local
 
 ROW_WORDS = 1024
 ROW_BYTES = 4 * ROW_WORDS

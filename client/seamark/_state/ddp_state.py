@@ -10,12 +10,11 @@ from __future__ import annotations
 import weakref
 from typing import Any
 
-import torch
 import torch.distributed as dist
 
 from seamark._state.stateful import Value, as_value
 from seamark._state.training_state import TrainingState
-from seamark._torch.ddp import wrappers_of
+from seamark._torch.ddp import gradient_buckets, hook_states, rebuild_buckets, reduce_zeros, wrappers_of
 from seamark._worker.notices import tell_user
 
 
@@ -38,8 +37,7 @@ class DdpState:
     def after_step(self) -> None:
         """Has DDP make its buckets now, and not in the next forward pass. All ranks call this together."""
         for ddp in self._living():
-            if ddp not in self._buckets and (ddp._has_rebuilt_buckets or ddp.reducer._rebuild_buckets()):
-                ddp._has_rebuilt_buckets = True
+            if ddp not in self._buckets and rebuild_buckets(ddp):
                 self._buckets[ddp] = self._present_buckets(ddp)
 
     def buckets(self) -> list[list[list[int]]]:
@@ -53,14 +51,11 @@ class DdpState:
             if not buckets or buckets == self._present_buckets(ddp):
                 continue
             order = [parameters[number] for bucket in buckets for number in bucket if number >= 0]
-            wanted = {id(parameter) for bucket in self._gradient_buckets(ddp) for parameter in bucket}
+            wanted = {id(parameter) for bucket in gradient_buckets(ddp) for parameter in bucket}
             if not ddp.static_graph and set(map(id, order)) == wanted and all(each.requires_grad for each in order):
-                ddp.reducer.prepare_for_forward()
-                ddp.reducer.prepare_for_backward([])
-                for parameter in order:
-                    torch.autograd.backward(parameter, torch.zeros_like(parameter))
+                reduce_zeros(ddp, order)
                 self.after_step()
-            if self._buckets.get(ddp) != buckets and (dist.get_world_size() > 2 or ddp._comm_hooks):
+            if self._buckets.get(ddp) != buckets and (dist.get_world_size() > 2 or hook_states(ddp)):
                 tell_user(
                     "after a restart, DDP adds up the gradients of one or two steps in another order, so the last bits "
                     "of the result may differ. That happens with static_graph=True"
@@ -87,11 +82,7 @@ class DdpState:
         return [self._numbers.get(id(parameter), -1) for parameter in parameters]
 
     def _present_buckets(self, ddp: Any) -> list[list[int]]:
-        return [self._numbers_of(bucket) for bucket in self._gradient_buckets(ddp)]
-
-    @staticmethod
-    def _gradient_buckets(ddp: Any) -> list[list[torch.Tensor]]:
-        return [bucket.parameters() for bucket in ddp.reducer._get_zeros_like_grad_buckets()]
+        return [self._numbers_of(bucket) for bucket in gradient_buckets(ddp)]
 
 
 def is_hook_state(thing: object) -> bool:
@@ -101,7 +92,7 @@ def is_hook_state(thing: object) -> bool:
 
 def _hooks_of(ddp: Any) -> list[Value]:
     """The states of its hooks. The script has to track that of a hook of its own."""
-    return [_attributes(state) for _, state in ddp._comm_hooks if is_hook_state(state)]
+    return [_attributes(state) for state in hook_states(ddp) if is_hook_state(state)]
 
 
 def _attributes(hook_state: Any) -> Value:

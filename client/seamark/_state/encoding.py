@@ -24,7 +24,8 @@ import msgpack
 import numpy as np
 import torch
 
-from seamark._state.state_dicts import is_sharded
+from seamark._torch.modules import STATE_METADATA
+from seamark._torch.tensors import is_sharded
 
 HEADER_LIMIT = 32 << 20
 """Bytes of the largest skeleton."""
@@ -114,9 +115,8 @@ class _Packer:
     def _mapping(self, mapping: dict[object, object]) -> list[object]:
         converted: list[object] = [DICT]
         if type(mapping) is OrderedDict:
-            # `Module.state_dict` keeps version numbers there, which `load_state_dict` reads.
-            self._path.append("_metadata")
-            converted = [ORDERED, self.convert(getattr(mapping, "_metadata", None))]
+            self._path.append(STATE_METADATA)
+            converted = [ORDERED, self.convert(getattr(mapping, STATE_METADATA, None))]
             self._path.pop()
         self._path.append("")
         for key, item in mapping.items():
@@ -180,7 +180,7 @@ def _restored(packed: Any, fill: Callable[[torch.Tensor], None], depth: int) -> 
         ordered: OrderedDict[object, object] = OrderedDict()
         metadata = _restored(rest[0], fill, depth + 1)
         if metadata is not None:
-            ordered._metadata = metadata  # type: ignore[attr-defined]
+            setattr(ordered, STATE_METADATA, metadata)
         return _filled(ordered, rest[1:], fill, depth)
     raise HealingError("the skeleton has an array that is no value")
 

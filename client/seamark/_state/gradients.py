@@ -8,8 +8,9 @@ from typing import Any
 
 import torch
 
-from seamark._state.state_dicts import local, parameters_of
+from seamark._state.state_dicts import parameters_of
 from seamark._state.training_state import TrainingState
+from seamark._torch.tensors import local
 
 
 class Gradients:

@@ -6,7 +6,7 @@ Each part has the offsets of its tensors in the whole ones, so a part is copied 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -14,6 +14,7 @@ import torch
 from seamark._state.checksums import checksum
 from seamark._state.schema import KEYS, OFFSETS, OPTIMIZED
 from seamark._state.state_dicts import has_torch_format
+from seamark._torch.tensors import offset_of
 
 
 class Indivisible(RuntimeError):
@@ -121,15 +122,4 @@ def copy_overlap(into: torch.Tensor, at: Sequence[int], source: torch.Tensor, so
 
 def offsets(parameters: Mapping[str, Any]) -> dict[str, list[int]]:
     """Where the part of each parameter begins that this rank has."""
-    return {key: list(_offset(parameter)) for key, parameter in parameters.items()}
-
-
-def _offset(parameter: Any) -> Iterator[int] | Sequence[int]:
-    if not hasattr(parameter, "_local_tensor"):
-        return [0] * parameter.dim()
-    from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
-
-    found: Sequence[int] = compute_local_shape_and_global_offset(
-        parameter.shape, parameter.device_mesh, parameter.placements
-    )[1]
-    return found
+    return {key: offset_of(parameter) for key, parameter in parameters.items()}

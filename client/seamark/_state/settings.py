@@ -13,9 +13,9 @@ from typing import Any
 import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils._pytree import tree_leaves
 
 from seamark._state.state_dicts import to_builtin
+from seamark._torch.tensors import tree_leaves
 from seamark._worker.notices import some, tell_user
 
 UNCHANGING = {bool, float, int, type(None), str}

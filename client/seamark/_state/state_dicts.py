@@ -8,18 +8,8 @@ from typing import Any
 import numpy as np
 import torch
 from torch import nn
-from torch.utils._pytree import keystr, tree_leaves, tree_leaves_with_path, tree_map_with_path
 
-
-def local(tensor: Any) -> torch.Tensor:
-    """The memory of a parameter on this rank: its shard, if it is sharded."""
-    found: torch.Tensor = tensor._local_tensor if is_sharded(tensor) else tensor.data
-    return found
-
-
-def is_sharded(value: object) -> bool:
-    """Whether it is a DTensor."""
-    return hasattr(value, "_local_tensor")
+from seamark._torch.tensors import is_sharded, local, shard_of
 
 
 def to_builtin(state: Any) -> Any:
@@ -30,7 +20,7 @@ def to_builtin(state: Any) -> Any:
         return (list if isinstance(state, list) else tuple)(map(to_builtin, state))
     if isinstance(state, np.generic):
         return state.item()
-    return state._local_tensor if is_sharded(state) else state
+    return shard_of(state) if is_sharded(state) else state
 
 
 def from_builtin(state: Any, like: Any) -> Any:
@@ -50,19 +40,6 @@ def from_builtin(state: Any, like: Any) -> Any:
 
     mesh, placements = like.device_mesh, like.placements
     return DTensor.from_local(state, mesh, placements, run_check=False, shape=like.shape, stride=like.stride())
-
-
-def on_gpu(state: Any) -> list[str]:
-    """The paths of the tensors in a builtin state that are on a GPU."""
-    if not torch.cuda.is_initialized():
-        return []
-    return [keystr(path) for path, leaf in tree_leaves_with_path(state) if getattr(leaf, "is_cuda", False)]
-
-
-def to_gpu(state: Any, paths: list[str], gpu: torch.device) -> Any:
-    """The same state with the tensors at these paths on a GPU."""
-    wanted = set(paths)
-    return tree_map_with_path(lambda path, leaf: leaf.to(gpu) if keystr(path) in wanted else leaf, state)
 
 
 def for_optimizer(state: Any, optimizer: torch.optim.Optimizer) -> Any:
@@ -131,11 +108,6 @@ def unprepared(owner: object) -> object:
     """The optimizer or schedule inside an object from Accelerate's ``prepare``, which has no state of its own."""
     inside = {"AcceleratedOptimizer": "optimizer", "AcceleratedScheduler": "scheduler"}.get(type(owner).__name__)
     return getattr(owner, inside) if inside else owner
-
-
-def tensors_in(values: Any) -> list[torch.Tensor]:
-    """All tensors in nested lists, tuples and dicts."""
-    return [leaf for leaf in tree_leaves(values) if isinstance(leaf, torch.Tensor)]
 
 
 def copied(state: Any) -> Any:

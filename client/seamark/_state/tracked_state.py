@@ -12,7 +12,6 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader
 
 from seamark._base.exceptions import RestartAbort
@@ -23,11 +22,13 @@ from seamark._state.layout import SMALL
 from seamark._state.loop_state import LoopState
 from seamark._state.random_numbers import get_random_numbers
 from seamark._state.schema import BUFFERS, PackedState, entries, metadata
-from seamark._state.state_dicts import copied, from_builtin, local, on_gpu, to_builtin, unprepared
+from seamark._state.state_dicts import copied, from_builtin, to_builtin, unprepared
 from seamark._state.stateful import Value, as_value
 from seamark._state.training_state import TrainingState
 from seamark._torch.ddp import find_earlier_wrappers
 from seamark._torch.group import gather, own_rank, world_size
+from seamark._torch.modules import has_reducer
+from seamark._torch.tensors import local, on_gpu, tree_leaves
 
 HOOKS = "state of DDP's communication hook"
 
@@ -180,7 +181,7 @@ class ModuleAttributes:
             (f"{path}.{name}", vars(module), name, value)
             for owner, model in state.models()
             for path, module in model.named_modules(prefix=owner)
-            if not hasattr(module, "reducer")
+            if not has_reducer(module)
             for name, value in vars(module).items()
             if type(value) in (int, float, bool) and name != "training" and name[0] != "_" and "cache" not in name
         ]

@@ -9,7 +9,6 @@ from typing import Any
 import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils._pytree import tree_leaves
 
 from seamark._state.buffers import Buffers
 from seamark._state.checksums import checksum
@@ -19,17 +18,15 @@ from seamark._state.settings import Settings
 from seamark._state.state_dicts import (
     from_builtin,
     has_torch_format,
-    is_sharded,
     load_exactly,
-    local,
-    on_gpu,
     parameters_of,
     sharded_as,
     to_builtin,
-    to_gpu,
 )
 from seamark._state.stateful import Value, as_metric, as_value
 from seamark._torch import gpu
+from seamark._torch.modules import scaler_stages
+from seamark._torch.tensors import is_sharded, local, on_gpu, to_gpu, tree_leaves, version_of
 
 BUILD = "build() returned"
 
@@ -138,7 +135,7 @@ class TrainingState:
         self.buffers.put_back()
         for thing in self.objects.values():
             if isinstance(thing, torch.amp.GradScaler) and thing.is_enabled():
-                thing._per_optimizer_states.clear()
+                scaler_stages(thing).clear()
 
     def back_up_parameters(self) -> None:
         """Copies the parameters into the host's memory, until all ranks have made a step with them.
@@ -163,12 +160,13 @@ class TrainingState:
     def begin_step(self) -> None:
         """From now on, parameters may change only by a commit."""
         self._committed_steps = dict(self.steps_of_optimizers)
-        self._versions = [parameter._version for parameter in self._watched.values()]
+        self._versions = list(map(version_of, self._watched.values()))
 
     def changed_parameter(self) -> str:
         """A parameter whose version has changed since the step began; empty if there is none."""
-        for (name, parameter), version in zip(self._watched.items(), self._versions, strict=False):
-            if parameter._version != version:
+        versions = map(version_of, self._watched.values())
+        for name, now, before in zip(self._watched, versions, self._versions, strict=False):
+            if now != before:
                 return name
         return ""
 

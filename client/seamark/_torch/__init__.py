@@ -1,1 +1,1 @@
-"""torch below its public names: process groups, NCCL, GPUs, aborts."""
+"""The only package that uses torch's private names: tensors, modules, DDP, process groups, NCCL, GPUs, aborts."""

@@ -1,4 +1,4 @@
-"""Finds the objects of DistributedDataParallel around the models of a training."""
+"""Finds the objects of DistributedDataParallel around the models of a training, and reaches their buckets."""
 
 from __future__ import annotations
 
@@ -7,8 +7,11 @@ import weakref
 from collections.abc import Callable, Iterable
 from typing import Any
 
+import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
+
+from seamark._torch.modules import has_reducer
 
 _wrappers: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
 _watchers: list[weakref.WeakMethod[Callable[[], None]]] = []
@@ -40,5 +43,31 @@ def before_each_new_ddp(method: Callable[[], None]) -> None:
 def wrappers_of(parameters: Iterable[nn.Parameter]) -> list[Any]:
     """The living objects of DistributedDataParallel that have one of these parameters."""
     known = set(map(id, parameters))
-    made = (ddp for ddp in _wrappers if hasattr(ddp, "reducer"))
+    made = filter(has_reducer, _wrappers)
     return [ddp for ddp in made if not known.isdisjoint(map(id, ddp.module.parameters()))]
+
+
+def hook_states(ddp: Any) -> list[Any]:
+    """The state of each of its communication hooks."""
+    return [state for _, state in getattr(ddp, "_comm_hooks", ())]
+
+
+def gradient_buckets(ddp: Any) -> list[list[torch.Tensor]]:
+    """The parameters in each of its buckets."""
+    return [bucket.parameters() for bucket in ddp.reducer._get_zeros_like_grad_buckets()]
+
+
+def rebuild_buckets(ddp: Any) -> bool:
+    """Has it make its final buckets if it can, and returns whether it has them. All ranks call this together."""
+    if ddp._has_rebuilt_buckets or ddp.reducer._rebuild_buckets():
+        ddp._has_rebuilt_buckets = True
+        return True
+    return False
+
+
+def reduce_zeros(ddp: Any, order: Iterable[torch.Tensor]) -> None:
+    """Shows it a backward pass in which the gradients of the parameters become ready in this order."""
+    ddp.reducer.prepare_for_forward()
+    ddp.reducer.prepare_for_backward([])
+    for parameter in order:
+        torch.autograd.backward(parameter, torch.zeros_like(parameter))

@@ -14,7 +14,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -22,6 +22,8 @@ from torch.autograd.graph import get_gradient_edge
 
 from seamark._base.background import Background
 from seamark._torch import gpu
+from seamark._torch.distributed import DDP_BROADCAST
+from seamark._torch.hooks import after_backward, backward_pass_id, is_autograd_compiled, never_compiled, skip_frames_of
 from seamark._worker.progress import ProgressPage
 
 SHARE = 0.0015
@@ -34,9 +36,6 @@ MOST_MARKS = 4_000
 """A step with more marks, such as one with an evaluation, is not measured to its end."""
 MOST_UNREAD = 4
 _COLLECTIVE = re.compile(r"_?(all_?(reduce|gather|to)|reduce|broadcast|gather|scatter|barrier)")
-F = TypeVar("F", bound=Callable[..., Any])
-_never_compiled: Callable[[F], F] = torch._disable_dynamo
-_after_backward = torch.autograd.Variable._execution_engine.queue_callback
 
 
 class TimedStep:
@@ -118,7 +117,7 @@ class ComputeTimer:
             hook.remove()
         return step
 
-    @_never_compiled
+    @never_compiled
     def _end_and_begin(self, optimizer: Any) -> None:
         while self._untimed:
             owner, name = self._untimed.pop()
@@ -137,7 +136,7 @@ class ComputeTimer:
             self.step = TimedStep(gpu.own())
             self.step.hooks = [node.register_prehook(self._time_end_of_backward) for node in _gradient_nodes(optimizer)]
 
-    @_never_compiled
+    @never_compiled
     def timed(self, step: TimedStep, method: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
         step.begin_wait()
         result = method(*arguments, **named)
@@ -145,17 +144,17 @@ class ComputeTimer:
         step.end_wait()
         return result
 
-    @_never_compiled
+    @never_compiled
     def _time_end_of_backward(self, _: object) -> None:
         """DDP waits for the gradients of the others in a callback that it queues later than this one."""
         if self.step:
-            _after_backward(functools.partial(self._mark_callbacks, self.step, is_before=True))
+            after_backward(functools.partial(self._mark_callbacks, self.step, is_before=True))
 
-    @_never_compiled
+    @never_compiled
     def _mark_callbacks(self, step: TimedStep, *, is_before: bool) -> None:
         if is_before:
             step.begin_wait()
-            _after_backward(functools.partial(self._mark_callbacks, step, is_before=False))
+            after_backward(functools.partial(self._mark_callbacks, step, is_before=False))
         else:
             step.end_wait()
 
@@ -165,8 +164,8 @@ class _TimedMethod:
 
     def __init__(self, timer: ComputeTimer, owner: type, method: Any) -> None:
         self._timer, self._owner, self._method = timer, owner, method
-        # torch.compile would take a call of __get__ for a part of the model. This is faster than its decorator.
-        torch._dynamo.eval_frame.skip_code(_TimedMethod.__get__.__code__)
+        # torch.compile would take a call of __get__ for a part of the model.
+        skip_frames_of(_TimedMethod.__get__)
 
     def __get__(self, instance: Any, kind: type | None = None) -> Any:
         method, step = self._method.__get__(instance, kind), self._timer.step
@@ -174,7 +173,7 @@ class _TimedMethod:
         if step is None or step.is_invalid or type(instance) is not self._owner:
             return method
         # On a GPU, another thread runs the backward pass.
-        trains = threading.get_ident() == step.thread or torch._C._current_graph_task_id() >= 0
+        trains = threading.get_ident() == step.thread or backward_pass_id() >= 0
         if not trains or (self._owner is torch.cuda.Stream and instance != step.stream):
             return method
         return functools.partial(self._timer.timed, step, method)
@@ -184,7 +183,7 @@ def _waiting_methods() -> Iterator[tuple[type, str]]:
     """The methods in which a rank waits for others, or lets its GPU wait."""
     methods: list[tuple[type, str]] = [
         (torch.cuda.Stream, "wait_event"),  # FSDP and DeepSpeed communicate in other streams
-        (torch.nn.parallel.DistributedDataParallel, "_distributed_broadcast_coalesced"),
+        (torch.nn.parallel.DistributedDataParallel, DDP_BROADCAST),
         (Background, "result"),  # the ranks vote on each snapshot
     ]
     if dist.is_available():
@@ -200,7 +199,7 @@ def _gradient_nodes(optimizer: Any) -> list[Any]:
     Activation checkpointing may run several backward passes in one, and DDP waits in that of the first layer.
     """
     # Compiled autograd would compile the hooks, again for each step.
-    if torch._dynamo.config.compiled_autograd or torch._dynamo.compiled_autograd.compiled_autograd_enabled:
+    if is_autograd_compiled():
         return []
     groups = [group["params"] for group in optimizer.param_groups]
     nodes = []

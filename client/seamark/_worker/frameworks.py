@@ -6,6 +6,8 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
+from seamark._torch.distributed import forget_save_plans
+
 _ACCELERATE = "accelerate.state"
 _SINGLETONS = ("AcceleratorState", "GradientState", "PartialState")
 """Each keeps the device, rank and gradient accumulation of the first ``Accelerator`` until the process ends."""
@@ -31,7 +33,7 @@ def forget_process_group() -> None:
     """Clear what frameworks remember of the process groups, because the next iteration creates new ones."""
     set_accelerate_settings({})
     _reset_deepspeed()
-    _forget_save_plans()
+    forget_save_plans()
 
 
 def _reset_deepspeed() -> None:
@@ -51,14 +53,6 @@ def _reset_deepspeed() -> None:
             elif name == "_TP_MODEL_INIT_ARGS" and value and value.get("tp_group") is not None:
                 variables[name] = None
         variables.update(_DEEPSPEED.get(module_name, {}))
-
-
-def _forget_save_plans() -> None:
-    """With ``enable_plan_caching``, a rank of torch's distributed checkpoint sends no plan that it has sent before."""
-    planner = getattr(sys.modules.get("torch.distributed.checkpoint.planner"), "SavePlanner", object)
-    for name, cache in vars(planner).items():
-        if name.startswith("_cached_") and isinstance(cache, dict):
-            cache.clear()
 
 
 def accelerate_settings() -> Settings:

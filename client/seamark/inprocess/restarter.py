@@ -21,15 +21,11 @@ from dataclasses import replace
 from typing import Any, NoReturn, TypeVar
 
 from seamark._base.environment import RESTART_ALL_EXIT_CODE, STORE, WorkerEnvironment
-from seamark._base.exceptions import (
-    RankDiscarded,
-    RestartAbort,
-    RestartError,
-    RestartInterrupt,
-    StoreUnreachableError,
-)
+from seamark._base.exceptions import RankDiscarded, RestartAbort, RestartError, RestartInterrupt, StoreUnreachableError
 from seamark._torch import async_saves, communicators, gpu, nccl
 from seamark._torch.aborts import ProcessGroups
+from seamark._torch.distributed import group_names
+from seamark._torch.rendezvous import EnvRendezvous
 from seamark._worker import fence, preemption
 from seamark._worker.canaries import worker_page
 from seamark._worker.error_report import clear_frames, describe, forget_recorded_error, is_communication_error
@@ -55,7 +51,6 @@ from seamark.inprocess.initialize import limits_itself
 from seamark.inprocess.left_open import LeftOpen
 from seamark.inprocess.placement import place
 from seamark.inprocess.rank_assignment import keys_of
-from seamark.inprocess.rendezvous import EnvRendezvous
 from seamark.inprocess.spare_store import SpareStore
 from seamark.inprocess.state import NODE_KEY, Mode, State, export
 from seamark.protocol.messages import QuorumAnswer, Stamps, StoreAddress
@@ -342,7 +337,7 @@ class Restarter:
         self.call.state_dict.bind(client, quorum.store.incarnation)
         store = PrefixStore(counters.process_group_prefix(quorum.iteration), client)
         export(state)
-        self._rendezvous.offer(store, state)
+        self._rendezvous.offer(store, state.active_rank, state.active_world_size)
         self._client, self.call.store = client, store
         self.call.ping = self._first_ping
 
@@ -408,8 +403,7 @@ class Restarter:
         raised_in, error = self._session.raised
         interrupted = not is_own and raised_in == iteration
         error = error if interrupted else describe(own).text if own is not None and is_own else ""
-        groups = list(sys.modules["torch.distributed.distributed_c10d"]._world.pg_names)
-        signs_of(self._page).fault(error, nccl.collectives_begun(groups), interrupted=interrupted)
+        signs_of(self._page).fault(error, nccl.collectives_begun(list(group_names())), interrupted=interrupted)
 
     def _wait_for_gpu(self) -> None:
         """Wait for the end of the aborted work, before any tensor is freed: an abort that hangs blocks that, too."""
@@ -426,7 +420,7 @@ class Restarter:
 
     def _leave(self) -> None:
         """End the iteration's saves, and cut and destroy its process groups and store clients."""
-        self._rendezvous.offer(None, None)
+        self._rendezvous.offer(None)
         self._client = self.call.store = None
         self.call.state_dict.unbind()
         if async_saves.running():

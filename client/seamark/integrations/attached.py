@@ -31,16 +31,15 @@ from typing import Any, Self
 
 import torch
 from torch.utils.data import DataLoader
-from torch.utils.data._utils.fetch import _MapDatasetFetcher
 
 from seamark._base.environment import MAX_OVERHEAD
-from seamark._base.patching import replaced
 from seamark._engine.save_schedule import AUTO_RESUME_SCHEDULE
 from seamark._engine.training_run import TrainingRun, explained
 from seamark._state.loaders.batches import Batch, Epoch
 from seamark._state.loop_position import LoopPosition
 from seamark._state.schema import entries, metadata
 from seamark._state.tracked_state import TrackedState, unsavable
+from seamark._torch.data_loader import not_loading
 from seamark._torch.group import gather, own_rank
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import current_call
@@ -274,14 +273,7 @@ class _QuickEpoch(Epoch[Batch]):
         # A worker's random numbers depend on all that it has loaded. Other loaders may look into their batches.
         loader: Any = getattr(self.loader, "stands_for", self.loader)
         is_standard = isinstance(loader, DataLoader) and type(loader).__name__ in ("DataLoader", "DataLoaderShard")
-        return _not_loading(loader.dataset) if is_standard and not loader.num_workers else contextlib.nullcontext()
-
-
-def _not_loading(dataset: object) -> AbstractContextManager[None]:
-    fetch = _MapDatasetFetcher.fetch
-    return replaced(
-        _MapDatasetFetcher, fetch=lambda self, indexes: None if self.dataset is dataset else fetch(self, indexes)
-    )
+        return not_loading(loader.dataset) if is_standard and not loader.num_workers else contextlib.nullcontext()
 
 
 def max_overhead_from(environ: Mapping[str, str]) -> float | None:

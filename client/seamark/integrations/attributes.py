@@ -20,8 +20,9 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from seamark._checks.loop_source import is_of_script
-from seamark._state.state_dicts import local, unprepared
+from seamark._state.state_dicts import unprepared
 from seamark._state.stateful import as_value
+from seamark._torch.tensors import local
 from seamark._worker.notices import some, tell_user
 
 MOST_VALUES = 10_000

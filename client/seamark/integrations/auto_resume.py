@@ -78,11 +78,12 @@ def _seed_as_at_first(seed: int) -> None:
 
 
 def _watch_optimizers() -> None:
-    import torch
     from torch.optim.optimizer import register_optimizer_step_post_hook
 
+    from seamark._torch.hooks import never_compiled
+
     pid = os.getpid()
-    register_optimizer_step_post_hook(torch._disable_dynamo(lambda *_: _tell_if_nothing_is_found(pid)))
+    register_optimizer_step_post_hook(never_compiled(lambda *_: _tell_if_nothing_is_found(pid)))
 
 
 def _tell_if_nothing_is_found(pid: int) -> None:

@@ -18,8 +18,8 @@ import torch.distributed as dist
 from torch.optim import Optimizer
 
 from seamark._base.patching import patch
-from seamark._state.state_dicts import on_gpu, to_gpu
 from seamark._state.stateful import Value
+from seamark._torch.tensors import on_gpu, to_gpu
 from seamark.integrations.attached import Unsupported
 from seamark.integrations.attributes import AttributeState, Holder
 

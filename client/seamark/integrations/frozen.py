@@ -14,8 +14,8 @@ import torch
 from seamark._base.exceptions import RestartAbort
 from seamark._state.checksums import checksum
 from seamark._state.encoding import bytes_of
-from seamark._state.state_dicts import is_sharded, local
 from seamark._torch.group import on_all_ranks, world_size
+from seamark._torch.tensors import addresses_of, is_sharded, local, version_of
 
 SAMPLE_BYTES = 64
 
@@ -59,7 +59,7 @@ class FrozenWeights:
 
     def _sample(self) -> torch.Tensor:
         """The version of a tensor would not show a change by ``.data``, with which PEFT merges an adapter."""
-        addresses = [getattr(weight, "_local_tensor", weight).data_ptr() for weight in self._weights]
+        addresses = addresses_of(self._weights)
         if addresses != self._addresses:
             whole = (bytes_of(local(weight)) for weight in self._weights)
             self._addresses, self._views = addresses, [data[len(data) // 2 :][:SAMPLE_BYTES] for data in whole]
@@ -68,4 +68,4 @@ class FrozenWeights:
 
 
 def _version(weight: torch.Tensor) -> int:
-    return 0 if weight.is_inference() else weight._version
+    return 0 if weight.is_inference() else version_of(weight)

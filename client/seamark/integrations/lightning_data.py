@@ -17,10 +17,10 @@ import torch
 
 from seamark._base.patching import replaced, wrapped
 from seamark._state.random_numbers import get_random_numbers, mixed_seed, put_back_random_numbers
+from seamark._torch.data_loader import has_started_workers
 from seamark.integrations.lightning_loop import (
     combined_loader_of,
     fetcher_of,
-    has_started_workers,
     loops_with_loaders,
     make_loaders,
     package_of,

@@ -287,11 +287,6 @@ def make_loaders(trainer: Any, loop: Any, epoch: int) -> None:
         trainer.training = True
 
 
-def has_started_workers(loader: Any) -> bool:
-    """Whether a loader has persistent workers from an earlier pass."""
-    return getattr(loader, "persistent_workers", False) and getattr(loader, "_iterator", None) is not None
-
-
 def sampler_inside(wrapper: Any) -> Any:
     """The script's sampler, if this is Lightning's DistributedSampler around one."""
     return getattr(getattr(wrapper, "dataset", None), "_sampler", None)

@@ -11,15 +11,14 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.utils._pytree import tree_leaves
 
 from seamark._state.checksums import checksum, hash_of
 from seamark._state.schema import Shard
-from seamark._state.state_dicts import is_sharded, local
 from seamark._state.training_state import TrainingState
 from seamark._state.transfer import Receiver, send_state
 from seamark._torch.ddp import wrappers_of
 from seamark._torch.group import gather
+from seamark._torch.tensors import is_sharded, local, tree_leaves
 from seamark._worker.notices import tell_user
 
 TOLERANCE = 1e-4

@@ -26,11 +26,11 @@ from seamark._state.own_state import Moment, OwnState
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
 from seamark._state.schema import KEYS, PackedState, Shard, entries, metadata
 from seamark._state.settings import name_continuation
-from seamark._state.state_dicts import local
 from seamark._state.training_state import TrainingState
 from seamark._state.transfer import Receiver, send_state
 from seamark._torch import gpu, nccl
 from seamark._torch.group import foreground_groups, gather
+from seamark._torch.tensors import local
 from seamark._worker import frameworks
 from seamark._worker.call import Call
 from seamark._worker.notices import report_found, tell_user

@@ -18,6 +18,7 @@ import torch.distributed as dist
 
 from seamark._torch import communicators, nccl
 from seamark._torch.aborts import cut_growing, end_reading, shut_down
+from seamark._torch.distributed import nccl_options
 from seamark._torch.gloo_sockets import Creation, GlooLoop, Socket
 from seamark._torch.resolver import no_name_server
 from seamark._torch.store_client import StoreConnection
@@ -44,9 +45,7 @@ class _NcclGroup:
 
     def __init__(self, store: Any, rank: int, size: int, timeout: timedelta) -> None:
         self.backend: Any = None
-        options = dist.ProcessGroupNCCL.Options()
-        options._timeout = timeout
-        self._arguments = (store, rank, size, options)
+        self._arguments = (store, rank, size, nccl_options(timeout))
 
     def connect(self, device: torch.device) -> None:
         # A constructor that takes a device makes the communicator. Without one it would guess the GPU from the rank.

@@ -13,11 +13,10 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from seamark._torch.distributed import PLACEMENTS
+
 SHARD = "seamark.sharded"
 """The key by which the description of a sharded tensor is known."""
-
-_ARGUMENTS = {"Shard": ("dim",), "_StridedShard": ("dim", "split_factor"), "Partial": ("reduce_op",), "Replicate": ()}
-"""The placements of torch, and what makes each."""
 
 
 def without_meshes(state: Any) -> Any:
@@ -122,15 +121,15 @@ def _name_of(mesh: Any) -> str:
 
 def _code_of(placement: Any) -> list[Any]:
     kind = type(placement).__name__
-    if kind not in _ARGUMENTS:
+    if kind not in PLACEMENTS:
         raise TypeError(f"a tensor with the placement {placement!r} can't be sent to another replica group")
-    return [kind, *(getattr(placement, name) for name in _ARGUMENTS[kind])]
+    return [kind, *(getattr(placement, name) for name in PLACEMENTS[kind])]
 
 
 def _placement_of(code: list[Any]) -> Any:
     from torch.distributed.tensor import placement_types
 
     kind, *arguments = code
-    if kind not in _ARGUMENTS:  # received data must not name anything else to call
+    if kind not in PLACEMENTS:  # received data must not name anything else to call
         raise ValueError(f"the state of another replica group has a tensor with an unknown placement, {kind!r}")
-    return getattr(placement_types, kind)(**dict(zip(_ARGUMENTS[kind], arguments, strict=True)))
+    return getattr(placement_types, kind)(**dict(zip(PLACEMENTS[kind], arguments, strict=True)))

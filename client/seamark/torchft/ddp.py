@@ -41,7 +41,7 @@ def _average(manager: Manager, bucket: dist.GradBucket) -> torch.futures.Future[
     return manager.allreduce(bucket.buffer()).get_future()
 
 
-class _Work(dist._Work):  # type: ignore[misc] # torch has no type for it
+class _Work(dist.Work):  # type: ignore[misc] # torch has no type for it
     def __init__(self, work: ManagedWork) -> None:
         super().__init__()
         self._work = work

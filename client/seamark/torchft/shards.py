@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from seamark._state.state_dicts import local as local
+from seamark._torch.tensors import local as local
 
 
 def set_gradient(parameter: Any, gradient: torch.Tensor) -> None:

@@ -20,6 +20,8 @@ from torch import nn
 from torch.optim import Optimizer, lr_scheduler
 
 from seamark._base.patching import after_call
+from seamark._torch.modules import non_persistent_buffers, own_buffers
+from seamark._torch.tensors import is_sharded, shard_of
 from seamark.verifying.guard import TORCH_FILES
 from seamark.verifying.records import Kind, ValueDigest, Values
 
@@ -101,7 +103,7 @@ class Objects:
         for name, model in trained.items():
             for path, module in model.named_modules(prefix=name):
                 kept = {
-                    k: buffer for k, buffer in module._buffers.items() if k not in module._non_persistent_buffers_set
+                    k: buffer for k, buffer in own_buffers(module).items() if k not in non_persistent_buffers(module)
                 }
                 values |= _values("buffer", f"buffer {path}.", kept)
         for name, model in others.items():
@@ -207,7 +209,7 @@ def _value(kind: Kind, leaf: Any) -> ValueDigest:
         return ValueDigest(
             kind, repr(int(leaf) if is_whole else leaf), _finite([float(leaf)] if abs(leaf) < 1e300 else [])
         )
-    tensor = getattr(leaf, "_local_tensor", leaf)
+    tensor = shard_of(leaf) if is_sharded(leaf) else leaf
     if nn.parameter.is_lazy(tensor) or tensor.is_meta or not tensor.numel():
         return ValueDigest(kind, "empty")
     tensor = tensor.detach().to_dense().cpu()

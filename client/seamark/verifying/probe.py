@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from seamark._base.patching import after_call, before_call, patch
+from seamark._torch.hooks import never_compiled
 from seamark._worker.call import Call
 from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.verifying.comparison import locate
@@ -54,12 +55,10 @@ class Probe:
         self._next_kill: Kill | None = None
         self._open: list[Values] = []
         """The states before the steps that have begun: an optimizer may contain another one."""
-        # torch.compile must not trace the hooks. Unlike torch.compiler.disable, this does not import the compiler yet.
-        uncompiled = torch._disable_dynamo
-        register_optimizer_step_pre_hook(uncompiled(lambda optimizer, *_: self._before_step(optimizer)))
-        register_optimizer_step_post_hook(uncompiled(lambda optimizer, *_: self._after_step(optimizer)))
+        register_optimizer_step_pre_hook(never_compiled(lambda optimizer, *_: self._before_step(optimizer)))
+        register_optimizer_step_post_hook(never_compiled(lambda optimizer, *_: self._after_step(optimizer)))
         after_call(Call, "__init__", lambda call: setattr(self, "_call", call))
-        before_call(torch.autograd, "backward", uncompiled(lambda *_, **__: self._reach("backward")))
+        before_call(torch.autograd, "backward", never_compiled(lambda *_, **__: self._reach("backward")))
         before_call(torch, "save", self._before_save)
         after_call(Optimizer, "load_state_dict", lambda optimizer: guard.before_resume() if optimizer.state else None)
         self._adjust_arguments(CallWrapper, "live", then=self._follow)

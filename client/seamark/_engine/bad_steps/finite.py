@@ -8,8 +8,8 @@ from typing import Generic, TypeVar
 
 import torch
 
-from seamark._state.state_dicts import local
 from seamark._state.training_state import TrainingState
+from seamark._torch.tensors import largest_magnitudes, local
 
 Name = TypeVar("Name")
 _TYPES = {torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128}
@@ -62,7 +62,7 @@ class Scan(Generic[Name]):
         self._pending = []
         for (device, _), alike in on_gpus.items():
             with torch.cuda.device(device):
-                largest = torch.stack(torch._foreach_norm(list(alike.values()), math.inf)).to("cpu", non_blocking=True)
+                largest = largest_magnitudes(list(alike.values())).to("cpu", non_blocking=True)
                 copied = torch.cuda.Event(blocking=True)
                 copied.record()
             self._pending.append((device, list(alike), largest, copied))

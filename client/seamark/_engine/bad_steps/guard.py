@@ -35,10 +35,10 @@ from seamark._engine.bad_steps.verdicts import (
 )
 from seamark._state.checksums import content_of
 from seamark._state.schema import Shard
-from seamark._state.state_dicts import is_sharded, local
 from seamark._state.training_state import TrainingState
 from seamark._storage.memory.retention import Vote
 from seamark._torch.group import gather, own_rank
+from seamark._torch.tensors import is_sharded, local
 from seamark._worker.host_memory import HostMemory
 from seamark._worker.notices import blame_host, tell_user
 

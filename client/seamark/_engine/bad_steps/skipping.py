@@ -6,10 +6,10 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
-import torch
-
-from seamark._state.state_dicts import local, parameters_of
+from seamark._state.state_dicts import parameters_of
 from seamark._state.training_state import TrainingState
+from seamark._torch.hooks import never_compiled
+from seamark._torch.tensors import local
 
 _hooks: list[Any] = []
 """They belong to the process, because an optimizer may outlive the attempt that a fault ends in such a step."""
@@ -44,7 +44,7 @@ def begin(state: TrainingState) -> None:
         return arguments, named
 
     _hooks.extend(
-        optimizer.register_step_pre_hook(torch._disable_dynamo(before_update)) for _, optimizer in state.optimizers()
+        optimizer.register_step_pre_hook(never_compiled(before_update)) for _, optimizer in state.optimizers()
     )
 
 

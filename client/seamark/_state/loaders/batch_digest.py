@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from seamark._state.state_dicts import local
+from seamark._torch.tensors import local
 
 ELEMENTS = 2_048
 """About so many elements of a tensor count, evenly spread. All of them would take as long as a step."""

@@ -13,16 +13,15 @@ from __future__ import annotations
 import contextlib
 import faulthandler
 import fcntl
-import json
 import os
 import signal
 import sys
 import threading
 from collections.abc import Callable
 from types import FrameType
-from typing import Any
 
 from seamark._base.system_calls import memfd_create
+from seamark._torch.distributed import last_collectives
 from seamark._worker.hangs.callstack import StackFrame, collective, in_users_code
 from seamark._worker.hangs.frames import main_frame
 from seamark._worker.progress import ProgressPage
@@ -146,41 +145,8 @@ def _whereabouts(rank: int, calls: list[tuple[threading.Thread | None, list[Stac
     main = next((each for thread, each in calls if thread is threading.main_thread()), [])
     here = os.getcwd()
     stack = [call.told(here) for call in in_users_code(main)]
-    return Whereabouts(rank, stack[:MAX_CALLS], collective(main), _last_collectives())
-
-
-def _last_collectives() -> dict[str, Joined]:
-    """The last collective of each process group of this rank."""
-    c10d: Any = sys.modules.get("torch.distributed.distributed_c10d")
-    if c10d is None:
-        return {}
-    names = _names_of_collectives()
-    found = {}
-    for group, name in list(c10d._world.pg_names.items())[:MAX_GROUPS]:
-        try:
-            number = int(group._get_sequence_number_for_group())
-        except (AttributeError, RuntimeError):
-            # Some backends don't count.
-            continue
-        found[name] = Joined(number, names.get((name, number), ""))
-    return found
-
-
-def _names_of_collectives() -> dict[tuple[str, int], str]:
-    """The names of the collectives of each group by their numbers, from torch's flight recorder.
-
-    Not used while a GPU is in use: the recorder asks the driver about each collective, and may wait for it forever.
-    """
-    torch: Any = sys.modules.get("torch")
-    dump = getattr(torch._C._distributed_c10d, "_dump_fr_trace_json", None) if torch is not None else None
-    if dump is None or torch.cuda.is_initialized():
-        return {}
-    entries = json.loads(dump(True, False)).get("entries", [])
-    return {
-        (entry["process_group"][0], entry["collective_seq_id"]): entry["profiling_name"].rpartition(":")[2]
-        for entry in entries
-        if not entry["is_p2p"]
-    }
+    joined = {group: Joined(*last) for group, last in last_collectives(MAX_GROUPS).items()}
+    return Whereabouts(rank, stack[:MAX_CALLS], collective(main), joined)
 
 
 def _write(text: str) -> None:

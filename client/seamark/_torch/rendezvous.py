@@ -1,7 +1,7 @@
 """Makes a plain ``init_process_group()`` use the store of this iteration, by replacing torch's ``env://`` method.
 
-A script that passes its own client of the job's TCPStore gets that store, too (see ``script_stores``). Such a script
-expects a new, empty store in each iteration, but the job's store still has the ranks' old addresses.
+A script that passes its own client of the job's TCPStore gets that store, too (see ``inprocess.script_stores``). Such a
+script expects a new, empty store in each iteration, but the job's store still has the ranks' old addresses.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from typing import Any
 from seamark._base.environment import STORE
 from seamark._base.init_again import give_each_group_new_keys
 from seamark._base.patching import Undo, patch
-from seamark.inprocess.state import State
 
 
 class EnvRendezvous:
@@ -24,8 +23,7 @@ class EnvRendezvous:
 
     def __init__(self) -> None:
         self._undo: list[Undo] = []
-        self._store: Any = None
-        self._state: State | None = None
+        self.offer(None)
 
     def install(self) -> None:
         """Install the handler."""
@@ -40,15 +38,14 @@ class EnvRendezvous:
         while self._undo:
             self._undo.pop(0)()
 
-    def offer(self, store: Any, state: State | None) -> None:
+    def offer(self, store: Any, rank: int | None = None, world_size: int = 0) -> None:
         """Set the store and the rank that ``env://`` returns from now on."""
-        self._store = store
-        self._state = state
+        self._store, self._rank, self._world_size = store, rank, world_size
 
     def _rendezvous(self, url: str, *args: Any, **kwargs: Any) -> Iterator[Any]:
-        if self._state is None or self._store is None:
+        if self._store is None:
             raise RuntimeError("init_process_group() was called outside the function that seamark.Wrapper wraps")
-        yield self._store, self._state.active_rank, self._state.active_world_size
+        yield self._store, self._rank, self._world_size
         raise RuntimeError("a rendezvous gives its store only once: call rendezvous() again")
 
 

@@ -1,0 +1,67 @@
+"""What ``torch.distributed`` keeps under private names. Nothing here imports torch."""
+
+from __future__ import annotations
+
+import json
+import sys
+from datetime import timedelta
+from typing import Any
+
+PLACEMENTS = {"Shard": ("dim",), "_StridedShard": ("dim", "split_factor"), "Partial": ("reduce_op",), "Replicate": ()}
+"""The placements of a DTensor, and the arguments that make each."""
+DDP_BROADCAST = "_distributed_broadcast_coalesced"
+"""The method in which DDP sends the buffers of a model."""
+
+
+def group_names() -> dict[Any, str]:
+    """The name of each process group of this rank."""
+    c10d = sys.modules.get("torch.distributed.distributed_c10d")
+    return {} if c10d is None else dict(c10d._world.pg_names)
+
+
+def last_collectives(max_groups: int) -> dict[str, tuple[int, str]]:
+    """By the name of each process group of this rank, the number and the name of its last collective."""
+    if "torch.distributed.distributed_c10d" not in sys.modules:
+        return {}
+    names = _names_of_collectives()
+    found = {}
+    for group, name in list(group_names().items())[:max_groups]:
+        try:
+            number = int(group._get_sequence_number_for_group())
+        except (AttributeError, RuntimeError):
+            # Some backends don't count.
+            continue
+        found[name] = number, names.get((name, number), "")
+    return found
+
+
+def _names_of_collectives() -> dict[tuple[str, int], str]:
+    """The names of the collectives of each group by their numbers, from torch's flight recorder.
+
+    Not used while a GPU is in use: the recorder asks the driver about each collective, and may wait for it forever.
+    """
+    torch: Any = sys.modules.get("torch")
+    dump = getattr(torch._C._distributed_c10d, "_dump_fr_trace_json", None) if torch is not None else None
+    if dump is None or torch.cuda.is_initialized():
+        return {}
+    entries = json.loads(dump(True, False)).get("entries", [])
+    return {
+        (entry["process_group"][0], entry["collective_seq_id"]): entry["profiling_name"].rpartition(":")[2]
+        for entry in entries
+        if not entry["is_p2p"]
+    }
+
+
+def nccl_options(timeout: timedelta) -> Any:
+    """The options for a ``ProcessGroupNCCL`` with this timeout."""
+    options = sys.modules["torch.distributed"].ProcessGroupNCCL.Options()
+    options._timeout = timeout
+    return options
+
+
+def forget_save_plans() -> None:
+    """With ``enable_plan_caching``, a rank of torch's distributed checkpoint sends no plan that it has sent before."""
+    planner = getattr(sys.modules.get("torch.distributed.checkpoint.planner"), "SavePlanner", object)
+    for name, cache in vars(planner).items():
+        if name.startswith("_cached_") and isinstance(cache, dict):
+            cache.clear()

@@ -1,0 +1,36 @@
+"""What modules, their ``state_dict`` and gradient scalers keep under private names."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from operator import attrgetter
+from typing import Any
+
+STATE_METADATA = "_metadata"
+"""The attribute of a module's ``state_dict`` with version numbers, which ``load_state_dict`` reads."""
+SUBMODULES = "_modules"
+"""The attribute of a module with its children by name."""
+
+own_buffers: Callable[[Any], dict[str, Any]] = attrgetter("_buffers")
+"""The dict in which a module keeps them. Unlike ``named_buffers``, it has those that are None, and can be changed."""
+non_persistent_buffers: Callable[[Any], set[str]] = attrgetter("_non_persistent_buffers_set")
+
+
+def registered_names(thing: object) -> set[str]:
+    """The names of its own parameters, buffers and children, if it is a module."""
+    return {name for kind in ("_parameters", "_buffers", SUBMODULES) for name in getattr(thing, kind, ())}
+
+
+def name_of_wrapped(thing: object) -> str:
+    """The attribute with the model inside a wrapper of DDP or ``torch.compile``; empty for other things."""
+    return next((name for name in ("module", "_orig_mod") if name in getattr(thing, SUBMODULES, ())), "")
+
+
+def has_reducer(thing: object) -> bool:
+    """Whether it is a wrapper of DDP that is ready to reduce gradients."""
+    return hasattr(thing, "reducer")
+
+
+def scaler_stages(scaler: object) -> Any:
+    """A GradScaler's dict of how far each optimizer is in this step; None if the scaler is turned off."""
+    return getattr(scaler, "_per_optimizer_states", None)

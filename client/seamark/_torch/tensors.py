@@ -1,0 +1,65 @@
+"""The shards and versions of tensors, and tensors in nested containers."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from operator import attrgetter
+from typing import Any
+
+import torch
+from torch.utils._pytree import keystr, tree_leaves_with_path, tree_map_with_path
+from torch.utils._pytree import tree_leaves as tree_leaves
+
+version_of: Callable[[torch.Tensor], int] = attrgetter("_version")
+"""Counts the changes in place, except for those through ``.data``."""
+shard_of: Callable[[Any], torch.Tensor] = attrgetter("_local_tensor")
+"""This rank's part of a DTensor. ``to_local`` is slower, and autograd records it."""
+
+
+def local(tensor: Any) -> torch.Tensor:
+    """The memory of a parameter on this rank: its shard, if it is sharded."""
+    found: torch.Tensor = tensor._local_tensor if is_sharded(tensor) else tensor.data
+    return found
+
+
+def is_sharded(value: object) -> bool:
+    """Whether it is a DTensor."""
+    return hasattr(value, "_local_tensor")
+
+
+def addresses_of(tensors: list[Any]) -> list[int]:
+    """Where the memory of each tensor, or of its shard, begins."""
+    return [getattr(tensor, "_local_tensor", tensor).data_ptr() for tensor in tensors]
+
+
+def offset_of(tensor: Any) -> list[int]:
+    """Where this rank's part begins in the whole tensor."""
+    if not is_sharded(tensor):
+        return [0] * int(tensor.dim())
+    from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
+
+    return list(compute_local_shape_and_global_offset(tensor.shape, tensor.device_mesh, tensor.placements)[1])
+
+
+def largest_magnitudes(tensors: list[torch.Tensor]) -> torch.Tensor:
+    """The largest absolute value of each tensor, computed with few kernels."""
+    return torch.stack(torch._foreach_norm(tensors, math.inf))
+
+
+def tensors_in(values: Any) -> list[torch.Tensor]:
+    """All tensors in nested lists, tuples and dicts."""
+    return [leaf for leaf in tree_leaves(values) if isinstance(leaf, torch.Tensor)]
+
+
+def on_gpu(state: Any) -> list[str]:
+    """The paths of the tensors in a builtin state that are on a GPU."""
+    if not torch.cuda.is_initialized():
+        return []
+    return [keystr(path) for path, leaf in tree_leaves_with_path(state) if getattr(leaf, "is_cuda", False)]
+
+
+def to_gpu(state: Any, paths: list[str], gpu: torch.device) -> Any:
+    """The same state with the tensors at these paths on a GPU."""
+    wanted = set(paths)
+    return tree_map_with_path(lambda path, leaf: leaf.to(gpu) if keystr(path) in wanted else leaf, state)
