@@ -107,7 +107,7 @@ if "SEAMARK_SOURCE_LOG" in os.environ and "seamark_keeper" not in sys.modules:
 
 
 def __getattr__(name: str) -> Any:
-    if name in ("autorestart", "checkpoints", "torchft"):
+    if name in ("autorestart", "checkpoints", "inprocess", "preemption", "torchft"):
         return importlib.import_module(f"seamark.{name}")
     if name in _HOMES:
         return getattr(importlib.import_module(_HOMES[name]), name)

@@ -15,7 +15,7 @@ import pytest
 
 from seamark._base.environment import MEMORY_FD
 from seamark._base.system_calls import memfd_create
-from seamark._base.torch_threads import wait_for_torch_threads
+from seamark._torch.torch_threads import wait_for_torch_threads
 from seamark._worker.host_memory import MEMFD_NAME, HostMemory
 from seamark.inprocess.call_wrapper import CallWrapper
 

@@ -10,7 +10,6 @@ import math
 import time
 from collections.abc import Mapping
 
-from seamark._base.background import Background
 from seamark._engine.bad_steps.guard import StateCheck, StepGuard
 from seamark._state.loop_state import LoopState
 from seamark._storage.disk.disk_storage import DiskStorage
@@ -19,6 +18,7 @@ from seamark._storage.memory.memory_storage import MemoryStorage
 from seamark._storage.memory.packing import Packed
 from seamark._storage.memory.retention import Vote
 from seamark._torch import nccl
+from seamark._torch.background import Background
 from seamark._torch.group import totals, world_size
 from seamark._worker.call import Call
 from seamark._worker.notices import tell_user

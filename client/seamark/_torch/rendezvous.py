@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from seamark._base.environment import STORE
-from seamark._base.init_again import give_each_group_new_keys
 from seamark._base.patching import Undo, patch
+from seamark._torch.init_again import give_each_group_new_keys
 
 
 class EnvRendezvous:

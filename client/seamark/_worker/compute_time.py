@@ -20,8 +20,8 @@ import torch
 import torch.distributed as dist
 from torch.autograd.graph import get_gradient_edge
 
-from seamark._base.background import Background
 from seamark._torch import gpu
+from seamark._torch.background import Background
 from seamark._torch.distributed import DDP_BROADCAST
 from seamark._torch.hooks import after_backward, backward_pass_id, is_autograd_compiled, never_compiled, skip_frames_of
 from seamark._worker.progress import ProgressPage

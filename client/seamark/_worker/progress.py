@@ -157,7 +157,7 @@ class Identity(NamedTuple):
     start_time: int
     """In clock ticks since boot. Together with the process id it identifies a process."""
     mark: int
-    """The mark by which all processes are found that the worker has started (``seamarkd.agent.keeper.marks``)."""
+    """The mark by which all processes are found that the worker has started (``keeper/base/marks.py``)."""
 
 
 class _Number:

@@ -1,7 +1,7 @@
 """Marks a process so that all its descendants can be found and killed.
 
 The mark is the value of a resource limit (RLIMIT_LOCKS) that Linux stores and inherits but does not enforce.
-``seamarkd.agent.keeper.marks`` does the same and says more. It runs in interpreters without this package, so the
+``keeper/base/marks.py`` does the same and says more. It runs in interpreters without this package, so the
 common part is in both.
 """
 

@@ -4,7 +4,7 @@ Release 0.1.0 refuses a message with an unknown field, which later releases igno
 such fields out. A message of an unknown type is dropped. So a worker's reports travel as a ``SharedState`` of version
 0, which changes no shared state, even in a coordinator that does not know the report.
 
-Messages are imported late, because importing ``releases`` or a worker's ``notices`` should not load them all.
+Messages are imported late, because importing a worker's ``notices`` should not load them all.
 """
 
 from __future__ import annotations

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 
+from seamark.protocol.legacy import FIRST, takes_new_fields
 from seamark.protocol.messages import (
     RANKS,
     REPLICAS,
@@ -22,7 +23,6 @@ from seamark.protocol.messages import (
     StatusRequest,
     StopJob,
 )
-from seamark.protocol.releases import FIRST, takes_new_fields
 from seamarkd.cli.options import config_option
 from seamarkd.config.addresses import connectable
 from seamarkd.config.loading import load

@@ -25,6 +25,7 @@ from msgspec.structs import replace
 
 from seamark._base.timers import next_beat
 from seamark.protocol.authority import Refusal
+from seamark.protocol.legacy import takes_new_fields
 from seamark.protocol.messages import (
     BeatAnswer,
     Decisions,
@@ -47,7 +48,6 @@ from seamark.protocol.messages import (
     StatusRequest,
     SubmitJob,
 )
-from seamark.protocol.releases import takes_new_fields
 from seamark.protocol.sockets import connect, encrypted, make_socket
 from seamarkd.common.effects import Send
 from seamarkd.common.host_clock import boot_id, this_clock

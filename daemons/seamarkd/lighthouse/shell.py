@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from seamark._base.timers import next_beat
 from seamark.protocol.authority import Refusal
+from seamark.protocol.legacy import takes_new_fields
 from seamark.protocol.messages import Message, PrepareFailed, Roster, StatusRequest
-from seamark.protocol.releases import takes_new_fields
 from seamark.protocol.sockets import encrypted, make_socket
 from seamark.protocol.topics import EVENT_BEAT_TOPIC, topic
 from seamarkd.common.effects import Effect, Probe, ProbeMember, Publish, Send, Wake

@@ -21,8 +21,8 @@ from msgspec.structs import replace
 from seamark.protocol.codec import ProtocolError, Reason, UnsendableError, decode, encode
 from seamark.protocol.interfaces import each_address
 from seamark.protocol.keys import Key
+from seamark.protocol.legacy import FIRST
 from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus, Message, Refused, StatusRequest
-from seamark.protocol.releases import FIRST
 from seamark.protocol.sockets import connect, encrypted, make_socket, receive_with_frame, release_of
 from seamarkd.config.addresses import connectable, on_loopback
 from seamarkd.config.loading import load

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Literal, NamedTuple, TypeAlias
 
 from seamark.protocol.codec import Reason
+from seamark.protocol.legacy import FIRST
 from seamark.protocol.messages import (
     REPLICAS,
     CoordinatorStatus,
@@ -25,7 +26,6 @@ from seamark.protocol.messages import (
     NodeHealth,
     NodeStatus,
 )
-from seamark.protocol.releases import FIRST
 from seamarkd.common.jobs import ENDED, NO_PROGRESS, first_line
 from seamarkd.config.shared_suite import guest_id
 from seamarkd.exit_codes import FAILED, SUCCEEDED, UNREACHABLE

@@ -48,9 +48,7 @@ def private_names_of_torch(source: str, *, is_adapter: bool = False) -> set[str]
 
 
 def test_only_one_package_uses_private_names_of_torch() -> None:
-    # The keeper's links to files of the client can't import from it.
-    linked = {path.resolve() for path in (ROOT / "daemons").rglob("*.py") if path.is_symlink()}
-    files = (str(path.relative_to(CLIENT)) for path in CLIENT.rglob("*.py") if path.resolve() not in linked)
+    files = (str(path.relative_to(CLIENT)) for path in CLIENT.rglob("*.py"))
     found = {
         (file, name)
         for file in files

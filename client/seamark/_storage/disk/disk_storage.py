@@ -14,7 +14,6 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-from seamark._base.background import Background
 from seamark._state.layout import Fingerprint, layout_of
 from seamark._state.schema import PackedState, Shard, entries, metadata
 from seamark._state.state_dicts import copied
@@ -24,6 +23,7 @@ from seamark._storage.interface import Found, Storage, Template
 from seamark._storage.memory.index import SnapshotView
 from seamark._storage.memory.packing import Packed
 from seamark._torch import nccl
+from seamark._torch.background import Background
 from seamark._torch.group import gather, own_rank
 from seamark._worker import fence
 from seamark._worker.call import Call

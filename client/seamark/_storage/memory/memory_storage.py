@@ -11,7 +11,6 @@ import secrets
 from collections.abc import Callable, Container, Sequence
 from typing import NamedTuple
 
-from seamark._base.background import Background
 from seamark._state.checksums import Content, content_of
 from seamark._state.schema import PackedState, Shard
 from seamark._storage.interface import Found, Storage, Template
@@ -24,6 +23,7 @@ from seamark._storage.memory.retention import Kept, Version, Vote
 from seamark._storage.memory.sharing import Role, TensorKey, balance, receivers, roles_of
 from seamark._storage.memory.slots import Description, Slots, SnapshotSlot, slots_in
 from seamark._torch import nccl
+from seamark._torch.background import Background
 from seamark._torch.group import gather, group_for, own_rank, totals, world_size
 from seamark._worker.call import Call
 from seamark._worker.host_memory import HostMemory

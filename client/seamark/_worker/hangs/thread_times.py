@@ -9,7 +9,7 @@ import contextlib
 import os
 from collections.abc import Collection, Iterable, Mapping
 
-from seamark._base.torch_threads import unnamed_threads
+from seamark._torch.torch_threads import unnamed_threads
 
 GLOO_THREAD = b"gloo_tcp_loop"
 GLOO_WAIT = [b"0x40", b"0xa"]

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from seamark._base.timers import next_beat
 from seamark.protocol.authority import Refusal, refusal
 from seamark.protocol.keys import Key
+from seamark.protocol.legacy import takes_new_fields
 from seamark.protocol.messages import (
     ANSWER_EVERY,
     Beat,
@@ -36,7 +37,6 @@ from seamark.protocol.messages import (
     Timeline,
     Welcome,
 )
-from seamark.protocol.releases import takes_new_fields
 from seamark.protocol.sockets import check_address, connect, make_socket
 from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.effects import Effect

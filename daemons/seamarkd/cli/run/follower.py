@@ -19,6 +19,7 @@ from rich.text import Text
 
 from seamark._base.shortening import listed
 from seamark._base.timers import next_beat
+from seamark.protocol.legacy import takes_new_fields
 from seamark.protocol.messages import (
     CoordinatorStatus,
     FollowJob,
@@ -30,7 +31,6 @@ from seamark.protocol.messages import (
     StatusRequest,
     SubmitJob,
 )
-from seamark.protocol.releases import takes_new_fields
 from seamarkd.cli.run.job_signals import JobSignals
 from seamarkd.cli.run.nonblocking_output import in_background
 from seamarkd.cli.run.rank_output import Lines, RankOutput

@@ -9,9 +9,10 @@ from typing import Any
 
 import pytest
 
-from seamark._base import code_copy, torch_threads
+from seamark._base import code_copy
 from seamark._base.files import BLOCK, PRIVATE, create, write
 from seamark._base.proc import stat_fields
+from seamark._torch import torch_threads
 from support.file_size_limit import file_size_limit
 
 

@@ -16,6 +16,7 @@ import zmq
 
 from programs.message_shapes import shapes
 from seamark.protocol.codec import ProtocolError, Reason, decode, encode
+from seamark.protocol.legacy import takes_new_fields
 from seamark.protocol.messages import (
     VERSION,
     BeatAnswer,
@@ -31,7 +32,6 @@ from seamark.protocol.messages import (
     StopJob,
     Welcome,
 )
-from seamark.protocol.releases import takes_new_fields
 from seamark.protocol.sockets import make_socket
 from seamarkd.common.json_records import with_all_fields
 from seamarkd.runtime.channel import Channel

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch._dynamo.testing import CompileCounter
 
-from seamark._base.background import Background
+from seamark._torch.background import Background
 from seamark._worker import compute_time
 from seamark._worker.compute_time import ComputeTimer
 from seamark._worker.progress import ProgressPage

@@ -1,4 +1,4 @@
-"""Links to the files of `seamark._base` that the keeper needs, because the job's interpreter needn't have Seamark.
+"""Links to the files of the client that the keeper needs, because the job's interpreter needn't have Seamark.
 
 A wheel has copies in their place. They stay in one folder, since they import each other by relative imports.
 

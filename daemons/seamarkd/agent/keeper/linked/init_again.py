@@ -1,1 +1,1 @@
-../../../../../client/seamark/_base/init_again.py
+../../../../../client/seamark/_torch/init_again.py

@@ -1,1 +1,1 @@
-../../../../../client/seamark/_base/torch_threads.py
+../../../../../client/seamark/_torch/torch_threads.py

@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
-from seamark._base.torch_threads import wait_for_torch_threads
+from seamark._torch.torch_threads import wait_for_torch_threads
 
 T = TypeVar("T")
 
