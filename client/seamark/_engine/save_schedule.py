@@ -28,7 +28,7 @@ class SinceSave(NamedTuple):
 
 
 class SaveSchedule(Protocol):
-    """A rule. It should stay due until the save begins, because that may have to wait for a later snapshot."""
+    """A rule. One for ``track`` should stay due until the save begins, which may have to wait for a later snapshot."""
 
     def is_due(self, since: SinceSave) -> bool:
         """Whether to save now."""
@@ -58,7 +58,7 @@ class AtMultiples(NamedTuple):
     steps: int
 
     def is_due(self, since: SinceSave) -> bool:
-        return since.step // self.steps > since.saved_step // self.steps
+        return since.step % self.steps == 0 and since.step != since.saved_step
 
 
 AUTO_RESUME_SCHEDULE = EverySeconds(300.0)

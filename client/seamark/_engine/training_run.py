@@ -79,13 +79,14 @@ class TrainingRun:
         training: after `open`, its directory and its memory.
         step: the number of steps that are done.
         first_step: the one with which this attempt began.
+        stops: whether `must_save` has found a rank with SIGTERM, which waits for the checkpoint.
         exits: whether this process is ending, because it got SIGTERM and has saved.
     """
 
     def __init__(self, call: Call, schedule: SaveSchedule | None) -> None:
         self._call, self._schedule = call, schedule
         self.step = self.first_step = self._saved_step = self._updates_before = 0
-        self.is_in_step = self.exits = self._stops = self._has_hooks = False
+        self.is_in_step = self.exits = self.stops = self._has_hooks = False
         self._secured = 0
         """The last step that needs no further snapshot."""
         self._snapshot_step: int | None = None
@@ -99,9 +100,6 @@ class TrainingRun:
         self.training = OpenTraining(call.next_place(), directory, after_restart=call.restarts > 0, call=entry)
         self._directory = Directory(self.training.directory) if self.training.directory else None
         call.training = self.training.number
-        if self.training.first_step is None:
-            # The memory of the training before is about to be freed, and a loop that was left early may still save.
-            wait_for_writes()
 
     def look_for_snapshot(self) -> None:
         """For a framework, which chooses its checkpoint before it has the objects that `restore` needs."""
@@ -164,7 +162,7 @@ class TrainingRun:
         """In the order in which they are read."""
         memory = self.training.memory
         self._disk = disk = DiskStorage(self._directory, self._call, shards, memory) if self._directory else None
-        self._memory = MemoryStorage(memory, self._call, shards, disk.is_busy if disk else bool)
+        self._memory = MemoryStorage(memory, self._call, shards, disk.is_busy if disk else lambda: False)
         return [self._memory, disk] if disk else [self._memory]
 
     @property
@@ -291,8 +289,8 @@ class TrainingRun:
         if vote.disk_is_due and not self._memory.has_room and on_all_ranks(not accumulates):
             self.check(state)
             self._save_now(state)
-        self._let_optimizers_wait(state)
         self.snapshots.take(self.step, None if is_hidden else state, self._own_vote()._replace(accumulates=accumulates))
+        self._let_optimizers_wait(state)
 
     def _own_vote(self) -> Vote:
         is_due = False
@@ -314,7 +312,7 @@ class TrainingRun:
 
     def _let_optimizers_wait(self, state: TrackedState) -> None:
         """A GPU copies their tensors during the step. The script may start CUDA only after the training is opened."""
-        if gpu.is_used() and not self._has_hooks:
+        if self._memory.copy and gpu.is_used() and not self._has_hooks:
             self._has_hooks = True
             # torch.compile must not look into a hook that waits for the GPU.
             wait = never_compiled(lambda *_, snapshots=self.snapshots: snapshots.before_update())
@@ -332,6 +330,11 @@ class TrainingRun:
         return error
 
     # --- a loop with commits: the ranks have voted before the update ---------------------------------------
+
+    def wait_for_earlier_saves(self) -> None:
+        """Before `meet` frees the memory of the training before, whose loop may have been left while it saved."""
+        if self.training.first_step is None:
+            wait_for_writes()
 
     def after_commit(self, state: CommittedState, *, may_change: bool) -> None:
         """Saves if that is due, and tells the agent. If a rank has got SIGTERM, all ranks save, and that one ends.
@@ -378,11 +381,11 @@ class TrainingRun:
     def _save_copy(self, state: CommittedState) -> None:
         self.check(state)
         # Also without a disk, because the ranks exchange their positions in the data here.
-        packed, self._saved_step = state.for_disk(), self.step
+        of_all_ranks, self._saved_step = state.of_all_ranks(), self.step
         # Starting a thread takes locks of Python's own, which the interrupt of a restart would leave locked.
         with self._call.atomic(), self._call.saving():
             if self._disk:
-                self._disk.begin_copy(self.step, packed, state.parts)
+                self._disk.begin_copy(self.step, lambda: state.own_part() | of_all_ranks, state.parts)
 
     def _why_missing(self, state: CommittedState) -> str:
         return self._disk.why_missing(self.step, state.parts, state.computed_in) if self._disk else ""
@@ -391,8 +394,8 @@ class TrainingRun:
 
     @contextlib.contextmanager
     def saving_at_sigterm(self) -> Iterator[None]:
-        """Around the framework's loop."""
-        has_got_sigterm()
+        """Around the framework's loop. Raises a RuntimeError in a thread that can't get the signal."""
+        preempted()
         try:
             yield
         except SystemExit:
@@ -404,16 +407,19 @@ class TrainingRun:
     def must_save(self, step: int, saved_step: int = 0) -> bool:
         """Whether the framework has to write a checkpoint: because that is due, or a rank has got SIGTERM."""
         self._saved_step = saved_step
-        self._stops |= not on_all_ranks(not has_got_sigterm())
-        return self._stops or self._save_is_due(step)
+        self.stops |= not on_all_ranks(not preempted())
+        return self.stops or self._save_is_due(step)
 
     def after_save(self, step: int, directory: Path) -> None:
-        """Call it when this rank has written its part of a checkpoint. A rank that has got SIGTERM then ends."""
+        """Call it when this rank has written its part of a checkpoint."""
         self._call.saved(step)
         if own_rank() == 0:
             report_save(directory, step)
-        if self._stops:
-            self._stops = False
+
+    def stop_if_asked(self, step: int) -> None:
+        """After that, a rank that has got SIGTERM ends."""
+        if self.stops:
+            self.stops = False
             # The end of this rank would interrupt the others while they write.
             gather(None)
             if has_got_sigterm():

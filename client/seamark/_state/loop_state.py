@@ -39,5 +39,9 @@ class CommittedState(LoopState):
     stops: bool
 
     @abstractmethod
-    def for_disk(self) -> PackedState:
-        """This rank's part, with what all ranks need beside the objects. All ranks call this together."""
+    def own_part(self) -> PackedState:
+        """The objects as this rank writes them to the disk."""
+
+    @abstractmethod
+    def of_all_ranks(self) -> PackedState:
+        """What each saved part has beside these. All ranks call this together."""

@@ -147,8 +147,7 @@ def fit(
         elif newest is not None:
             _continue_from(newest, trainer, model, options)
         continues = newest is not None
-        callback = SeamarkCallback(call, place, every=every, seed=seed, continues=continues, own_seed=own_seed)
-        callback._run = run
+        callback = SeamarkCallback(call, place, every=every, seed=seed, continues=continues, own_seed=own_seed, run=run)
         if attached:
             stack.enter_context(WithSeeds(trainer, attached, callback, left_out).attached())
         with run.saving_at_sigterm(), callback.attached(trainer):
@@ -204,10 +203,11 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
         seed: int | None,
         continues: bool = False,
         own_seed: int = 0,
+        run: TrainingRun | None = None,
     ) -> None:
         self._call = call
         self._directory = directory
-        self._run = TrainingRun(call, EverySteps(every))
+        self._run = run or TrainingRun(call, EverySteps(every))
         self._given_seed = seed
         self._seed = own_seed if seed is None else seed
         self._continues = continues
@@ -384,11 +384,12 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
         with wrapped(trainer.strategy, save_checkpoint=_write_is_no_hang):
             trainer.save_checkpoint(self._directory / f"step_{self._step:08}.ckpt")
         self._own, self._saved = {}, self._step
+        self._run.after_save(self._step, self._directory)
         if trainer.is_global_zero:
             with writing():
                 for old in outdated_of_lightning(self._directory, KEEP):
                     trainer.strategy.remove_checkpoint(old)
-        self._run.after_save(self._step, self._directory)
+        self._run.stop_if_asked(self._step)
 
 
 def _write_is_no_hang(save: Callable[..., None], *args: Any, **kwargs: Any) -> None:

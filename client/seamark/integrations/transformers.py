@@ -157,25 +157,23 @@ class SeamarkCallback(TrainerCallback):  # type: ignore[misc] # transformers has
 
     def __init__(self, call: CallWrapper) -> None:
         self._call, self._run = call, TrainingRun(call, schedule=None)
-        self._a_host_goes_away = False
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Called after each step of the optimizer."""
         self._call.ping()
-        if self._run.must_save(state.global_step):
-            self._a_host_goes_away = True
-            # A training that continued from here would leave out the evaluation at the end of this epoch.
-            if args.eval_strategy != "epoch" or not float(state.epoch).is_integer():
-                control.should_save = True
+        # A training that continued from there would leave out the evaluation at the end of this epoch.
+        is_before_evaluation = args.eval_strategy == "epoch" and float(state.epoch).is_integer()
+        if self._run.must_save(state.global_step) and not is_before_evaluation:
+            control.should_save = True
 
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Called before the evaluation of an epoch."""
-        control.should_save = control.should_save or self._a_host_goes_away
+        control.should_save = control.should_save or self._run.stops
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Called on each rank when it has written its part of a checkpoint."""
-        self._a_host_goes_away = False
         self._run.after_save(state.global_step, Path(args.output_dir))
+        self._run.stop_if_asked(state.global_step)
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Called after the last step."""

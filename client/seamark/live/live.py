@@ -93,6 +93,10 @@ class Live:
         """The next step to compute."""
         return self._kept.step
 
+    @step.setter
+    def step(self, step: int) -> None:
+        self._kept.step = self._run.step = step
+
     @property
     def is_in_step(self) -> bool:
         """Whether a step has begun and is not committed yet."""
@@ -102,6 +106,7 @@ class Live:
 
     def update(self) -> None:
         self._kept.update()
+        self._run.count_step(self._kept)
 
     def report(self) -> InMemory:
         return self._kept.report()

@@ -76,6 +76,7 @@ class LiveState(CommittedState):
         self.stops = self.step_has_ended = False
         if isinstance(call.kept_live, LiveState) and call.kept_live._training.number < self._training.number:
             call.kept_live = None
+        run.wait_for_earlier_saves()
         restarted = self._kept is not None
         agreed = self._agree()
         plan, receiver = agreed.plan, None
@@ -281,10 +282,13 @@ class LiveState(CommittedState):
             state |= entries(generators=(self._rank, len(self.parts), get_random_numbers()))
         return state
 
-    def for_disk(self) -> PackedState:
-        state = self.packed() | entries(
+    def of_all_ranks(self) -> PackedState:
+        return entries(
             positions=self.positions.save(self.step), of_each_rank=self.own.to_save(), stopped_in_the_commit=self.stops
         )
+
+    def own_part(self) -> PackedState:
+        state = self.packed()
         if not self.parts[self._rank]:
             # So two runs with the same result write the same file.
             del state[KEYS["attempt"]]

@@ -51,7 +51,7 @@ class DiskStorage(Storage):
     """
 
     def __init__(self, directory: Directory, call: Call, shards: Sequence[Shard], memory: HostMemory | None) -> None:
-        self._directory, self._shards, self._rank = directory, shards, own_rank()
+        self._directory, self._call, self._shards, self._rank = directory, call, shards, own_rank()
         if os.getpid() not in _writers:
             # Starting a thread takes locks of Python's own, which the interrupt of a restart would leave locked.
             with call.fence.atomic():
@@ -102,10 +102,10 @@ class DiskStorage(Storage):
             self._unreported = step
             self._writer.start(lambda: self._write(step, part, snapshot))
 
-    def begin_copy(self, step: int, state: PackedState, parts: Sequence[Shard]) -> None:
-        """Copies a state whose parts are known, and begins to write it after the one before."""
+    def begin_copy(self, step: int, state: Callable[[], PackedState], parts: Sequence[Shard]) -> None:
+        """For a state whose parts are known: the ranks that write one copy it, and begin after the write before."""
         if self._divide(parts, None):
-            copy = copied(state)
+            copy = copied(state())
             self._writer.result()
             self._writer.start(lambda: self._write(step, lambda: copy, None))
             self._writer.hold_exit()
@@ -119,7 +119,8 @@ class DiskStorage(Storage):
         if self.is_busy() and self._unreported is not None and time.monotonic() - self.began > seconds:
             problem = self._directory.path, self._unreported, f"its write has not ended within {seconds:g} s"
             self._unreported = None
-            threading.Thread(target=report_save, args=problem, name="seamark-report", daemon=True).start()
+            with self._call.fence.atomic():
+                threading.Thread(target=report_save, args=problem, name="seamark-report", daemon=True).start()
 
     def why_missing(self, step: int, parts: Sequence[Shard], attempt: str | None) -> str:
         """Waits for the last write. Returns why a part of this step is not on the disk; empty if all are."""

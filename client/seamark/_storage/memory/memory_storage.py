@@ -60,7 +60,7 @@ class MemoryStorage(Storage):
     """
 
     def __init__(
-        self, memory: HostMemory | None, call: Call, shards: Sequence[Shard], disk_is_busy: Callable[[], bool] = bool
+        self, memory: HostMemory | None, call: Call, shards: Sequence[Shard], disk_is_busy: Callable[[], bool]
     ) -> None:
         self._memory, self.outlives = memory or HostMemory.private(), memory is not None
         self._call, self._iteration = call, call.iteration

@@ -74,7 +74,7 @@ def test_any_schedule_decides_which_snapshots_go_to_the_disk(schedule, saved, me
         (EverySeconds(30), (99, 0, 29.9), (1, 0, 30.0)),
         (EverySteps(10), (16, 7, 1e9), (17, 7, 0.0)),
         (AtMultiples(10), (9, 7, 1e9), (10, 7, 0.0)),
-        (AtMultiples(10), (10, 10, 0.0), (21, 10, 0.0)),
+        (AtMultiples(10), (10, 10, 0.0), (20, 10, 0.0)),
     ],
 )
 def test_when_a_save_becomes_due(schedule, not_yet, due):

@@ -40,7 +40,7 @@ def damage_file(memory, path, step):
 
 KINDS = {
     "memory": Kind(
-        lambda memory, path: MemoryStorage(memory, Call(), [()]),
+        lambda memory, path: MemoryStorage(memory, Call(), [()], lambda: False),
         damage_slot,
         lambda memory, path: slots_in(memory)[0],
         "seamark._storage.memory.slots.SnapshotSlot.publish",
@@ -141,6 +141,6 @@ def test_a_part_on_the_disk_is_removed_only_if_another_part_of_its_step_has_fail
     directory, parts = Directory(str(tmp_path)), [(0,), (1,)]
     disk = DiskStorage(directory, Call(), parts, None)
     for step in (1, 2, 3):
-        disk.begin_copy(step, {}, parts)
+        disk.begin_copy(step, dict, parts)
     wait_for_writes()
     assert directory.steps((0,)) == {1, 3}
