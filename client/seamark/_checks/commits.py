@@ -20,7 +20,7 @@ from seamark._state.own_state import OwnState
 from seamark._state.state_dicts import parameters_of, to_builtin, unprepared
 from seamark._state.training_state import TrainingState
 from seamark._torch.ddp import hook_states, wrappers_of
-from seamark._torch.tensors import is_sharded, local, tensors_in
+from seamark._torch.tensors import is_sharded, local, tensors_in, version_of
 from seamark._worker.notices import tell_user
 
 WATCHED_STEPS = 100
@@ -54,10 +54,13 @@ class StepChecks:
         self._in_function = UntrackedObjects(state, ())
         self._in_commit: UntrackedObjects | None = None
         self._gradients = LeftGradients(state)
+        self._watched = {} if state.is_sharded else state.named_parameters()
+        self._versions: list[int] = []
+        self._committed_steps: dict[str, int] = {}
 
     def begin_loop(self, variables: Iterable[object]) -> None:
         """Takes note of the objects in the variables of the script's function."""
-        self._state.begin_step()
+        self._accept_changes()
         self._before_ddp = None
         self._in_function = UntrackedObjects(self._state, variables)
 
@@ -86,6 +89,7 @@ class StepChecks:
 
     def after_commit(self) -> None:
         """Ends the job if the commit has changed an object whose state would be lost."""
+        self._accept_changes()
         watched, self._in_commit = self._in_commit, None
         if watched and (changed := watched.changed()):
             raise ChangeOutsideCommit(_not_returned(type(changed[0]).__name__))
@@ -128,14 +132,32 @@ class StepChecks:
         """The states of the objects that a fault does not put back, and that may change only in a commit."""
         return self._state.other_states(but=self._own.copied | self._own.values)
 
+    def _accept_changes(self) -> None:
+        """From now on, parameters may change only by a commit."""
+        self._committed_steps = dict(self._state.steps_of_optimizers)
+        self._versions = list(map(version_of, self._watched.values()))
+
+    def _changed_parameter(self) -> str:
+        """A parameter whose version has changed since the step began; empty if there is none."""
+        versions = map(version_of, self._watched.values())
+        for name, now, before in zip(self._watched, versions, self._versions, strict=False):
+            if now != before:
+                return name
+        return ""
+
+    def _stepped_optimizer(self) -> str:
+        """An optimizer that has made a step since then. The versions show neither a fused nor a sharded one."""
+        counts = self._state.steps_of_optimizers.items()
+        return next((name for name, count in counts if count != self._committed_steps.get(name, 0)), "")
+
     def _check_parameters(self, step: int) -> None:
-        changed = self._state.stepped_optimizer()
+        changed = self._stepped_optimizer()
         if self._before_ddp is None:
-            changed = self._state.changed_parameter() or changed
+            changed = self._changed_parameter() or changed
         elif not changed:
             before, self._before_ddp = self._before_ddp, None
             changed = next((name for name, now in self._state.checksums().items() if now != before[name]), "")
-            self._state.begin_step()
+            self._accept_changes()
         if changed:
             raise ChangeOutsideCommit(
                 f"{changed} was changed outside of live.commit(), at step {step}: pass the function that changes it "

@@ -25,7 +25,7 @@ LIST = "trainings "
 FINISHED = "finished steps"
 """The header in a training's memory with their number."""
 
-Place = tuple[int, int]
+CallSite = tuple[int, int]
 """The number of a wrapped call in the script, and the number of a training in it."""
 
 
@@ -42,7 +42,7 @@ class Training(NamedTuple):
     """
 
     number: int
-    place: Place
+    place: CallSite
     directory: str
     earlier_uses: int = 0
     first_step: int | None = None
@@ -63,7 +63,7 @@ class Known(NamedTuple):
         return Known(self.revision + 1, (*before, training, *after), self.job)
 
 
-def identify(known: Sequence[Training], place: Place, directories: Sequence[str]) -> Training:
+def identify(known: Sequence[Training], place: CallSite, directories: Sequence[str]) -> Training:
     """The training that the ranks mean, which may be a new one.
 
     Args:
@@ -117,7 +117,7 @@ class OpenTraining:
         WrongDirectory: the ranks name different directories, or another running job uses this one.
     """
 
-    def __init__(self, place: Place, directory: str, *, after_restart: bool, call: str) -> None:
+    def __init__(self, place: CallSite, directory: str, *, after_restart: bool, call: str) -> None:
         self._host_memory = host_memory()
         own = max(_process.known, self._read(), Known(job=new_job_label()))
         told = gather((own, directory, directory and os.path.abspath(directory)))

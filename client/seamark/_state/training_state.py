@@ -26,7 +26,7 @@ from seamark._state.state_dicts import (
 from seamark._state.stateful import Value, as_metric, as_value
 from seamark._torch import gpu
 from seamark._torch.modules import scaler_stages
-from seamark._torch.tensors import is_sharded, local, on_gpu, to_gpu, tree_leaves, version_of
+from seamark._torch.tensors import is_sharded, local, on_gpu, to_gpu, tree_leaves
 
 BUILD = "build() returned"
 
@@ -77,10 +77,7 @@ class TrainingState:
         self._in_modules |= self._metrics
         self.is_sharded = any(is_sharded(weight) for _, _, weight in self._all_parameters())
         """Whether parameters are sharded: then the objects refer to process groups, and don't outlive these."""
-        self._watched = {} if self.is_sharded else self.named_parameters()
-        self._versions: list[int] = []
         self._offsets: dict[str, dict[str, list[int]]] = {}
-        self._committed_steps: dict[str, int] = {}
         self._backup: list[tuple[nn.Parameter, torch.Tensor]] = []
         self._loaded_into: list[tuple[torch.device, tuple[int, ...]]] | None = None
         """The devices and strides of the parameters at the last `load`."""
@@ -154,26 +151,6 @@ class TrainingState:
     def drop_backup(self) -> None:
         """Frees the backup."""
         self._backup = []
-
-    # --- changes at the wrong place ------------------------------------------------------------------------
-
-    def begin_step(self) -> None:
-        """From now on, parameters may change only by a commit."""
-        self._committed_steps = dict(self.steps_of_optimizers)
-        self._versions = list(map(version_of, self._watched.values()))
-
-    def changed_parameter(self) -> str:
-        """A parameter whose version has changed since the step began; empty if there is none."""
-        versions = map(version_of, self._watched.values())
-        for name, now, before in zip(self._watched, versions, self._versions, strict=False):
-            if now != before:
-                return name
-        return ""
-
-    def stepped_optimizer(self) -> str:
-        """An optimizer that has made a step since then. The versions show neither a fused nor a sharded one."""
-        counts = self.steps_of_optimizers.items()
-        return next((name for name, count in counts if count != self._committed_steps.get(name, 0)), "")
 
     def checksums(self) -> dict[str, int]:
         """Those of this rank's parameters, by their full names."""

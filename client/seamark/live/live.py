@@ -105,8 +105,10 @@ class Live:
     # No script needs the next three, but release 0.2.0 has made them public.
 
     def update(self) -> None:
-        self._kept.update()
+        with self._call.atomic():
+            self._kept.update()
         self._run.count_step(self._kept)
+        self._checks.after_commit()
 
     def report(self) -> InMemory:
         return self._kept.report()
@@ -292,10 +294,7 @@ class Live:
             _, host_goes_away = self._vote(ready=True, skips=skips)
         self.state.drop_backup()
         self._run.snapshots.before_update()
-        with self._call.atomic():
-            self._kept.update()
-        self._run.count_step(self._kept)
-        self._checks.after_commit()
+        self.update()
         if not skips:
             self.accelerate_rules.after_commit(self.step - 1)
             self._kept.check_savable()

@@ -263,7 +263,6 @@ class LiveState(CommittedState):
         self.updates, self.after_loop = (), None
         self.state.buffers.keep()
         self.state.settings.keep()
-        self.state.begin_step()
         self.computed_in = self._attempt
         self.step += 1
         self.own.keep(Moment.COMMITTED, self.step)

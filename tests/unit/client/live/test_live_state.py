@@ -110,7 +110,7 @@ def test_misuse_of_the_live_loop_raises_errors_that_name_the_mistake(call: Any) 
         break
     with pytest.raises(RuntimeError, match=r"model\.0\.weight was changed outside of live.commit"):
         for _ in live.steps(1):
-            live.state.begin_step()
+            live._checks._accept_changes()
             forward(live)
             live.commit(live.optimizer.step)
             live.optimizer.step()
