@@ -1,7 +1,6 @@
 """When a state is written to the disk. These rules are pure, and `TrainingRun` asks them after each step.
 
-``seamark.track`` and ``--auto-resume`` go by the time, ``call.live`` and Lightning's ``fit`` by the steps. The end of a
-loop and SIGTERM are saved whatever a rule says.
+The end of a loop and SIGTERM are saved whatever a rule says. How often snapshots are taken is in ``memory/limits.py``.
 """
 
 from __future__ import annotations
@@ -10,6 +9,9 @@ from typing import NamedTuple, Protocol
 
 LEAST_PATIENCE = 10.0
 """Seconds. A write is a problem of the job when the next one is due, but not before this."""
+
+PATIENCE = 300.0
+"""The same for a rule that does not go by the time."""
 
 
 class SinceSave(NamedTuple):
@@ -61,10 +63,13 @@ class AtMultiples(NamedTuple):
         return since.step % self.steps == 0 and since.step != since.saved_step
 
 
-AUTO_RESUME_SCHEDULE = EverySeconds(300.0)
-"""The other entries take their interval from an argument of the script."""
+# The rule of each entry, made from the script's ``save_every`` or ``every``.
+FOR_TRACK = EverySeconds
+FOR_LIVE = AtMultiples
+FOR_FIT = EverySteps
+FOR_AUTO_RESUME = EverySeconds(300.0)
 
 
 def patience(schedule: SaveSchedule) -> float:
     """The seconds after which a write that has not ended is reported."""
-    return max((schedule if isinstance(schedule, EverySeconds) else AUTO_RESUME_SCHEDULE).seconds, LEAST_PATIENCE)
+    return max(schedule.seconds, LEAST_PATIENCE) if isinstance(schedule, EverySeconds) else PATIENCE

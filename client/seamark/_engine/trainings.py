@@ -14,10 +14,11 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
+from seamark._storage.disk.directory import Directory
 from seamark._torch.group import gather, own_rank
 from seamark._worker.host_memory import HostMemory, host_memory
 from seamark._worker.notices import tell_user
-from seamark.checkpointing.job_lock import WrongDirectory, lock_directory, new_job_label, unlock_all
+from seamark.checkpointing.job_lock import WrongDirectory, new_job_label, unlock_all
 
 LIST = "trainings "
 """With the rank behind it, the header in a host's memory with the `Known` trainings."""
@@ -102,6 +103,11 @@ def has_trainings() -> bool:
     return bool(_process.known.trainings)
 
 
+def remove_saved_states(directory: str) -> None:
+    """For a directory that Seamark has chosen itself, once no run needs it any more."""
+    Directory(directory).remove()
+
+
 class OpenTraining:
     """The training that the ranks ask for, and where its states are. All ranks make it together.
 
@@ -142,7 +148,7 @@ class OpenTraining:
             unlock_all()
         if own_rank() == 0:
             # A job that has lost all its hosts can't tell their locks from those of another job.
-            lock_directory(self.directory, known.job, is_checked=bool(known.trainings) or not after_restart)
+            Directory(self.directory).lock(known.job, is_checked=bool(known.trainings) or not after_restart)
             if not is_as_named:
                 tell_user(
                     f"after a restart, {call} got another directory than before. The training goes on in "
@@ -170,7 +176,7 @@ class OpenTraining:
 
     def begin(self) -> None:
         """Notes the training. Call it after a collective, which shows that rank 0 has not refused the directory."""
-        lock_directory(self.directory, self._known.job, is_checked=False)
+        Directory(self.directory).lock(self._known.job, is_checked=False)
         if self._training not in self._known.trainings:
             self._known = self._known.updated(self._training)
         self._write(self._known)

@@ -1,4 +1,7 @@
-"""What each kind of storage offers. ``test_storages.py`` runs the same tests on all of them."""
+"""What the memory and the disk both offer to the engine. ``test_storages.py`` runs the same tests on them.
+
+Another place for checkpoints needs no new `Storage`: it takes over the work of ``disk/directory.py``.
+"""
 
 from __future__ import annotations
 

@@ -2,15 +2,19 @@
 
     with AttachedTraining(directory) as training:
         ...                                        # the framework makes its model and its optimizer
-        training.begin(name, step, objects, holders)
-        if training.saved is not None:
-            ...                                    # its loop is sent to the epoch and the batch of ``saved``
-            training.load()
-        for batch in training.epoch(loader, number):
-            training.before_step()
-            ...
-            training.after_step()
+        number = 0
+        training.begin(name, step, objects, holders, beside=lambda: {"epoch": number})
+        first = training.saved["epoch"] if training.saved else 0
+        for number in range(epochs if training.has_ended else first, epochs):
+            for batch in training.epoch(loader, number):
+                training.before_step()
+                ...
+                training.after_step()
+        training.load()                            # in case the training had ended before the fault
         training.end()
+
+`epoch` brings the loader to its position, and then loads the state. A framework whose loader is among the objects calls
+`load` right after `begin` instead. If `begin` raises `Unsupported`, tell the user with ``auto_resume.leave_alone``.
 
 The state on the disk is only for a job that is interrupted. It is removed when the script has ended, so that the same
 command then trains from the start, as it does without Seamark.
@@ -23,7 +27,6 @@ import contextlib
 import functools
 import itertools
 import os
-import shutil
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
@@ -33,8 +36,9 @@ import torch
 from torch.utils.data import DataLoader
 
 from seamark._base.environment import MAX_OVERHEAD
-from seamark._engine.save_schedule import AUTO_RESUME_SCHEDULE
+from seamark._engine.save_schedule import FOR_AUTO_RESUME
 from seamark._engine.training_run import TrainingRun, explained
+from seamark._engine.trainings import remove_saved_states
 from seamark._state.loaders.batches import Batch, Epoch
 from seamark._state.loop_position import LoopPosition
 from seamark._state.schema import entries, metadata
@@ -81,7 +85,7 @@ class AttachedTraining:
         auto_resume.note_found()
         self._max_overhead = max_overhead_from(os.environ)
         self._call = current_call()
-        self.run = run or TrainingRun(self._call, AUTO_RESUME_SCHEDULE)
+        self.run = run or TrainingRun(self._call, FOR_AUTO_RESUME)
         with explained():
             self.run.open(gather("" if output is None else os.path.join(output, name))[0], "the trainer")
         self.run.look_for_snapshot()
@@ -298,7 +302,7 @@ def _remove_at_exit(pid: int) -> None:
         # Python sets last_value when the script ends by an exception.
         if os.getpid() == pid and all(_has_ended.values()) and not hasattr(sys, "last_value"):
             for directory in _has_ended:
-                shutil.rmtree(directory, ignore_errors=True)
+                remove_saved_states(directory)
 
     if os.environ.get("LOCAL_RANK", "0") == "0":
         atexit.register(remove)

@@ -30,7 +30,7 @@ except ModuleNotFoundError:
 
 from seamark._base.patching import wrapped
 from seamark._checks.callbacks import name_unsaved
-from seamark._engine.save_schedule import EverySteps
+from seamark._engine import save_schedule
 from seamark._engine.training_run import TrainingRun
 from seamark._state.encoding import to_bytes
 from seamark._state.random_numbers import get_random_numbers, set_random_numbers
@@ -138,7 +138,7 @@ def fit(
     with ExitStack() as stack:
         # What a script takes from a checkpoint by a hook of its own may be in no snapshot.
         can_have = on_all_ranks(host_memory() is not None) and not why_not(trainer) and not with_own_loading(trainer)
-        run = TrainingRun(call, EverySteps(every))
+        run = TrainingRun(call, save_schedule.FOR_FIT(every))
         attached = stack.enter_context(AttachedTraining(None, run=run)) if can_have else None
         left_out = None
         # With manual optimization, snapshots count batches, and checkpoints count the steps of all optimizers.
@@ -207,7 +207,7 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
     ) -> None:
         self._call = call
         self._directory = directory
-        self._run = run or TrainingRun(call, EverySteps(every))
+        self._run = run or TrainingRun(call, save_schedule.FOR_FIT(every))
         self._given_seed = seed
         self._seed = own_seed if seed is None else seed
         self._continues = continues

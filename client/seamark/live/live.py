@@ -15,7 +15,7 @@ from seamark._checks.between_loops import IdleParameters, RepeatedSetup
 from seamark._checks.commits import StepChecks, Updates
 from seamark._checks.loop_source import ForStatement
 from seamark._checks.reachable import variables_of
-from seamark._engine.save_schedule import AtMultiples
+from seamark._engine import save_schedule
 from seamark._engine.training_run import TrainingRun, has_got_sigterm
 from seamark._state.loaders.batches import Batch, Batches
 from seamark._state.own_state import Moment
@@ -54,7 +54,7 @@ class Live:
         if every < 1:
             raise ValueError(f"every must be 1 or more, not {every}")
         self._call, self._rank = call, dist.get_rank()
-        self._run = TrainingRun(call, AtMultiples(every))
+        self._run = TrainingRun(call, save_schedule.FOR_LIVE(every))
         self._run.open(os.fspath(directory or ""), "call.live()")
         self._kept = LiveState(call, self._run, build, seed, max_overhead, bad_steps)
         self.state, self.accelerate_rules = self._kept.state, self._kept.accelerate_rules

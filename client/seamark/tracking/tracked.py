@@ -23,7 +23,7 @@ import torch.distributed as dist
 
 from seamark._checks.reachable import variables_of
 from seamark._checks.untracked import UntrackedVariables
-from seamark._engine.save_schedule import EverySeconds
+from seamark._engine import save_schedule
 from seamark._engine.training_run import TrainingRun, explained
 from seamark._state.loaders.batches import Batch, Batches, Epoch
 from seamark._state.loop_position import LoopPlace, LoopPosition
@@ -118,7 +118,7 @@ class Tracked:
         self._call, self._position = current_call(), LoopPosition()
         self._objects = TrackedState(objects, self._position.packed)
         self._check_savable()
-        self._run = run = TrainingRun(self._call, EverySeconds(save_every))
+        self._run = run = TrainingRun(self._call, save_schedule.FOR_TRACK(save_every))
         run.open(directory, "track()")
         found = run.restore(self._objects, max_overhead=max_overhead, bad_steps=bad_steps)
         self._pending = found and PendingState(found, self._objects, run)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,7 @@ import torch
 
 from seamark._state.schema import Metadata, PackedState, Shard, metadata
 from seamark.checkpointing.files import make_directory, names_in, path_of, steps
+from seamark.checkpointing.job_lock import lock_directory
 from seamark.checkpointing.reading import examine, load
 from seamark.checkpointing.saving import SaveGuard, remove, save_behind
 
@@ -18,10 +20,18 @@ KEPT = 3
 
 
 class Directory:
-    """That of one training, as this rank sees it. No method needs another rank."""
+    """That of one training, as this rank sees it. No method needs another rank, and any thread may call one."""
 
     def __init__(self, path: str) -> None:
-        self.path = Path(path)
+        self._name, self.path = path, Path(path)
+
+    def lock(self, job: str, *, is_checked: bool) -> None:
+        """Marks it as used by a job. If it is checked, raises `WrongDirectory` while another job does so."""
+        lock_directory(self._name, job, is_checked=is_checked)
+
+    def remove(self) -> None:
+        """Removes it with all that is in it."""
+        shutil.rmtree(self.path, ignore_errors=True)
 
     def of(self, part: Shard) -> Path:
         """Where the checkpoints of a part are."""
@@ -59,7 +69,7 @@ class Directory:
             return None
 
     def write(self, part: Shard, step: int, state: PackedState, guard: SaveGuard | None) -> None:
-        """Writes a part, and drops all but the newest `KEPT`. ``guard`` may refuse it before it gets its name."""
+        """Writes a part whole or not at all, and keeps the newest `KEPT`. ``guard`` may refuse it at the end."""
         save_behind(guard, self.of(part), step, state, KEPT)
 
     def drop(self, part: Shard, step: int) -> None:

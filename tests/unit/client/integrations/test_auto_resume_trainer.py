@@ -312,7 +312,7 @@ def test_a_dataset_with_a_generator_of_its_own_is_named(caplog):
 
 
 def test_the_disk_gets_the_state_from_time_to_time_for_a_job_that_loses_its_memory(monkeypatch):
-    monkeypatch.setattr(attached, "AUTO_RESUME_SCHEDULE", EverySeconds(1e-6))
+    monkeypatch.setattr(attached, "FOR_AUTO_RESUME", EverySeconds(1e-6))
     with pytest.raises(Fault):
         made(Faults([("on_step_end", 12)], []), AutoResume()).train()
     new_process()
@@ -325,7 +325,7 @@ def test_the_disk_gets_the_state_from_time_to_time_for_a_job_that_loses_its_memo
 
 @pytest.mark.parametrize("second_ends", [False, True])
 def test_the_saved_states_are_removed_only_after_the_last_training(at_exit, tmp_path, monkeypatch, second_ends):
-    monkeypatch.setattr(attached, "AUTO_RESUME_SCHEDULE", EverySeconds(1e-6))
+    monkeypatch.setattr(attached, "FOR_AUTO_RESUME", EverySeconds(1e-6))
     monkeypatch.delattr("sys.last_value", raising=False)
     made(AutoResume(), max_steps=4).train()
     second = made(Faults([] if second_ends else [("on_step_end", 3)], []), AutoResume(), max_steps=4)
