@@ -47,7 +47,8 @@ class Background(Generic[T]):
 
     def hold_exit(self) -> None:
         """Keeps Python from ending before the function has returned, however long that takes."""
-        threading.Thread(target=self.result, name="seamark-exit").start()
+        # The method is looked up in the new thread, or its wait would count as one of the training's step.
+        threading.Thread(target=lambda: self.result(), name="seamark-exit").start()
 
     @property
     def is_busy(self) -> bool:
