@@ -176,7 +176,10 @@ class _TimedMethod:
         trains = threading.get_ident() == step.thread or backward_pass_id() >= 0
         if not trains or (self._owner is torch.cuda.Stream and instance != step.stream):
             return method
-        return functools.partial(self._timer.timed, step, method)
+        timed: Any = functools.partial(self._timer.timed, step, method)
+        # DeepSpeed's ZeRO 3 asks a method for its name. torch.compile would trace a call of functools.wraps.
+        timed.__name__, timed.__qualname__ = getattr(method, "__name__", ""), getattr(method, "__qualname__", "")
+        return timed
 
 
 def _waiting_methods() -> Iterator[tuple[type, str]]:

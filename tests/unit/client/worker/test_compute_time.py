@@ -158,3 +158,12 @@ def test_measuring_makes_torch_compile_nothing_again(training):
     assert (counter.frame_count, torch._dynamo.utils.counters["frames"]["ok"]) == before
     assert training.times
     torch._dynamo.reset()
+
+
+def test_a_timed_method_keeps_its_name(training):
+    work = dist.all_reduce(torch.ones(1), async_op=True)
+    original = work.wait
+    training.step()
+    assert work.wait != original
+    assert (work.wait.__name__, work.wait.__qualname__) == (original.__name__, original.__qualname__)
+    assert work.wait()
