@@ -27,6 +27,8 @@ def _deterministic_cublas(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("kind", size(["fsdp"], ["fsdp", "peft", "fsdp peft", "fp16"]))
 def test_faults_change_no_step_no_log_and_no_checkpoint(home: Path, kind: str) -> None:
+    if "peft" in kind:
+        pytest.importorskip("peft")
     command = [WITH_TRANSFORMERS, *kind.split()]
     terminal = train_with_faults(home, FAULTS, command, *PRELOAD)
     check_same_training(home / "out", train_plainly(home / "plain", command))

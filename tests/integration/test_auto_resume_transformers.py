@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 from pathlib import Path
 
 import pytest
@@ -19,9 +20,11 @@ from support.verifying import verify
 
 pytestmark = [pytest.mark.inprocess, pytest.mark.timeout(600)]
 
+WITH_PEFT = pytest.param("peft", marks=pytest.mark.skipif(not importlib.util.find_spec("peft"), reason="needs PEFT"))
+
 
 @pytest.mark.proof
-@pytest.mark.parametrize("kind", size([""], ["", "peft"]))
+@pytest.mark.parametrize("kind", size([""], ["", WITH_PEFT]))
 def test_kills_and_a_sigterm_change_no_step_no_log_and_no_checkpoint(tmp_path: Path, kind: str) -> None:
     command, faults = [WITH_TRANSFORMERS, *kind.split()], "backward:3,evaluation:5,update:6,save:10,term:12"
     terminal = train_with_faults(tmp_path, faults, command, *PRELOAD, code=143)
@@ -61,7 +64,7 @@ def test_a_script_without_a_seed_draws_the_same_numbers_after_a_fault(tmp_path: 
 
 @pytest.mark.slow
 @pytest.mark.proof
-@pytest.mark.parametrize("kind", size([""], ["", "peft"]))
+@pytest.mark.parametrize("kind", size([""], ["", WITH_PEFT]))
 def test_verify_finds_equal_bits(tmp_path: Path, kind: str) -> None:
     code, output = verify(
         tmp_path, "--nproc-per-node", "2", "--auto-resume", *PRELOAD, WITH_TRANSFORMERS, *kind.split()

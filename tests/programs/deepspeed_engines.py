@@ -57,7 +57,7 @@ def make(stage, settings=None, zero=None):
 
 def tracked(engine, holders=None):
     state = deepspeed_engine.state_of(engine, None, holders or {}, [engine.module[0].weight])
-    return TrackedState(state.objects, state.left_out)
+    return TrackedState(state.objects, dict, state.left_out)
 
 
 def train(engine, steps):
