@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from seamark._state.loaders.batches import Position
+from seamark._state.schema import Position
 
 
 def with_states(position: Position) -> Position:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from seamark._state.loaders.batches import Batches, Epoch, Position
+from seamark._state.loaders.batches import Batches, Epoch
 from seamark._state.loaders.positions import Division, fitted
-from seamark._state.schema import PackedPosition, PackedState, entries
+from seamark._state.schema import PackedPosition, PackedState, Position, entries
 from seamark._torch.group import own_rank, world_size
 
 

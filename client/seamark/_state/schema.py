@@ -8,7 +8,7 @@ none is ever renamed, and all are optional.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, TypedDict, Unpack, cast
+from typing import Any, NamedTuple, TypedDict, Unpack, cast
 
 import torch
 
@@ -18,7 +18,7 @@ Shard = tuple[int, ...]
 """A part of the model: the place of a rank among those that share one; empty for a whole model."""
 
 PackedPosition = tuple[Any, ...]
-"""The fields of a loader's ``Position``."""
+"""The fields of a `Position`."""
 
 BUFFERS = " buffers"
 """Behind the name of a model: its buffers."""
@@ -31,6 +31,37 @@ OPTIMIZED = " parameters"
 
 WITHOUT_MODEL = " without a model"
 """Behind the name of an optimizer: its parameters that no model has."""
+
+
+class Position(NamedTuple):
+    """Where the next batch of a loader begins. It is saved as a tuple, so new fields come last.
+
+    Attributes:
+        epoch: counted from 0.
+        taken: the batches that were taken in this epoch.
+        total: the batches that were taken in all epochs.
+        loader: None, except in the positions that ``legacy`` reads.
+        generator: the first seed of the loader's random number generator, if it has one.
+        states: by ``taken``, the loader's own state at the begin of the epoch, and its two latest ones.
+        digests: by ``taken``, those of the epoch's first batch and of the latest ones.
+        rank: whose position it is.
+        division: the fields of a ``positions.Division``.
+        random_numbers: without a seed, the states of the generators at the begin of the epoch.
+        before_last: their states before the last batch, if that batch has to be given again. Under "previous" it has
+            those before the batch before, because Accelerate loads one batch ahead.
+    """
+
+    epoch: int = 0
+    taken: int = 0
+    total: int = 0
+    loader: Any = None
+    generator: int | None = None
+    states: dict[int, Any] = {}  # noqa: RUF012 - it is replaced, never changed
+    digests: dict[int, int] = {}  # noqa: RUF012
+    rank: int | None = None
+    division: tuple[Any, ...] = ()
+    random_numbers: dict[str, Any] | None = None
+    before_last: dict[str, Any] | None = None
 
 
 class Metadata(TypedDict, total=False):

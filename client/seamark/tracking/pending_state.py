@@ -12,10 +12,10 @@ from seamark._checks.loop_source import ForStatement
 from seamark._checks.reachable import variables_of
 from seamark._checks.untracked import name_lost_attributes, name_new_count, name_what_begins_anew
 from seamark._engine.training_run import Found, TrainingRun
-from seamark._state.loaders.batches import Batch, Batches, Epoch, Position
+from seamark._state.loaders.batches import Batch, Batches, Epoch
 from seamark._state.loop_position import LoopPlace, unpacked_position
 from seamark._state.random_numbers import put_back_random_numbers
-from seamark._state.schema import metadata
+from seamark._state.schema import Position, metadata
 from seamark._state.settings import name_continuation
 from seamark._state.tracked_state import TrackedState
 from seamark._torch.group import on_all_ranks, own_rank, world_size

@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, TypeVar
 
 import torch
 from torch.utils.data import IterableDataset
@@ -17,6 +17,7 @@ from torch.utils.data import IterableDataset
 from seamark._state import legacy
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.random_numbers import get_random_numbers, mixed_seed, own_random_numbers, put_back_random_numbers
+from seamark._state.schema import Position
 from seamark._worker.notices import tell_user
 
 Batch = TypeVar("Batch")
@@ -24,37 +25,6 @@ Batch = TypeVar("Batch")
 COMPARED = 4
 """At least so many batches lie between a state of the loader and a position that is reached from it."""
 PREVIOUS = "previous"
-
-
-class Position(NamedTuple):
-    """Where the next batch of a loader begins. It is saved as a tuple, so new fields come last.
-
-    Attributes:
-        epoch: counted from 0.
-        taken: the batches that were taken in this epoch.
-        total: the batches that were taken in all epochs.
-        loader: None, except in the positions that ``legacy`` reads.
-        generator: the first seed of the loader's random number generator, if it has one.
-        states: by ``taken``, the loader's own state at the begin of the epoch, and its two latest ones.
-        digests: by ``taken``, those of the epoch's first batch and of the latest ones.
-        rank: whose position it is.
-        division: the fields of a ``positions.Division``.
-        random_numbers: without a seed, the states of the generators at the begin of the epoch.
-        before_last: their states before the last batch, if that batch has to be given again. Under `PREVIOUS` it has
-            those before the batch before, because Accelerate loads one batch ahead.
-    """
-
-    epoch: int = 0
-    taken: int = 0
-    total: int = 0
-    loader: Any = None
-    generator: int | None = None
-    states: dict[int, Any] = {}  # noqa: RUF012 - it is replaced, never changed
-    digests: dict[int, int] = {}  # noqa: RUF012
-    rank: int | None = None
-    division: tuple[Any, ...] = ()
-    random_numbers: dict[str, Any] | None = None
-    before_last: dict[str, Any] | None = None
 
 
 class Batches(Generic[Batch]):

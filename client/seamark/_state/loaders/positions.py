@@ -16,8 +16,9 @@ import torch.distributed as dist
 from torch.utils.data import IterableDataset
 
 from seamark._state import legacy
-from seamark._state.loaders.batches import Batch, Batches, Position
+from seamark._state.loaders.batches import Batch, Batches
 from seamark._state.random_numbers import mixed_seed
+from seamark._state.schema import Position
 from seamark._torch.group import gather, host_group, on_all_ranks
 from seamark._worker.host_memory import HostMemory
 from seamark._worker.notices import tell_user

@@ -14,8 +14,9 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, RandomSampler
 
 from seamark._state.loaders.batch_digest import digest_of_batch
-from seamark._state.loaders.batches import Batches, Position
+from seamark._state.loaders.batches import Batches
 from seamark._state.loaders.positions import Division, Positions, fitted
+from seamark._state.schema import Position
 from seamark._worker.notices import tell_user
 
 with warnings.catch_warnings():
