@@ -178,12 +178,15 @@ def waits_for_a_thread(works):
     def work():
         lock.take()
         taken.set()
+        # Until the main thread waits for the mutex, which glibc notes with a 2, an interrupt would still reach it.
+        while ctypes.c_int.from_buffer(lock.memory).value != 2:
+            time.sleep(0.01)
+        store().set(f"waits {works}", "")
         if works:
             busy(LONG)
             lock.give()
     threading.Thread(target=work).start()
     taken.wait()
-    store().set(f"waits {works}", "")
     lock.take()
 
 @seamark.Wrapper()
