@@ -6,9 +6,11 @@ without an error. NCCL would also need ``torch.cuda.set_device``.
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import os
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -43,17 +45,18 @@ def host_group() -> Any:
     return next((group for group in _groups() if group.group_desc == DESCRIPTION), None) or _new_group(DESCRIPTION)
 
 
-def group_for(owner: object) -> Any:
+def group_for(owner: object, interface: str = "") -> Any:
     """A new group for a thread in the background; None for a single rank. All ranks make it together.
 
-    Once its owner is freed, the next call destroys it.
+    Once its owner is freed, the next call destroys it. ``interface`` names another network than the usual one.
     """
     for group in _groups():
         if group.group_desc == BACKGROUND and _owners[group.group_name]() is None:
             dist.destroy_process_group(group)
     if world_size() == 1:
         return None
-    group = _new_group(BACKGROUND)
+    with _gloo_on(interface) if interface else contextlib.nullcontext():
+        group = _new_group(BACKGROUND)
     _owners[group.group_name] = weakref.ref(owner)
     return group
 
@@ -65,6 +68,21 @@ def foreground_groups() -> list[Any]:
 
 def _groups() -> list[Any]:
     return list(dist.distributed_c10d._world.pg_map)
+
+
+@contextlib.contextmanager
+def _gloo_on(interface: str) -> Iterator[None]:
+    """``new_group`` ignores options for Gloo, which reads this variable for each new group."""
+    variable = "GLOO_SOCKET_IFNAME"
+    before = os.environ.get(variable)
+    try:
+        os.environ[variable] = interface
+        yield
+    finally:
+        if before is None:
+            os.environ.pop(variable, None)
+        else:
+            os.environ[variable] = before
 
 
 def _new_group(description: str) -> Any:

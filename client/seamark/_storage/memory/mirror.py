@@ -2,19 +2,79 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+import math
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import msgspec
 import torch
 
-from seamark._state.transfer import MESSAGE_BYTES
 from seamark._storage.memory.limits import MOST_SLOTS
 from seamark._storage.memory.retention import Version
 from seamark._storage.memory.slots import Slots, SnapshotSlot, decode
+from seamark._torch.group import group_for, on_all_ranks
+from seamark._worker.state_settings import StateSettings
 
 SNAPSHOT, ANSWER = range(2)
 """The tags of the messages. Two ranks may send their snapshots to each other."""
+
+PIECE_BYTES = 2 << 20
+"""A rank has only so much under way, so that a heartbeat or a vote never queues behind more."""
+LONGEST_PAUSE = 0.02
+"""Seconds between two pieces."""
+REST_FACTOR = 3
+BRIEF = 0.1
+"""A copy of so many seconds needs no rest, so a small state is copied after each step."""
+
+
+def rest_after(seconds: float, every: float | None) -> float:
+    """The seconds without a copy after one that has taken so long. ``every`` is the user's setting."""
+    return max(0.0, REST_FACTOR * (seconds - BRIEF) if every is None else every - seconds)
+
+
+class Mirror:
+    """The copies to other hosts, at a pace that leaves room on the network. All ranks make it together.
+
+    Attributes:
+        is_on: whether there are copies at all; the same on all ranks.
+        is_urgent: set it while the training waits for a copy. Then there are no pauses and no rest.
+    """
+
+    def __init__(self, *, has_other_hosts: bool) -> None:
+        settings = StateSettings.read()
+        self.is_on = has_other_hosts and on_all_ranks(settings.mirror_every != math.inf)
+        self.is_urgent = False
+        self._group = group_for(self, settings.mirror_interface) if self.is_on else None
+        self._every, self._rests_until = settings.mirror_every, 0.0
+
+    @property
+    def is_resting(self) -> bool:
+        """Whether it is too early for the next copy, by this rank's clock."""
+        return not self.is_urgent and time.monotonic() < self._rests_until
+
+    def exchange(
+        self,
+        own: SnapshotSlot,
+        receiver: int,
+        senders: Mapping[int, Slots],
+        kept: Collection[Version],
+        is_over: Callable[[], bool],
+    ) -> bool:
+        """See the function `exchange`."""
+        return exchange(self._group, own, receiver, senders, kept, is_over, self._paced)
+
+    def _paced(self, offsets: range) -> Iterator[int]:
+        """Only the pieces are timed, because the wait for a late rank or for a new slot does not load the network."""
+        began = last = time.monotonic()
+        for offset in offsets:
+            if offset and not self.is_urgent:
+                # A piece's time includes the pauses of other ranks, so with a factor of 1 they would never shrink.
+                time.sleep(min((time.monotonic() - last) / 2, LONGEST_PAUSE))
+            last = time.monotonic()
+            yield offset
+        now = time.monotonic()
+        self._rests_until = now + rest_after(now - began, self._every)
 
 
 def exchange(
@@ -24,6 +84,7 @@ def exchange(
     senders: Mapping[int, Slots],
     kept: Collection[Version],
     is_over: Callable[[], bool],
+    paced: Callable[[range], Iterable[int]] = iter,
 ) -> bool:
     """All ranks call this together. Returns whether this rank had room for what it has to receive.
 
@@ -34,6 +95,7 @@ def exchange(
         senders: by rank, the slots for what this rank receives.
         kept: the earlier copies that must stay.
         is_over: whether a fault has given the slots to a new attempt.
+        paced: gives the offset of each piece when it is time for it.
     """
     assert own.description is not None
     copy = msgspec.structs.replace(own.description, size=own.description.mirrored)
@@ -51,11 +113,17 @@ def exchange(
         under_way.append(group.send([_number(slot is not None)], sender, ANSWER))
         if slot is not None:
             arriving[sender] = slot, description
-    if _receive(group, _number(0), receiver, ANSWER):
-        under_way += [group.send([piece], receiver, SNAPSHOT) for piece in _pieces(own, copy.size)]
-    for sender, (slot, description) in arriving.items():
-        for piece in _pieces(slot, description.size):
-            _receive(group, piece, sender)
+    to_send = copy.size if _receive(group, _number(0), receiver, ANSWER) else 0
+    longest = max([to_send, *(description.size for _, description in arriving.values())])
+    for at in paced(range(0, longest, PIECE_BYTES)):
+        # Each rank offers its piece before it waits for one, so a ring of ranks can't block itself.
+        sending = group.send([_piece(own, at, to_send)], receiver, SNAPSHOT) if at < to_send else None
+        for sender, (slot, description) in arriving.items():
+            if at < description.size:
+                _receive(group, _piece(slot, at, description.size), sender)
+        if sending is not None:
+            sending.wait()
+    for slot, description in arriving.values():
         if not is_over():
             slot.publish(description)
     for work in under_way:
@@ -63,8 +131,8 @@ def exchange(
     return len(arriving) == len(senders)
 
 
-def _pieces(slot: SnapshotSlot, size: int) -> list[torch.Tensor]:
-    return [slot.data(at, min(MESSAGE_BYTES, size - at)) for at in range(0, size, MESSAGE_BYTES)]
+def _piece(slot: SnapshotSlot, at: int, size: int) -> torch.Tensor:
+    return slot.data(at, min(PIECE_BYTES, size - at))
 
 
 def _number(value: int) -> torch.Tensor:
