@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import fcntl
 import os
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Literal
 
@@ -21,6 +22,10 @@ NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL)
 STEP = "step_([0-9]{8}|[1-9][0-9]{8,})"
 
 Claim = Literal["locked", "held", "unknown", "gone"]
+
+_WRITE_AND_WAIT = 7
+"""All three flags of sync_file_range(2)."""
+_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def path_of(folder: Path, step: int) -> Path:
@@ -59,6 +64,20 @@ def make_directory(folder: Path) -> None:
     make_directory(folder.parent)
     folder.mkdir(exist_ok=True)
     fsync(folder.parent)
+
+
+def write_back(descriptor: int, size: int) -> None:
+    """Wait until a file's first bytes are written, drop them from the page cache, and begin to write the rest.
+
+    fsync would also commit the journal each time, and a mounted object store would upload the whole file.
+    """
+    if size and _libc.sync_file_range(descriptor, ctypes.c_int64(0), ctypes.c_int64(size), _WRITE_AND_WAIT):
+        number = ctypes.get_errno()
+        # The kernel reports a failed write only once, so the fsync at the end would succeed.
+        if number not in (errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL, errno.ESPIPE, errno.EPERM):
+            raise OSError(number, os.strerror(number))
+    with suppress(OSError):
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def lock(descriptor: int, *, shared: bool = False) -> Claim:

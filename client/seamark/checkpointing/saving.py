@@ -32,6 +32,7 @@ from seamark.checkpointing.files import (
     names_in,
     path_of,
     steps,
+    write_back,
 )
 from seamark.checkpointing.marks import CheckpointError, Marker
 from seamark.checkpointing.places import place_for_saving
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
     from seamark._worker.progress import ProgressPage
 
 REMOVED_TOGETHER = 100
+PIECE_BYTES = 16 << 20
 WRITER_PATIENCE = 5.0
 """Seconds that a save waits for another one of the same step. A killed process may take this long to free its
 memory."""
@@ -57,6 +59,16 @@ class SaveGuard(Protocol):
 
     def check(self, refusal: str) -> None:
         """Raise a InvalidStateError that begins with this text, if it may."""
+
+
+class Streaming:
+    """Makes a save keep only its last pieces in the page cache, for a file that is unlikely to be read soon.
+
+    Attributes:
+        is_cancelled: another thread sets it to make the save fail after its present piece.
+    """
+
+    is_cancelled = False
 
 
 def save(directory: str | os.PathLike[str], step: int, payload: object, *, keep: int = 2) -> Path:
@@ -92,7 +104,12 @@ def save(directory: str | os.PathLike[str], step: int, payload: object, *, keep:
 
 
 def save_behind(
-    guard: SaveGuard | None, directory: str | os.PathLike[str], step: int, payload: object, keep: int
+    guard: SaveGuard | None,
+    directory: str | os.PathLike[str],
+    step: int,
+    payload: object,
+    keep: int,
+    streaming: Streaming | None = None,
 ) -> Path:
     """Do what `save` promises, unless the guard refuses. None is for a state that can't be wrong."""
     if step < 0 or keep < 1:
@@ -101,12 +118,12 @@ def save_behind(
     path = path_of(folder, step)
     page = _page()
     with page.saving() if page is not None else nullcontext(), writing():
-        _save(folder, path, payload, guard)
+        _save(folder, path, payload, guard, streaming)
     if page is not None:
         page.saved(step)
     try:
         with writing():
-            _remove_older(folder, step, keep - 1)
+            remove_older(folder, step, keep - 1)
     except OSError as error:
         _log.warning("Old checkpoints in %s stay: %s. That of step %d is saved.", folder, error, step)
     return path
@@ -135,11 +152,11 @@ def remove(folder: Path, step: int) -> None:
         _remove(folder, [path])
 
 
-def _save(folder: Path, path: Path, payload: object, guard: SaveGuard | None) -> None:
+def _save(folder: Path, path: Path, payload: object, guard: SaveGuard | None, streaming: Streaming | None) -> None:
     try:
         make_directory(folder)
         unfinished = place_for_saving(folder) / f"{path.name}.tmp"
-        with _new_file(unfinished) as content, _new_file(marker_of(unfinished)) as marker:
+        with _new_file(unfinished, streaming) as content, _new_file(marker_of(unfinished)) as marker:
             _torch_save(payload, content)
             if guard is not None:
                 guard.check(f"{path} is not saved")
@@ -178,10 +195,10 @@ def _page_of(incarnation: str, pid: int) -> ProgressPage | None:
 class HashedFile:
     """A file that is being written; counts and hashes what is written."""
 
-    def __init__(self, file: BinaryIO) -> None:
+    def __init__(self, file: BinaryIO, streaming: Streaming | None) -> None:
         self.path = Path(file.name)
         self.size = 0
-        self._file = file
+        self._file, self._streaming = file, streaming
         self._digest = hashlib.sha256()
 
     @property
@@ -190,9 +207,17 @@ class HashedFile:
 
     @writing()
     def write(self, data: bytes | memoryview) -> int:
-        self._file.write(data)
-        self._digest.update(data)
-        self.size += len(data)
+        rest = memoryview(data)
+        while piece := rest[: PIECE_BYTES - self.size % PIECE_BYTES]:
+            self._file.write(piece)
+            self._digest.update(piece)
+            self.size += len(piece)
+            rest = rest[len(piece) :]
+            if self._streaming and self.size % PIECE_BYTES == 0:
+                if self._streaming.is_cancelled:
+                    raise CheckpointError(f"{self.path} is not needed any more.")
+                # The disk works on the last two pieces while the next one is hashed.
+                write_back(self._file.fileno(), max(0, self.size - 2 * PIECE_BYTES))
         return len(data)
 
     def flush(self) -> None:
@@ -209,11 +234,11 @@ class HashedFile:
 
 
 @contextmanager
-def _new_file(path: Path) -> Iterator[HashedFile]:
+def _new_file(path: Path, streaming: Streaming | None = None) -> Iterator[HashedFile]:
     """Create a file that is locked within the block. If it still has this name at the end, it is removed."""
     file = _create_alone(path)
     try:
-        yield HashedFile(file)
+        yield HashedFile(file, streaming)
     finally:
         with suppress(OSError):  # `clean` removes it later
             if is_called(file.fileno(), path):
@@ -381,7 +406,7 @@ def _has_content(path: Path, size: int, sha256: str) -> bool:
         return False
 
 
-def _remove_older(folder: Path, step: int, keep: int) -> None:
+def remove_older(folder: Path, step: int, keep: int) -> None:
     """Keep the `keep` newest complete checkpoints before `step`, and remove Seamark's older ones.
 
     Each ``.pt`` is removed from disk before its marker. Without the marker it would look like another program's, and
