@@ -72,7 +72,7 @@ class Call:
 def new_process() -> None:
     """Forgets what a process knows of its trainings."""
     from seamark._engine import trainings
-    from seamark._storage.disk.disk_storage import wait_for_writes
+    from seamark._storage.disk.disk_storage import _postponed, wait_for_writes
     from seamark._worker import call, notices, running_calls
     from seamark.checkpointing import job_lock
 
@@ -81,6 +81,7 @@ def new_process() -> None:
     job_lock.unlock_all()
     trainings._process = trainings._Registry()
     notices.tell_user.cache_clear()
+    _postponed.clear()
     wait_for_writes()
 
 

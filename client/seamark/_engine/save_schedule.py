@@ -63,11 +63,11 @@ class AtMultiples(NamedTuple):
         return since.step % self.steps == 0 and since.step != since.saved_step
 
 
-# The rule of each entry, made from the script's ``save_every`` or ``every``.
+# The rule of each entry, made from the script's ``save_every`` or ``every``, or from SEAMARK_SAVE_EVERY.
 FOR_TRACK = EverySeconds
 FOR_LIVE = AtMultiples
 FOR_FIT = EverySteps
-FOR_AUTO_RESUME = EverySeconds(300.0)
+FOR_AUTO_RESUME = EverySeconds
 
 
 def patience(schedule: SaveSchedule) -> float:

@@ -14,6 +14,7 @@ loop                          in each step                              the disk
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 import sys
 import threading
@@ -29,15 +30,16 @@ from seamark._engine.snapshots import Snapshots
 from seamark._engine.trainings import OpenTraining
 from seamark._state.loop_state import CommittedState, LoopState
 from seamark._state.resharding import Indivisible
-from seamark._state.schema import Shard
+from seamark._state.schema import PackedState, Shard
 from seamark._state.tracked_state import TrackedState
 from seamark._storage.disk.directory import Directory
-from seamark._storage.disk.disk_storage import DiskStorage, wait_for_writes
+from seamark._storage.disk.disk_storage import DiskStorage, wait_for_writes, write_postponed
 from seamark._storage.interface import Found as Found
 from seamark._storage.interface import Storage
-from seamark._storage.memory.index import SnapshotIndex
+from seamark._storage.memory.index import OnHost, SnapshotIndex, SnapshotView
 from seamark._storage.memory.memory_storage import MemoryStorage
 from seamark._storage.memory.retention import Vote
+from seamark._storage.memory.slots import slots_in
 from seamark._torch import gpu
 from seamark._torch.group import gather, on_all_ranks, own_rank, world_size
 from seamark._torch.hooks import never_compiled
@@ -45,6 +47,7 @@ from seamark._worker.call import Call
 from seamark._worker.notices import abort_job, report_save, tell_user
 from seamark._worker.preemption import EXIT_CODE, end_at_sigterm, preempted
 from seamark._worker.running_calls import watched
+from seamark._worker.state_settings import StateSettings
 from seamark.checkpointing.marks import CheckpointError
 
 log = logging.getLogger("seamark")
@@ -96,9 +99,11 @@ class TrainingRun:
 
     def open(self, directory: str, entry: str) -> None:
         """Finds out which training of the job this is. ``entry`` is what the script has called, for messages."""
-        call = self._call
+        call, kept = self._call, StateSettings.read().kept_saves
+        # A new training frees the memory of those that have ended.
+        write_postponed()
         self.training = OpenTraining(call.next_place(), directory, after_restart=call.restarts > 0, call=entry)
-        self._directory = Directory(self.training.directory) if self.training.directory else None
+        self._directory = Directory(self.training.directory, kept) if self.training.directory else None
         call.training = self.training.number
 
     def look_for_snapshot(self) -> None:
@@ -268,16 +273,44 @@ class TrainingRun:
         if self._last_vote().leaves:
             self.stop(state)
         elif saves:
-            self._save_now(state)
+            self._save_now(state.for_snapshot)
             self.training.mark(self.step, has_ended=True)
 
     def stop(self, state: TrackedState) -> None:
         """Keeps a checked state in memory and on the disk. A rank that has got SIGTERM then ends."""
         self._secure(state)
-        error = self._save_now(state)
+        error = self._save_now(state.for_snapshot)
         # If an earlier write to the disk had the last free slot, there is room now.
         self._secure(state)
         self._exit_at_sigterm(self.step, self._outcome(error))
+
+    def keep_until_exit(self, state: TrackedState) -> None:
+        """In place of `finish`, if the directory goes when the script ends: the hosts' memory is enough, if it can be.
+
+        The disk gets the state later if another training needs that memory, or through `save_found`.
+        """
+        assert self._disk is not None
+        self._disk.cancel()
+        self._secure(state)
+        snapshot = self._secured_snapshot()
+        if on_all_ranks(snapshot is not None and not has_got_sigterm()) and snapshot:
+            self._disk.postpone(self.step, snapshot)
+        else:
+            self.stop(state)
+
+    def save_found(self, found: Found) -> None:
+        """Right after `restore`, writes its result to the disk, unless it is there."""
+        if self._disk and found.source != "disk" and not self._disk.has(found.step):
+            self._save_now(lambda: found.state)
+
+    def _secured_snapshot(self) -> SnapshotView | None:
+        """That of this step, if all ranks have one that outlives them."""
+        memory, version = self.training.memory, self._memory.kept.confirmed
+        if not (memory and self._memory.outlives and version and version.step == self.step):
+            return None
+        slots = slots_in(memory)
+        own = next((slot.description for slot in slots.get(own_rank(), ()) if slot.version == version), None)
+        return SnapshotView(own, OnHost(itertools.chain(*slots.values()), version)) if own else None
 
     def _take_snapshot(self, state: TrackedState) -> None:
         state.before_snapshot()
@@ -288,7 +321,7 @@ class TrainingRun:
             return
         if vote.disk_is_due and not self._memory.has_room and on_all_ranks(not accumulates):
             self.check(state)
-            self._save_now(state)
+            self._save_now(state.for_snapshot)
         self.snapshots.take(self.step, None if is_hidden else state, self._own_vote()._replace(accumulates=accumulates))
         self._let_optimizers_wait(state)
 
@@ -319,12 +352,12 @@ class TrainingRun:
             for _, optimizer in state.state.optimizers():
                 optimizer.register_step_pre_hook(wait)
 
-    def _save_now(self, state: TrackedState) -> str:
+    def _save_now(self, state: Callable[[], PackedState]) -> str:
         """Returns why the write has failed, if it has."""
         if self._disk is None:
             return ""
         with self._call.saving():
-            error, self._saved_step = self._disk.write(self.step, state.for_snapshot()), self.step
+            error, self._saved_step = self._disk.write(self.step, state()), self.step
         if error and own_rank() == 0:
             tell_user(f"step {self.step} is not saved, so a later run would go on from an earlier one: {error}")
         return error

@@ -35,7 +35,6 @@ from typing import Any, Self
 import torch
 from torch.utils.data import DataLoader
 
-from seamark._base.environment import MAX_OVERHEAD
 from seamark._engine.save_schedule import FOR_AUTO_RESUME
 from seamark._engine.training_run import TrainingRun, explained
 from seamark._engine.trainings import remove_saved_states
@@ -47,6 +46,7 @@ from seamark._torch.data_loader import not_loading
 from seamark._torch.group import gather, own_rank
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import current_call
+from seamark._worker.state_settings import StateSettings
 from seamark.integrations import auto_resume
 from seamark.integrations.attributes import AttributeState, Holder
 from seamark.integrations.frozen import FrozenWeights
@@ -83,11 +83,14 @@ class AttachedTraining:
         self, output: str | os.PathLike[str] | None, name: str = DIRECTORY, run: TrainingRun | None = None
     ) -> None:
         auto_resume.note_found()
-        self._max_overhead = max_overhead_from(os.environ)
+        settings = StateSettings.read()
+        self._max_overhead = settings.max_overhead
         self._call = current_call()
-        self.run = run or TrainingRun(self._call, FOR_AUTO_RESUME)
+        self.run = run or TrainingRun(self._call, FOR_AUTO_RESUME(settings.save_every))
+        directory = gather("" if output is None else os.path.join(output, name))[0]
+        self._was_interrupted = os.path.isdir(directory) and os.path.abspath(directory) not in _has_ended
         with explained():
-            self.run.open(gather("" if output is None else os.path.join(output, name))[0], "the trainer")
+            self.run.open(directory, "the trainer")
         self.run.look_for_snapshot()
         self.saved: dict[str, Any] | None = None
         self.has_ended = False
@@ -157,10 +160,18 @@ class AttachedTraining:
             if found := run.restore(state, max_overhead=self._max_overhead, loaded_step=step):
                 saved = metadata(found.state)
                 self._frozen.check(saved.get("frozen_weights"), found.step, self.directory)
-                self._pending = PendingState(found, state, run)
                 self.has_ended, self.saved = saved["loop"]
+                if self.has_ended:
+                    # The rest of the script has failed once. If that ends the job, a later run need not train again.
+                    run.save_found(found)
+                self._pending = PendingState(found, state, run)
                 if run.continues_earlier_run and own_rank() == 0:
                     tell_user(f"an earlier run has left that state: to start again, remove {self.directory}")
+            elif step and self._was_interrupted and step != run.training.first_step and own_rank() == 0:
+                tell_user(
+                    f"the training continues from the trainer's checkpoint of step {step}, because {self.directory} "
+                    "has no state as new. What that checkpoint lacks, such as the mean loss, may differ"
+                )
         self._state = state
         self._running.enter_context(run.running(state))
         self._note_end(has_ended=False)
@@ -253,7 +264,7 @@ class AttachedTraining:
                 if not self.has_ended:
                     self.run.agree_on_end(self._state)
                     self.has_ended, self._position.epoch = True, None
-                    self.run.stop(self._state)
+                    self.run.keep_until_exit(self._state)
             self.run.training.mark(self.run.step, has_ended=True)
         else:
             self.check()
@@ -278,17 +289,6 @@ class _QuickEpoch(Epoch[Batch]):
         loader: Any = getattr(self.loader, "stands_for", self.loader)
         is_standard = isinstance(loader, DataLoader) and type(loader).__name__ in ("DataLoader", "DataLoaderShard")
         return not_loading(loader.dataset) if is_standard and not loader.num_workers else contextlib.nullcontext()
-
-
-def max_overhead_from(environ: Mapping[str, str]) -> float | None:
-    """The share of the time that snapshots may take. Raises a ValueError if the variable is not valid."""
-    text = environ.get(MAX_OVERHEAD, "").strip()
-    if text.lower() == "none":
-        return None
-    with contextlib.suppress(ValueError):
-        if 0 < (share := float(text or 0.02)) <= 1:
-            return share
-    raise ValueError(f"{MAX_OVERHEAD}={text} is no share of the time: set it to a number such as 0.02, or to none")
 
 
 def _refuse_together(problem: str) -> None:

@@ -31,6 +31,7 @@ from seamark._state.tracked_state import TrackedState, unsavable
 from seamark._torch.group import own_rank
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import current_call
+from seamark._worker.state_settings import StateSettings
 from seamark.tracking.epoch_begin import EpochBegin
 from seamark.tracking.pending_state import LoopSite, PendingState
 
@@ -41,7 +42,7 @@ def track(
     directory: str | os.PathLike[str] | None,
     /,
     *,
-    save_every: float = 300.0,
+    save_every: float | None = None,
     max_overhead: float | None = 0.02,
     bad_steps: str | None = None,
     **objects: Any,
@@ -61,7 +62,8 @@ def track(
 
     Args:
         directory: for checkpoints, which are read if no host has the state in memory. With None, none are written.
-        save_every: seconds between two checkpoints. They are written in the background.
+        save_every: seconds between two checkpoints, which are written in the background. By default
+            SEAMARK_SAVE_EVERY, or else 300.
         max_overhead: the share of the time that snapshots may take. Beyond it, some steps get none. None: no limit.
         bad_steps: a step that puts NaN or inf into the weights is computed again. If it does so again, "stop" ends the
             job, and "skip" leaves its update out. "off" checks nothing. By default SEAMARK_BAD_STEPS, or else "stop".
@@ -75,6 +77,8 @@ def track(
     """
     if not isinstance(directory, str | os.PathLike | None):
         raise TypeError('track() takes a directory first, and the objects by name: track("ckpt", model=model)')
+    if save_every is None:
+        save_every = StateSettings.read().save_every
     if not save_every >= 0:
         raise ValueError(f"save_every must be 0 or more seconds, not {save_every!r}")
     if not dist.is_initialized() and os.environ.get("WORLD_SIZE", "1") != "1":

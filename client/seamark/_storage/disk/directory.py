@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import mmap
 import shutil
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
@@ -13,17 +15,38 @@ from seamark._state.schema import Metadata, PackedState, Shard, metadata
 from seamark.checkpointing.files import make_directory, names_in, path_of, steps
 from seamark.checkpointing.job_lock import lock_directory
 from seamark.checkpointing.reading import examine, load
-from seamark.checkpointing.saving import SaveGuard, remove, save_behind
+from seamark.checkpointing.saving import SaveGuard, Streaming, remove, remove_older, save_behind
 
 KEPT = 3
-"""Saved steps of each part. A part may be saved one step later than another one, while the next save has begun."""
+"""The least saved steps of a part while it is not known which are complete. Faults may have interrupted two saves."""
+
+
+def steps_to_keep(wanted: int, earlier: Collection[int], complete: int | None, *, is_divided: bool) -> int:
+    """How many steps a part keeps, with the one that it writes now.
+
+    Args:
+        wanted: the user's setting.
+        earlier: the part's steps before the new one.
+        complete: the newest step that is known to have all its parts. It stays, because the new one may never get
+            them, or may be removed to be written again.
+        is_divided: whether there are other parts.
+    """
+    if complete is not None and complete in earlier:
+        return max(wanted, 1 + sum(step >= complete for step in earlier))
+    return max(wanted, KEPT if is_divided else 2)
 
 
 class Directory:
-    """That of one training, as this rank sees it. No method needs another rank, and any thread may call one."""
+    """That of one training, as this rank sees it. No method needs another rank, and any thread may call one.
 
-    def __init__(self, path: str) -> None:
-        self._name, self.path = path, Path(path)
+    Attributes:
+        kept: the number of saves that the user wants to keep.
+        streaming: can cancel a write.
+    """
+
+    def __init__(self, path: str, kept: int = KEPT) -> None:
+        self._name, self.path, self.kept = path, Path(path), kept
+        self.streaming = Streaming()
 
     def lock(self, job: str, *, is_checked: bool) -> None:
         """Marks it as used by a job. If it is checked, raises `WrongDirectory` while another job does so."""
@@ -57,21 +80,47 @@ class Directory:
         examine(path_of(self.of(part), step))
 
     def read(self, part: Shard, step: int) -> Any:
-        """A saved part; None if there is none. Raises a CheckpointError if it is damaged."""
+        """A saved part; None if there is none. Raises a CheckpointError if it is damaged.
+
+        Its tensors are mapped from the file, so the ranks of a host share their memory. Copy what has to last: on a
+        network file system they become invalid when a later save removes the file.
+        """
         path = path_of(self.of(part), step)
-        return load(examine(path)) if path.exists() else None
+        if not path.exists():
+            return None
+        checkpoint = examine(path)
+        # With a script's MAP_SHARED, a change of a tensor would damage the file.
+        if torch.serialization.get_default_mmap_options() == mmap.MAP_PRIVATE:
+            # Some file systems can't map a file. Any other error comes again, with an explanation.
+            with contextlib.suppress(Exception):
+                return _mapped(path)
+        return load(checkpoint)
 
     def read_metadata(self, part: Shard, step: int) -> Metadata | None:
         """That of a part, whose tensors are neither read nor verified; None if it can't be read."""
         try:
-            return metadata(torch.load(path_of(self.of(part), step), map_location="cpu", mmap=True, weights_only=True))
+            return metadata(_mapped(path_of(self.of(part), step)))
         except Exception:  # torch has many errors for a damaged file
             return None
 
-    def write(self, part: Shard, step: int, state: PackedState, guard: SaveGuard | None) -> None:
-        """Writes a part whole or not at all, and keeps the newest `KEPT`. ``guard`` may refuse it at the end."""
-        save_behind(guard, self.of(part), step, state, KEPT)
+    def write(
+        self, part: Shard, step: int, state: PackedState, guard: SaveGuard | None, complete: int | None = None
+    ) -> None:
+        """Writes a part whole or not at all, and removes old ones (`steps_to_keep`). ``guard`` may refuse it."""
+        earlier: set[int] = set()
+        # The save explains what is wrong with the directory.
+        with contextlib.suppress(OSError):
+            earlier = {other for other in self.steps(part) if other < step}
+            if complete is not None and complete in earlier:
+                # The last write may have had to keep more than is wanted.
+                remove_older(self.of(part), complete, self.kept - 1)
+        keep = steps_to_keep(self.kept, earlier, complete, is_divided=bool(part))
+        save_behind(guard, self.of(part), step, state, keep, self.streaming)
 
     def drop(self, part: Shard, step: int) -> None:
         """Removes a part."""
         remove(self.of(part), step)
+
+
+def _mapped(path: Path) -> Any:
+    return torch.load(path, map_location="cpu", mmap=True, weights_only=True)

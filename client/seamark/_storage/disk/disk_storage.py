@@ -34,6 +34,8 @@ from seamark.checkpointing.saving import SaveGuard, writing
 
 _writers: dict[int, Background[None]] = {}
 """By process, the thread that writes. It outlives a restart, so that one write follows the other."""
+_postponed: dict[int, Callable[[], None]] = {}
+"""By process, the write that `DiskStorage.postpone` has prepared."""
 
 
 class DiskStorage(Storage):
@@ -47,6 +49,7 @@ class DiskStorage(Storage):
 
     Attributes:
         began: when the last save began. Only rank 0 knows that after a restart.
+        kept: the number of saves that are kept. The disk needs room for one more.
         has_left_out: whether `read` has passed a step that is not complete.
     """
 
@@ -61,11 +64,13 @@ class DiskStorage(Storage):
         """By rank, those of the last save."""
         self._last = (-1, "")
         """The step that this rank has last written, and why that has failed."""
+        self._complete: int | None = None
+        """The newest step that is known to have all its parts."""
         self._incomplete: tuple[Shard, int] | None = None
         """A part that the next write removes, because another part of its step has failed."""
         self._unreported: int | None = None
         """The step of the snapshot that this rank writes."""
-        self.has_left_out = False
+        self.kept, self.has_left_out = directory.kept, False
         # The time is in the host's memory, so that a job with frequent faults saves too.
         self._clock = memory.area("last save") if memory and self._rank == 0 else None
         self.began = float((self._clock and self._clock.read_header()) or time.monotonic())
@@ -78,6 +83,7 @@ class DiskStorage(Storage):
             report_found(self._directory.path, newest_step(self._directory))
         reader = StateReader(self._directory, list(self._shards))
         found, self.has_left_out = reader.read_newest(template), bool(reader.left_out)
+        self._complete = found.step if found else None
         return found
 
     def write(self, step: int, state: PackedState) -> str:
@@ -94,6 +100,18 @@ class DiskStorage(Storage):
             self._write(step, part, fence.current)
         return next(filter(None, gather(self._last[1] if part else "")), "")
 
+    def has(self, step: int) -> bool:
+        """Whether this is the newest complete step, as far as rank 0 sees."""
+        return any(gather(self._rank == 0 and newest_step(self._directory) == step))
+
+    def postpone(self, step: int, snapshot: SnapshotView) -> None:
+        """Prepares the last write, which `write_postponed` can then make without the other ranks."""
+        if part := self._own_part(snapshot.fingerprints(), snapshot.select, None):
+            # Until then the script may change its working directory, or remove its output.
+            self._directory = directory = Directory(os.path.abspath(self._directory.path), self.kept)
+            directory.add(())
+            _postponed[os.getpid()] = lambda: self._write(step, part, snapshot) if directory.path.exists() else None
+
     # --- in the background ---------------------------------------------------------------------------------
 
     def begin_snapshot(self, step: int, snapshot: SnapshotView, group: Any) -> None:
@@ -103,12 +121,18 @@ class DiskStorage(Storage):
             self._writer.start(lambda: self._write(step, part, snapshot))
 
     def begin_copy(self, step: int, state: Callable[[], PackedState], parts: Sequence[Shard]) -> None:
-        """For a state whose parts are known: the ranks that write one copy it, and begin after the write before."""
+        """For a state whose parts are known: the ranks that write one copy it, when the copy before is written."""
+        self._writer.result()
         if self._divide(parts, None):
             copy = copied(state())
-            self._writer.result()
             self._writer.start(lambda: self._write(step, lambda: copy, None))
             self._writer.hold_exit()
+
+    def cancel(self) -> None:
+        """Ends this rank's write after its present piece, which leaves no file."""
+        self._directory.streaming.is_cancelled = True
+        self._writer.result()
+        self._directory.streaming.is_cancelled = False
 
     def is_busy(self) -> bool:
         """Whether this rank writes, perhaps a state from before a restart in process."""
@@ -151,12 +175,17 @@ class DiskStorage(Storage):
         return lambda: select(fingerprints) | entries(by_rank=by_rank, differing=layout.differing, attempt=attempts[0])
 
     def _divide(self, parts: Sequence[Shard], group: Any) -> bool:
-        """Sets the parts of the next save, and returns whether this rank writes one."""
-        if len(set(self._parts)) > 1:
-            # The parts of a step that is not complete would push the complete steps out.
-            self._writer.result()
-            if self._last[0] in {step for step, error in gather(self._last, group) if error} and self._is_writer():
-                self._incomplete = self._parts[self._rank], self._last[0]
+        """Sets the parts of the next save, and returns whether this rank writes one. Its last write has ended."""
+        results = gather(self._last, group) if len(set(self._parts)) > 1 else [self._last]
+        if self._parts and self._is_writer():
+            step = self._last[0]
+            if not any(error for other, error in results if other == step):
+                self._complete = step
+            elif self._complete == step:
+                self._complete = None
+            if self._complete != step and len(results) > 1:
+                # The parts of a step that is not complete would push the complete steps out.
+                self._incomplete = self._parts[self._rank], step
         self._parts, self.began = parts, time.monotonic()
         return self._is_writer()
 
@@ -179,6 +208,8 @@ class DiskStorage(Storage):
             self._keep_time()
         except Exception as error:  # a thread in the background has no caller that could report it
             self._last = step, str(error) or repr(error)
+            if self._directory.streaming.is_cancelled:
+                return
         known = sorted(set(parts))
         report_save(
             self._directory.path, *self._last, part=known.index(parts[self._rank]), parts=len(known), attempt=attempt
@@ -195,7 +226,7 @@ class DiskStorage(Storage):
             if earlier.get("attempt") == own["attempt"]:
                 return
             self._directory.drop(part, step)
-        self._directory.write(part, step, state, guard)
+        self._directory.write(part, step, state, guard, self._complete)
 
     def _keep_time(self) -> None:
         if self._clock:
@@ -207,3 +238,9 @@ def wait_for_writes() -> None:
     """Waits until this process writes no state any more."""
     if writer := _writers.get(os.getpid()):
         writer.result()
+
+
+def write_postponed() -> None:
+    """Makes the write that this process has postponed, if there is one."""
+    if write := _postponed.pop(os.getpid(), None):
+        write()

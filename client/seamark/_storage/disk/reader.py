@@ -110,7 +110,8 @@ class StateReader:
         if not any(any(has_steps.values()) for has_steps in told):
             return
         missing = ", ".join(disk.of(part).name for part in sorted(set(needed).difference(*told)))
-        too_many = len(self.left_out) >= KEPT
+        # If few saves are kept, the loss of one part leaves only two steps of the others.
+        too_many = len(self.left_out) >= (KEPT if has_complete_step or disk.kept >= KEPT else 2)
         if missing and (too_many or not has_complete_step):
             problem = f"has parts of step {step}, but no rank finds {missing} in it"
         elif too_many:

@@ -1,12 +1,17 @@
-"""The example from which the adapter of a new framework begins."""
+"""The example from which the adapter of a new framework begins, and what the end of a training writes."""
 
 from __future__ import annotations
 
+import os
+import shutil
+import signal
 import textwrap
 
 import pytest
 import torch
 
+from seamark._storage.disk.directory import Directory
+from seamark._worker import preemption
 from seamark.integrations import attached
 from support.one_rank import new_process
 
@@ -31,3 +36,71 @@ def test_the_loop_in_the_docstring_takes_each_batch_once_whenever_a_fault_comes(
         with pytest.raises(KeyboardInterrupt):
             attempt(fault_at=step)
     assert attempt(fault_at=0) == attempt(fault_at=0) == [0, 1, 2, 0, 1, 2]
+
+
+@pytest.fixture
+def train(memory, tmp_path, monkeypatch):
+    """Trains up to step 3, and returns how many steps that took."""
+
+    def train(output="out", before_end=lambda: None):
+        weights = torch.zeros(1 << 20)
+        with attached.AttachedTraining(output) as training:
+            training.begin("", 0, {"weights": weights}, {})
+            training.load()
+            for _ in (steps := range(training.run.step, 3)):
+                training.before_step()
+                weights += 1
+                training.after_step()
+            before_end()
+            training.end()
+        assert weights.eq(3).all()
+        return len(steps)
+
+    monkeypatch.setattr(attached, "_has_ended", {})
+    monkeypatch.setattr(preemption, "_sigterm_received", False)
+    monkeypatch.chdir(tmp_path)
+    new_process()
+    yield train
+    preemption._remove_handler()
+    preemption.attach(None, preemption.nullcontext)
+
+
+def saved(output="out"):
+    return Directory(f"{output}/_seamark").steps(())
+
+
+def test_the_final_state_is_written_only_when_the_rest_of_the_script_has_failed(train, monkeypatch):
+    assert (train(), saved()) == (3, set())
+    new_process()
+    assert (train(), saved()) == (0, {3})
+    new_process()
+    monkeypatch.delenv("SEAMARK_MEMORY_FD")
+    assert train() == 0
+
+
+def test_it_is_written_before_the_next_training_takes_its_memory(train):
+    assert (train(), train("second"), saved(), saved("second")) == (3, 3, {3}, set())
+    new_process()
+    assert (train(), train("second")) == (0, 0)
+
+
+def test_an_output_that_the_script_has_removed_does_not_come_back(train):
+    train()
+    shutil.rmtree("out")
+    train("second")
+    assert not os.path.exists("out")
+
+
+@pytest.mark.parametrize("has_memory", [False, True])
+def test_it_is_written_at_once_without_room_in_the_memory(train, monkeypatch, has_memory):
+    if has_memory:
+        monkeypatch.setenv("SEAMARK_SNAPSHOT_MEGABYTES", "1")
+    else:
+        monkeypatch.delenv("SEAMARK_MEMORY_FD")
+    assert (train(), saved()) == (3, {3})
+
+
+def test_it_is_written_at_sigterm(train):
+    with pytest.raises(SystemExit, match="143"):
+        train(before_end=lambda: os.kill(os.getpid(), signal.SIGTERM))
+    assert saved() == {3}

@@ -18,7 +18,6 @@ from transformers import EarlyStoppingCallback, PretrainedConfig, Trainer, Train
 
 from seamark._base.environment import MEMORY_FD
 from seamark._engine.bad_steps.verdicts import BadStep
-from seamark._engine.save_schedule import EverySeconds
 from seamark._worker import preemption
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.integrations import attached
@@ -239,13 +238,33 @@ def test_a_training_that_has_ended_makes_no_step_after_a_fault_in_the_next_one()
 @pytest.mark.parametrize("has_memory", [True, False])
 def test_a_training_that_has_ended_returns_the_same_loss_again(has_memory, monkeypatch):
     """Its last step is not logged. Without the memory, the script continues from the trainer's last checkpoint."""
+    if not has_memory:
+        monkeypatch.delenv(MEMORY_FD)
     first = made(AutoResume(), logging_steps=4, save_strategy="epoch")
     expected = outcome(first, first.train())
     new_process()
-    if not has_memory:
-        monkeypatch.delenv(MEMORY_FD)
     again = made(AutoResume(), logging_steps=4, save_strategy="epoch")
     assert outcome(again, again.train(resume_from_checkpoint=True)) == expected
+
+
+@pytest.mark.parametrize(("restarts", "from_checkpoint"), [(1, True), (0, False), (0, True)])
+def test_a_job_after_one_that_was_lost_behind_its_training_has_its_result_or_says_what_differs(
+    restarts, from_checkpoint, monkeypatch, caplog
+):
+    def script(**options):
+        new_process()
+        attached._has_ended.clear()
+        trainer = made(AutoResume(), logging_steps=4, save_strategy="epoch")
+        return outcome(trainer, trainer.train(**options))
+
+    monkeypatch.setenv("SEAMARK_SAVE_EVERY", "never" if from_checkpoint else "0")
+    expected = script()
+    for _ in range(restarts):
+        script()
+    monkeypatch.delenv(MEMORY_FD)
+    found, differs = script(resume_from_checkpoint=from_checkpoint), from_checkpoint and not restarts
+    assert found[0] == expected[0]
+    assert (found != expected) == ("the mean loss, may differ" in caplog.text) == differs
 
 
 def test_what_a_model_writes_into_its_configuration_outlives_a_fault_after_the_training():
@@ -312,7 +331,7 @@ def test_a_dataset_with_a_generator_of_its_own_is_named(caplog):
 
 
 def test_the_disk_gets_the_state_from_time_to_time_for_a_job_that_loses_its_memory(monkeypatch):
-    monkeypatch.setattr(attached, "FOR_AUTO_RESUME", EverySeconds(1e-6))
+    monkeypatch.setenv("SEAMARK_SAVE_EVERY", "0")
     with pytest.raises(Fault):
         made(Faults([("on_step_end", 12)], []), AutoResume()).train()
     new_process()
@@ -325,7 +344,7 @@ def test_the_disk_gets_the_state_from_time_to_time_for_a_job_that_loses_its_memo
 
 @pytest.mark.parametrize("second_ends", [False, True])
 def test_the_saved_states_are_removed_only_after_the_last_training(at_exit, tmp_path, monkeypatch, second_ends):
-    monkeypatch.setattr(attached, "FOR_AUTO_RESUME", EverySeconds(1e-6))
+    monkeypatch.setenv("SEAMARK_SAVE_EVERY", "0")
     monkeypatch.delattr("sys.last_value", raising=False)
     made(AutoResume(), max_steps=4).train()
     second = made(Faults([] if second_ends else [("on_step_end", 3)], []), AutoResume(), max_steps=4)
@@ -346,7 +365,8 @@ def with_adapter(seed=0):
     return model
 
 
-def test_frozen_weights_are_left_out_and_others_end_the_job(tmp_path):
+def test_frozen_weights_are_left_out_and_others_end_the_job(tmp_path, monkeypatch):
+    monkeypatch.setenv("SEAMARK_SAVE_EVERY", "0")
     compare(plain_script(model=with_adapter), ("on_step_begin", 4))
     saved = torch.load(max(tmp_path.glob("out/_seamark/step_*.pt")), weights_only=True)
     assert "base.weight" not in repr(saved.get("state", saved)["model"].keys())

@@ -1,0 +1,168 @@
+"""The bounds of the disk and the network, and their settings."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import math
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import seamark
+from seamark._storage.disk.directory import Directory, steps_to_keep
+from seamark._storage.disk.disk_storage import DiskStorage, wait_for_writes
+from seamark._storage.memory import mirror
+from seamark._storage.memory.retention import Version
+from seamark._storage.memory.slots import Description, Slots
+from seamark._worker.host_memory import HostMemory
+from seamark._worker.state_settings import StateSettings
+from seamark.checkpointing import files, saving
+from support.one_rank import Call
+
+STATE = {"weights": torch.arange(10_000.0)}
+
+
+@pytest.fixture(autouse=True)
+def _small_pieces(monkeypatch):
+    monkeypatch.setattr(saving, "PIECE_BYTES", 4096)
+    monkeypatch.setattr(mirror, "PIECE_BYTES", 4096)
+
+
+@pytest.mark.parametrize(
+    ("name", "good", "bad"),
+    [
+        ("max_overhead", {"": 0.02, "None": None, "0.1": 0.1}, ["0", "2", "2%"]),
+        ("save_every", {" ": 300, "0": 0, "never": math.inf}, ["-1", "nan", "5m"]),
+        ("kept_saves", {"": 3, "1": 1}, ["0", "1.5", "all"]),
+        ("mirror_every", {"": None, "2.5": 2.5, "never": math.inf}, ["off"]),
+        ("mirror_interface", {"": "", "lo": "lo"}, ["missing0"]),
+    ],
+)
+def test_the_values_of_a_variable(name, good, bad):
+    variable = f"SEAMARK_{name.upper()}"
+    assert {text: getattr(StateSettings.read({variable: text}), name) for text in good} == good
+    for text in bad:
+        with pytest.raises(ValueError, match=f"{variable}={text} is no .*: set it to"):
+            StateSettings.read({variable: text})
+
+
+@pytest.mark.parametrize(("options", "count"), [({}, 4), ({"save_every": 300}, 1)])
+def test_track_follows_the_variables_unless_the_script_says_otherwise(options, count, memory, tmp_path, monkeypatch):
+    monkeypatch.setenv("SEAMARK_SAVE_EVERY", "0")
+    monkeypatch.setenv("SEAMARK_KEPT_SAVES", "4")
+    state = seamark.track(tmp_path, totals={}, max_overhead=None, **options)
+    for _ in state.steps(20):
+        state._run.snapshots.last_vote()
+        wait_for_writes()
+    assert len(list(tmp_path.glob("*.pt"))) == count
+
+
+@pytest.mark.parametrize(
+    ("wanted", "complete", "is_divided", "kept"),
+    [(1, 30, True, 2), (1, 10, True, 4), (1, None, True, 3), (1, 40, True, 3), (1, None, False, 2), (5, 30, True, 5)],
+)
+def test_a_part_keeps_the_last_complete_step(wanted, complete, is_divided, kept):
+    assert steps_to_keep(wanted, {10, 20, 30}, complete, is_divided=is_divided) == kept
+
+
+def test_one_kept_save_needs_room_for_two_and_outlasts_the_failures_of_another_part(tmp_path, monkeypatch):
+    directory, parts, beside = Directory(str(tmp_path), kept=1), [(0,), (1,)], {}
+    monkeypatch.setattr("seamark._storage.disk.disk_storage.gather", lambda own, _: [own, (3, "full"), (4, "full")])
+    monkeypatch.setattr(saving, "write_back", lambda *_: beside.update({step: directory.steps((0,))}))
+    disk = DiskStorage(directory, Call(), parts, None)
+    for step in range(1, 7):
+        disk.begin_copy(step, lambda: STATE, parts)
+        wait_for_writes()
+    assert beside == {1: set(), 2: {1}, 3: {2}, 4: {2}, 5: {2}, 6: {5}}
+
+
+def test_a_write_waits_for_all_but_its_last_pieces(tmp_path, monkeypatch):
+    sizes = []
+    monkeypatch.setattr(saving, "write_back", lambda _, size: sizes.append(size))
+    Directory(str(tmp_path)).write((), 1, STATE, None)
+    assert sizes == [0, *range(0, 9 * 4096, 4096)]
+    seamark.checkpoints.verify(tmp_path / "step_00000001.pt")
+
+
+@pytest.mark.parametrize(("number", "saved"), [(errno.EIO, set()), (errno.ENOSYS, {1})])
+def test_a_piece_that_the_disk_has_lost_fails_the_save(number, saved, tmp_path, monkeypatch):
+    def fail(*_):
+        ctypes.set_errno(number)
+        return -1
+
+    monkeypatch.setattr(files, "_libc", SimpleNamespace(sync_file_range=fail))
+    error = DiskStorage(directory := Directory(str(tmp_path)), Call(), [()], None).write(1, STATE)
+    assert (directory.steps(()), os.strerror(number) in error) == (saved, not saved)
+
+
+def test_a_cancelled_write_leaves_no_file_and_no_warning(tmp_path, monkeypatch, caplog):
+    def until_cancelled(*_):
+        has_begun.set()
+        while not directory.streaming.is_cancelled:
+            os.sched_yield()
+
+    directory, has_begun = Directory(str(tmp_path)), threading.Event()
+    disk = DiskStorage(directory, Call(), [()], None)
+    with monkeypatch.context() as patch:
+        patch.setattr(saving, "write_back", until_cancelled)
+        disk.begin_copy(1, lambda: STATE, [()])
+        has_begun.wait()
+        disk.cancel()
+    assert (list(tmp_path.rglob("step_*")), caplog.text) == ([], "")
+    assert disk.write(2, STATE) == ""
+
+
+@pytest.mark.parametrize("can_map", [True, False])
+def test_a_part_is_mapped_if_possible_and_its_file_never_changes(can_map, tmp_path, monkeypatch):
+    if not can_map:
+        monkeypatch.setattr(torch.UntypedStorage, "from_file", None)
+    (directory := Directory(str(tmp_path))).write((), 1, STATE, None)
+    changed = directory.read((), 1)["weights"].add_(1)
+    assert (str(tmp_path) in Path("/proc/self/maps").read_text()) == can_map
+    assert directory.read((), 1)["weights"].equal(changed - 1)
+
+
+@pytest.mark.parametrize(("took", "every", "rest"), [(0.05, None, 0), (10.1, None, 30), (10, 60, 50), (10, 0, 0)])
+def test_the_rest_after_a_copy(took, every, rest):
+    assert mirror.rest_after(took, every) == pytest.approx(rest)
+
+
+def test_copies_can_be_turned_off(monkeypatch):
+    assert [mirror.Mirror(has_other_hosts=others).is_on for others in (True, False)] == [True, False]
+    monkeypatch.setenv("SEAMARK_MIRROR_EVERY", "never")
+    assert not mirror.Mirror(has_other_hosts=True).is_on
+
+
+@pytest.mark.parametrize("receivers", [(1, 2, 0), (2, 2, 0)])
+def test_snapshots_of_different_sizes_arrive_and_then_the_ranks_rest(receivers, monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    monkeypatch.setenv("SEAMARK_MIRROR_EVERY", "3600")
+    store, version = dist.HashStore(), Version(1, "", 3)
+    data = [torch.randint(256, (size,), dtype=torch.uint8) for size in (50_000, 8192, 0)]
+
+    def as_rank(rank):
+        copies, memory, size = mirror.Mirror(has_other_hosts=True), HostMemory.private(), len(data[rank])
+        copies._group = dist.ProcessGroupGloo(store, rank, 3, timedelta(seconds=30))
+        own = Slots(memory, rank).take(size, (), 2)
+        own.data(0, size).copy_(data[rank])
+        own.publish(Description(version, rank, (), {}, size, size))
+        senders = {sender: Slots(memory, sender) for sender in range(3) if receivers[sender] == rank}
+        assert not copies.is_resting
+        assert copies.exchange(own, receivers[rank], senders, (), lambda: False)
+        for sender, slots in senders.items():
+            assert slots.having(version).data(0, len(data[sender])).equal(data[sender])
+        return copies
+
+    with ThreadPoolExecutor(3) as pool:
+        for copies in list(pool.map(as_rank, range(3))):
+            assert copies.is_resting
+            copies.is_urgent = True
+            assert not copies.is_resting
