@@ -1,4 +1,4 @@
-"""From the kill of a rank to the next new step of all ranks: live state and snapshots beside their peers."""
+"""From the kill of a rank to the next new step of all ranks: live state beside its peers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ import sys
 import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
-from importlib import metadata
 from pathlib import Path
 
 import click
@@ -31,22 +30,18 @@ from harness.systems import MAX_RESTARTS, RANKS, TRAINING
 from lighthouses.servers import free_port
 
 SETTLE_STEPS, SETTLE_SECONDS = (20, 39), 1.0  # before each kill: one checkpoint, and some steps after it
-FSDP = ("track", "dcp", "lm-resiliency")  # the systems that train with plain FSDP2; the others have replicas
-PEERS = ("torchft", "lm-resiliency")
 LARGE = 100  # million parameters: a step takes seconds, so a fifth of the kills has to do
 HEADINGS = ("system", "million\nparameters", "n", "step", "others", "recovery", "max", "fault\nitself", "repeated")
 NOTES = f"""\
 {RANKS} ranks over Gloo on one machine; an MLP with AdamW; one rank is killed with SIGKILL. Medians.
 step: without faults. recovery: until all ranks have finished a step that none had finished before the kill.
 others: the same for the ranks that live. fault itself: recovery less one step. torchft: {RANKS} replica groups of
-one rank; their Gloo timeout is 5 s; the benchmark starts the new process at once, which imports torch.
-With plain FSDP2: track; dcp, which is torchrun with dcp.async_save every 20 steps; lm-resiliency under torchrun."""
+one rank; their Gloo timeout is 5 s; the benchmark starts the new process at once, which imports torch."""
 EXAMPLES = """\b
 Examples:
   python benchmarks/live.py --quick                      1 million parameters, 2 kills: does it run here?
   python benchmarks/live.py --json live.json             1 and 10 million, with a result file
   python benchmarks/live.py --systems live --kills 100   without the slow rows
-  python benchmarks/live.py --systems track,dcp,lm-resiliency   plain FSDP2
   python benchmarks/live.py --millions 100 --kills 15 --deadline 300
 """
 
@@ -63,7 +58,7 @@ class Steps(Reports):
 
 
 class Ranks(Fleet):
-    """A training under `seamark run`, torchrun or torchft."""
+    """A training under `seamark run` or torchft."""
 
     settle_steps = SETTLE_STEPS
 
@@ -71,20 +66,13 @@ class Ranks(Fleet):
         super().__init__(directory)
         self.steps = Steps(self.reports_directory)
         width = round(math.sqrt(millions * 1e6 / 4))  # of four square layers
-        script = "train_fsdp.py" if system in (*FSDP, "snapshots") else "train_live.py"
-        self._system, self._training = system, [str(TRAINING / script), system, str(width)]
+        self._system, self._training = system, [str(TRAINING / "train_live.py"), system, str(width)]
         self._peer = peer
         self._port = free_port()
 
     def start(self) -> None:
         """Starts all of it."""
-        if self._system in ("dcp", "lm-resiliency"):
-            command = [str(self._peer.python if self._peer else sys.executable), "-m", "torch.distributed.run"]
-            command += ["--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", str(RANKS)]
-            # With one store for all restarts, new workers may read the addresses of their predecessors, and hang.
-            new_store = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
-            self.run("torchrun", [*command, "--max-restarts", str(MAX_RESTARTS), *self._training], new_store)
-        elif self._peer is None:
+        if self._peer is None:
             command = [sys.executable, "-m", "seamarkd.cli", "run", "--standalone", "--nproc-per-node", str(RANKS)]
             self.run("seamark", [*command, "--max-restarts", str(MAX_RESTARTS), *self._training], seamark_sources())
         else:
@@ -96,7 +84,7 @@ class Ranks(Fleet):
 
     def revive(self, replica: int, killed_at: float) -> float:
         """Starts a rank of torchft; the other systems do it by themselves."""
-        if self._peer is not None and self._system == "torchft":
+        if self._peer is not None:
             command = [str(self._peer.python), "-W", "ignore", *self._training, str(replica)]
             self.run(f"rank{replica}", command, {"TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{self._port}"})
         return killed_at
@@ -203,27 +191,8 @@ def commit_cost(fleet: Ranks, turns: int) -> dict[str, float]:
     return {kind: statistics.median(x[kind] for lines in by_rank for x in lines[1:]) for kind in ("commit", "plain")}
 
 
-def snapshot_cost(fleet: Ranks, steps: int) -> dict[str, float]:
-    """Medians for one rank: seconds of processor time, and the bytes of its state and of the host's memory."""
-    with running(fleet):
-        by_rank = fleet.steps.by_rank.values()
-        fleet.wait_until(lambda: min(map(len, by_rank)) >= steps, START_DEADLINE + 60.0 * steps)
-    kinds = ("step", "snapshot", "copy", "memcpy", "state", "memory")
-    return {kind: statistics.median(line[kind] for lines in by_rank for line in lines) for kind in kinds}
-
-
-def described(millions: int, cost: dict[str, float]) -> str:
-    """The cost of snapshots as a sentence."""
-    return (
-        f"snapshots, {millions} million: {duration(cost['snapshot'])} of processor time, "
-        f"{cost['snapshot'] / cost['step']:.1%} of a step; the copy with its checksums reaches "
-        f"{cost['memcpy'] / cost['copy']:.0%} of memcpy's speed; {cost['memory'] / cost['state']:.2f} times the state "
-        "in memory"
-    )
-
-
 @click.command(epilog=EXAMPLES)
-@options.names_option("--systems", "chosen", ("live", "checkpoints", "torchft", *FSDP), "Systems to run")
+@options.names_option("--systems", "chosen", ("live", "checkpoints", "torchft"), "Systems to run")
 @click.option("--millions", type=click.IntRange(1), multiple=True, help="Of parameters; repeatable. Default: 1 and 10.")
 @click.option("--kills", type=click.IntRange(1), default=10, show_default=True, help="Kills in each row.")
 @click.option("--quick", is_flag=True, help="2 kills in each row, 1 million parameters.")
@@ -246,24 +215,18 @@ def main(
     """Time from the kill of a rank until all ranks have finished a new step, and what protection costs."""
     kills, millions = (2, (1,)) if quick else (kills, millions or (1, 10))
     run = options.BenchmarkRun("live", seed, json_path)
-    rows, cost, snapshots = list[Row](), dict[str, float](), dict[int, dict[str, float]]()
+    rows, cost = list[Row](), dict[str, float]()
     with run.measuring(), options.work_directory(work_dir) as work:
         for size in millions:
             for system in chosen:
-                peer, error = None, ""
-                if system in PEERS:
-                    place = peer_env if system == "torchft" else peer_env.with_name(f"{peer_env.name}-{system}")
-                    peer, error = options.find_peer(place, system, system.replace("-", "_"))
-                version = peer.version if peer else metadata.version("torch") if system == "dcp" else run.version
+                peer, error = options.find_peer(peer_env, system, system) if system == "torchft" else (None, "")
+                version = peer.version if peer else run.version
                 rows.append(row := Row(system, version, size, error))
                 count = kills if size < LARGE else max(1, kills // 5)
                 if not error:
                     measure(row, Ranks(work / str(len(rows)), system, size, peer), count, seed, deadline)
                 run.console.print(f"{system}, {size} million parameters: {len(row.samples)} of {count} kills")
         try:
-            for size in millions if "track" in chosen else ():
-                fleet = Ranks(work / f"snapshots-{size}", "snapshots", size)
-                snapshots[size] = snapshot_cost(fleet, 3 if quick or size >= LARGE else 20)
             if "live" in chosen:
                 cost = commit_cost(Ranks(work / "commit", "commit", 1), 3 if quick else 20)
         except SystemFailed as error:
@@ -272,11 +235,10 @@ def main(
     for row in rows:
         table.add_row(row.system, str(row.millions), str(len(row.samples)), *(row.samples and row.figures(deadline)))
     said = [f"{row.system}, {row.millions} million: {row.error}" for row in rows if row.error]
-    said += [described(size, found) for size, found in snapshots.items()]
     if cost:
         times = " with live.commit, ".join(map(duration, cost.values()))
         said.append(f"processor time per step, 1 million parameters: {times} with plain optimizer calls")
-    records = {"rows": [dataclasses.asdict(row) for row in rows], "commit_cost": cost, "snapshot_cost": snapshots}
+    records = {"rows": [dataclasses.asdict(row) for row in rows], "commit_cost": cost}
     run.finish(Group(table, Text("\n".join(said) + "\n"), Text(NOTES, style="dim")), records)
 
 

@@ -1,0 +1,189 @@
+"""The trainings of `whole_run.py`: ``train_whole_run.py SYSTEM PLAN`` reports each step, and the bits at the end."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import os
+import shutil
+import signal
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+CHECKPOINTS = Path("ckpt")
+TENSORS = 300
+
+system, plan = sys.argv[1], SimpleNamespace(**json.loads(sys.argv[2]))
+torch.set_num_threads(1)
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+rank, ranks = dist.get_rank(), dist.get_world_size()
+
+
+class Finetuning:
+    """All weights of a language model, with FSDP2 and AdamW."""
+
+    def __init__(self) -> None:
+        from torch.distributed.fsdp import fully_shard
+        from transformers import AutoModelForCausalLM
+
+        self.model = AutoModelForCausalLM.from_pretrained(plan.model, dtype=torch.float32, local_files_only=True)
+        self.model.train()
+        mesh = dist.init_device_mesh("cpu", (ranks,))
+        for module in (*self.model.model.layers, self.model):
+            fully_shard(module, mesh=mesh, reshard_after_forward=False)
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-5, fused=True)
+        self._batches = torch.tensor(json.loads(Path("../tokens.json").read_text())).split(plan.tokens)[:-1]
+
+    def compute(self, step: int) -> float:
+        """Makes the gradients. Returns their processor time, which shows how fast the machine is just now."""
+        began = time.thread_time()
+        batch = self._batches[(step * ranks + rank) % len(self._batches)][None]
+        loss = self.model(batch, labels=batch, use_cache=False).loss
+        die_if_planned(step)
+        loss.backward()
+        return time.thread_time() - began
+
+
+class LargeState:
+    """Each rank has a state of its own, and sleeps as if a GPU worked."""
+
+    def __init__(self) -> None:
+        # After a kill it begins with other values, so the final bits are right only if each byte was restored.
+        first = rank + ranks * len(list(Path().glob("killed-*")))
+        shape = (plan.megabytes * 2**18 // TENSORS,)
+        self._large = nn.ParameterList(torch.full(shape, first + index / TENSORS) for index in range(TENSORS))
+        self._small = nn.Linear(4, 1)
+        self.model = nn.ModuleList([self._large, self._small])
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.01)
+        # lm-resiliency copies the state in a later hook, so the step has to be complete by then.
+        self.optimizer.register_step_post_hook(self._change)
+
+    @torch.no_grad()
+    def _change(self, *_: object) -> None:
+        for weights in self._large:
+            weights[0] += 1
+
+    def compute(self, step: int) -> float:
+        """Makes the gradients. Returns the time asleep."""
+        self._small(torch.ones(4)).sum().backward()
+        time.sleep(plan.sleep / 2)
+        die_if_planned(step)
+        time.sleep(plan.sleep / 2)
+        dist.barrier()
+        return plan.sleep
+
+
+def die_if_planned(step: int) -> None:
+    """The ranks take turns as the victim."""
+    mark = Path(f"killed-{step}")
+    if (
+        system != "nothing"
+        and step in plan.kills
+        and (plan.kills.index(step) + 1) % ranks == rank
+        and not mark.exists()
+    ):
+        mark.touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def with_seamark() -> Iterable[int]:
+    import seamark
+
+    return seamark.track(CHECKPOINTS, save_every=plan.save_every, model=model, optimizer=optimizer).steps(plan.steps)
+
+
+def with_dcp() -> Iterator[int]:
+    import torch.distributed.checkpoint as dcp
+    from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
+    from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+
+    def state() -> dict[str, Any]:
+        if plan.model:
+            return dict(zip(("model_state_dict", "optim_state_dict"), get_state_dict(model, optimizer), strict=True))
+        # dcp takes plain tensors of the same name for replicas, and would save only one rank's. This SGD has no state.
+        return {f"rank{rank}": model.state_dict()}
+
+    def complete() -> list[int]:
+        return sorted(int(path.parent.name) for path in CHECKPOINTS.glob("*/.metadata"))
+
+    def remove_old(_: object) -> None:
+        for old in complete()[:-2] if rank == 0 else ():
+            shutil.rmtree(CHECKPOINTS / str(old), ignore_errors=True)
+
+    group, saving = dist.new_group(backend="gloo"), None
+    # A stager that is kept uses its memory again. Each of its options needs a GPU or another process.
+    stager = DefaultStager(StagingOptions(False, False, False, False))
+    if first := max(complete(), default=0):
+        dcp.load(saved := state(), checkpoint_id=CHECKPOINTS / str(first))
+        if plan.model:
+            set_state_dict(model, optimizer, **saved)
+    for step in range(first, plan.steps):
+        if step > first and step % plan.interval == 0:
+            if saving is not None:
+                if not saving.done():
+                    report(waits_before=step)
+                saving.result()
+            place = CHECKPOINTS / str(step)
+            saving = dcp.async_save(state(), checkpoint_id=place, process_group=group, async_stager=stager)
+            saving.add_done_callback(remove_old)
+        yield step
+    if saving is not None:
+        saving.result()
+
+
+def with_lm_resiliency() -> Iterator[int]:
+    from lm_resiliency import InMemoryCkptConfig, enable_resiliency
+
+    # It needs no regular writes for a kill: the surviving rank then writes its own state and its copy of the other's.
+    config = InMemoryCkptConfig(disk_flush_interval=0, disk_folder=str(CHECKPOINTS), run_id="run", pin_memory=False)
+    # Without groups, it would make one with NCCL.
+    on_cpu = {"device": torch.device("cpu"), "group": dist.group.WORLD, "nccl_group": dist.group.WORLD}
+    handle = enable_resiliency(
+        model, optimizer, interval=plan.interval, enable_detection=False, checkpoint=config, **on_cpu
+    )
+    yield from range(handle.step_count, plan.steps)
+    handle.close()
+
+
+def last_write() -> float:
+    """When something below the directory of the checkpoints has last changed."""
+    with contextlib.suppress(FileNotFoundError):
+        return max((path.stat().st_mtime for path in CHECKPOINTS.rglob("*")), default=0.0)
+    return time.time()
+
+
+def bits() -> str:
+    """A digest of this rank's weights and of the optimizer's state."""
+    digest = hashlib.sha256()
+    for weights in model.parameters():
+        for tensor in (weights, *(value for _, value in sorted(optimizer.state.get(weights, {}).items()))):
+            digest.update((tensor.to_local() if hasattr(tensor, "to_local") else tensor).detach().numpy())
+    return digest.hexdigest()
+
+
+def report(**fields: object) -> None:
+    with open(f"{os.environ['BENCHMARK_REPORTS']}/{rank}.jsonl", "a") as file:
+        print(json.dumps({"pid": os.getpid(), "at": time.monotonic(), **fields}), file=file)
+
+
+workload = Finetuning() if plan.model else LargeState()
+model, optimizer = workload.model, workload.optimizer
+loops = {"seamark": with_seamark, "dcp": with_dcp, "lm-resiliency": with_lm_resiliency}
+for step in range(plan.steps) if system == "nothing" else loops[system]():
+    work = workload.compute(step)
+    optimizer.step()
+    optimizer.zero_grad()
+    report(step=step, work=work, written=last_write())
+report(bits=bits())
+dist.barrier()
+dist.destroy_process_group()

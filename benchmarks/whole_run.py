@@ -1,0 +1,225 @@
+"""The time that a whole run loses to protection and to faults: `seamark.track` beside its peers."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import json
+import os
+import shutil
+import sys
+import time
+from collections.abc import Sequence
+from importlib import metadata, util
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+import click
+
+from harness import command as options
+from harness.lost_time import Costs, Plan, Step, costs
+from harness.lost_time_report import NAMES, chart, paragraphs
+from harness.processes import Command, Job, SystemFailed
+from harness.provenance import REPOSITORY
+from harness.replica_groups import STOP_DEADLINE, seamark_sources
+from harness.systems import TRAINING
+
+Record = dict[str, Any]
+
+RANKS = 2
+MODEL = "HuggingFaceTB/SmolLM2-135M"
+# The warm-up has two saves of a peer, which make its buffers. Each kill is halfway between two saves.
+WORKLOADS: dict[str, tuple[Plan, Record]] = {
+    "finetuning": (
+        Plan(interval=4, warm_up=10, steady=28, after_kill=8, faults=2),
+        {"title": "SmolLM2-135M with FSDP2", "model": MODEL, "tokens": 64, "save_every": 35},
+    ),
+    "large": (
+        Plan(interval=8, warm_up=20, steady=40, after_kill=8, faults=2),
+        {"title": "1 GB for each rank", "model": None, "megabytes": 1000, "sleep": 1.0, "save_every": 30},
+    ),
+}
+QUICK_PLAN = Plan(interval=2, warm_up=1, steady=4, after_kill=2, faults=1)
+# glibc then keeps freed memory, as torch does on a GPU. New pages for each step's gradients make it slow and uneven.
+KEEP_MEMORY = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(2**40)}
+EXAMPLES = """\b
+Examples:
+  python benchmarks/whole_run.py --quick --workloads large       does it run here?
+  python benchmarks/whole_run.py --json whole_run.json --svg whole_run.svg
+  python benchmarks/whole_run.py --systems seamark --longer 4    less noise
+  python benchmarks/whole_run.py --redraw whole_run.json --svg whole_run.svg
+"""
+
+
+def prepare_finetuning(model: str, directory: Path) -> str:
+    """Downloads the model and tokenizes the manual, so that no restart waits for either. Returns the model's path."""
+    from huggingface_hub import snapshot_download
+    from tokenizers import Tokenizer
+
+    path = snapshot_download(model, allow_patterns=["*.json", "model.safetensors"])
+    text = "\n".join(page.read_text() for page in sorted((REPOSITORY / "docs").rglob("*.md")))
+    (directory / "tokens.json").write_text(json.dumps(Tokenizer.from_file(f"{path}/tokenizer.json").encode(text).ids))
+    return path
+
+
+def launch(system: str, python: str, plan: Plan, settings: Record) -> Command:
+    """The command of one training."""
+    told = json.dumps({**settings, "interval": plan.interval, "steps": plan.steps, "kills": plan.kills})
+    job = ["--standalone", "--nproc-per-node", str(RANKS), "--max-restarts", str(RANKS * plan.faults)]
+    job += [str(TRAINING / "train_whole_run.py"), system, told]
+    environment = KEEP_MEMORY if settings["model"] else {}
+    if system == "seamark":
+        return Command([python, "-m", "seamarkd.cli", "run", *job], environment | seamark_sources())
+    # With one store for all restarts, new workers may read the addresses of their predecessors, and hang.
+    environment = environment | {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
+    # lm-resiliency writes four states after SIGTERM, for which torchrun's usual 30 s can be too few.
+    environment["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] = "120"
+    return Command([python, "-m", "torch.distributed.run", "--local-addr", "127.0.0.1", *job], environment)
+
+
+def finished_steps(by_rank: Sequence[Sequence[Record]], launched: float, faults: int) -> list[Step]:
+    """Joins the reports of the ranks. Raises SystemFailed if the run had other restarts than the planned ones."""
+    restarts = max(len({line["pid"] for line in lines}) for lines in by_rank) - 1
+    if restarts != faults or len({tuple(line["step"] for line in lines) for lines in by_rank}) > 1:
+        raise SystemFailed(f"not the planned run: {restarts} restarts for {faults} kills; --work-dir keeps the logs")
+    return [
+        Step(
+            now[0]["step"],
+            round(max(line["at"] for line in now) - max(line["at"] for line in before), 5),
+            round(fmean(line["work"] for line in now), 5),
+            now[0]["written"] != before[0]["written"],
+        )
+        for before, now in itertools.pairwise([[{"at": launched, "written": 0.0}], *zip(*by_rank, strict=True)])
+    ]
+
+
+def train(system: str, python: str, plan: Plan, settings: Record, directory: Path) -> Record:
+    """One whole run: its steps and each rank's final bits, or its error."""
+    launched, job = time.monotonic(), Job([launch(system, python, plan, settings)], directory)
+    try:
+        job.wait(120.0 * (1 + plan.faults) + 10.0 * plan.steps)
+        files = [(job.reports / f"{rank}.jsonl").read_text() for rank in range(RANKS)]
+        by_rank = [[json.loads(line) for line in file.splitlines()] for file in files]
+        stepped = [[line for line in lines if "step" in line] for lines in by_rank]
+        steps = finished_steps(stepped, launched, 0 if system == "nothing" else plan.faults)
+        waits = [line["waits_before"] for line in by_rank[0] if "waits_before" in line]
+        return {
+            "seconds": time.monotonic() - launched,
+            "bits": [lines[-1]["bits"] for lines in by_rank],
+            "waits": sum(plan.warm_up <= step < plan.kills[0] for step in waits),
+            "steps": steps,
+        }
+    except SystemFailed as error:
+        return {"error": str(error)}
+    finally:
+        job.stop(STOP_DEADLINE)
+        # The next system must not pay for the writes of this one.
+        shutil.rmtree(directory / "ckpt", ignore_errors=True)
+        os.sync()
+
+
+def evaluate(workload: Record) -> tuple[dict[str, Costs], list[str]]:
+    """The costs of each system that has the right result, and what went wrong with the others."""
+    found, errors, plain = {}, [], workload["runs"].get("nothing", {})
+    for system, run in workload["runs"].items():
+        if "error" in run:
+            errors.append(f"{system}: {run['error']}")
+        elif run["bits"] != plain["bits"]:
+            errors.append(f"{system}: the final bits differ from those of the run without protection")
+        elif system != "nothing":
+            both = ([Step(*step) for step in each["steps"]] for each in (plain, run))
+            found[system] = costs(Plan(**workload["plan"]), *both, periodic=system != "seamark")
+    return found, errors
+
+
+def show(workloads: Sequence[Record], svg_path: Path | None) -> bool:
+    """Prints the Markdown, and draws the chart. Returns whether something has failed."""
+    panels, failed = {}, False
+    for workload in workloads:
+        (systems, errors), settings = evaluate(workload), workload["settings"]
+        said = [f"### {settings['title']}"]
+        if systems:
+            panels[settings["title"]] = systems
+            said.append(
+                f"A step without protection takes {next(iter(systems.values())).step:.2f} s. As run, the peers save "
+                f"every {workload['plan']['interval']} steps, and Seamark every {settings['save_every']} s.\n"
+                "Each system in the tables ends with the bits of the run without protection."
+            )
+            said += paragraphs(systems)
+        said += [
+            f"{system} waited {run['waits']} times for the save before, which overstates its cost: use --longer."
+            for system, run in workload["runs"].items()
+            if run.get("waits")
+        ]
+        click.echo("\n" + "\n\n".join([*said, *(f"FAILED {error}" for error in errors)]))
+        failed |= bool(errors)
+    if svg_path is not None:
+        svg_path.write_text(chart(panels))
+    return failed
+
+
+@click.command(epilog=EXAMPLES)
+@options.names_option("--workloads", "names", tuple(WORKLOADS), "Workloads to run")
+@options.names_option("--systems", "chosen", tuple(NAMES), "Systems to run beside the one without protection")
+@click.option("--kills", type=click.IntRange(1), help="Kills in each run. Default: 2.")
+@click.option("--longer", type=click.IntRange(1), default=1, help="So many times the steps in each phase and interval.")
+@click.option("--quick", is_flag=True, help="7 steps and one kill; the figures mean nothing.")
+@click.option("--svg", "svg_path", type=click.Path(dir_okay=False, path_type=Path), help="Draw the chart.")
+@click.option("--redraw", type=click.File(), help="Run nothing: make the tables and the chart from this result file.")
+@options.peer_env_option("lm-resiliency")
+@options.json_option
+@options.work_dir_option
+def main(
+    names: tuple[str, ...],
+    chosen: tuple[str, ...],
+    kills: int | None,
+    longer: int,
+    quick: bool,
+    svg_path: Path | None,
+    redraw: Any,
+    peer_env: Path,
+    json_path: Path | None,
+    work_dir: Path | None,
+) -> None:
+    """Time lost without faults and for each kill, and what follows for each rate of faults."""
+    for path in (svg_path, json_path):
+        if path is not None and not path.parent.is_dir():
+            raise click.UsageError(f"there is no directory {path.parent}: make it, or choose another place")
+    if redraw is not None:
+        try:
+            workloads = json.load(redraw)["workloads"]
+        except (ValueError, KeyError, TypeError):
+            raise click.UsageError(f"{redraw.name} is no result of this benchmark: write one with --json") from None
+        sys.exit(int(show(workloads, svg_path)))
+    if "finetuning" in names and not util.find_spec("transformers"):
+        raise click.ClickException("the fine-tuning needs transformers: pip install transformers")
+    run, workloads, versions = options.BenchmarkRun("whole_run", 0, json_path), [], {}
+    with run.measuring(), options.work_directory(work_dir) as work:
+        pythons = dict.fromkeys(("nothing", *chosen), sys.executable)
+        if "lm-resiliency" in chosen:
+            peer, error = options.find_peer(peer_env, "lm-resiliency", "lm_resiliency")
+            if error:
+                raise click.ClickException(f"can't install lm-resiliency ({error}): leave it out with --systems")
+            pythons["lm-resiliency"], versions["lm-resiliency"] = str(peer.python), peer.version
+        for name in dict.fromkeys(names):
+            plan, settings = WORKLOADS[name]
+            plan = QUICK_PLAN if quick else plan
+            phases = (plan.interval, plan.warm_up, plan.steady, plan.after_kill)
+            plan = Plan(*(steps * longer for steps in phases), faults=kills or plan.faults)
+            runs: dict[str, Record] = {}
+            workloads.append({"name": name, "settings": settings, "plan": dataclasses.asdict(plan), "runs": runs})
+            if settings["model"]:
+                versions["transformers"] = metadata.version("transformers")
+                settings = {**settings, "model": prepare_finetuning(settings["model"], work)}
+            for system, python in pythons.items():
+                runs[system] = done = train(system, python, plan, settings, work / f"{name}-{system}")
+                click.echo(f"{name}, {system}: " + (done.get("error") or f"{done['seconds']:.0f} s"), err=True)
+                if "error" in runs["nothing"]:
+                    break
+    records = {"versions": run.facts["versions"] | versions, "workloads": workloads}
+    run.finish("", records, failed=show(workloads, svg_path))
+
+
+if __name__ == "__main__":
+    main()
