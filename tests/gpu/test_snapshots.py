@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import ctypes
 import itertools
+import math
 import subprocess
 import sys
 import threading
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -14,14 +16,14 @@ from pathlib import Path
 import pytest
 import torch
 from gpu_jobs import run_job
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from seamark._state import checksums
 from seamark._state.checksums import content_of, matches, row_sums
 from seamark._state.encoding import bytes_of, dense
-from seamark._storage.memory import copying
-from seamark._storage.memory.copying import ChangedDuringCopy, Copy, Item
-from seamark._storage.memory.slots import Slots, SnapshotSlot
-from seamark._worker.host_memory import HostMemory
+from seamark._storage.memory import copying, slots
+from seamark._torch.tensors import tensors_in
+from support.copies import Copier
 from support.proofs import SEED, size
 from support.standalone import TORCH
 from support.tracked_jobs import RANKS, digests, repeated_steps, reports, steps_for, train_plainly, train_tracked
@@ -76,16 +78,6 @@ def awkward_tensors(device: str) -> list[torch.Tensor]:
     return [*tensors, noise[1:], noise[:999] > 99, noise.view(torch.int16)[:6000].view(60, 100).t(), noise[5::7]]
 
 
-def slot_for(tensors: list[torch.Tensor], *, is_stable: bool = True) -> tuple[SnapshotSlot, list[Item]]:
-    items, end = [], 0
-    for tensor in tensors:
-        items.append(Item(tensor, end, is_stable))
-        end += -(-tensor.nbytes // 64) * 64
-    slot = Slots(HostMemory.private(), 0).take(end, (), 1)
-    assert slot is not None
-    return slot, items
-
-
 @contextmanager
 def stopped_side_stream() -> Iterator[None]:
     """Within the block, the stream of the copies waits for a semaphore."""
@@ -103,121 +95,156 @@ def stopped_side_stream() -> Iterator[None]:
 def test_gpu_and_processor_compute_the_same_sums(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checksums, "PIECE_BYTES", 1 << 20)
     on_gpu, on_processor = awkward_tensors("cuda"), awkward_tensors("cpu")
-    expected = [row_sums([tensor]) for tensor in on_processor]
-    assert [row_sums([tensor]).tolist() for tensor in on_gpu] == [sums.tolist() for sums in expected]
-    assert row_sums(on_gpu).tolist() == torch.cat(expected).tolist()
+    assert [row_sums(tensor).tolist() for tensor in on_gpu] == [row_sums(tensor).tolist() for tensor in on_processor]
 
 
-@pytest.mark.parametrize("is_stable", [False, True])
-def test_a_copy_has_the_bytes_and_checksums_of_its_tensors(is_stable: bool) -> None:
+@pytest.mark.parametrize("kind", ["stable", "changing"])
+def test_a_copy_has_the_bytes_and_checksums_of_its_tensors(kind: str, monkeypatch) -> None:
+    monkeypatch.setattr(checksums, "PIECE_BYTES", 1 << 20)
+    monkeypatch.setattr(slots, "PINNED_AT_ONCE", 3 << 19)
     tensors = awkward_tensors("cuda")
-    slot, items = slot_for([*tensors, torch.ones(0, device="cuda"), torch.ones(3)], is_stable=is_stable)
-    contents = Copy(items, slot, is_checked=True).contents()
-    assert contents == [content_of(item.tensor) for item in items]
-    for item, content in zip(items[: len(tensors)], contents, strict=False):
-        data = slot.data(item.offset, content.size)
-        assert torch.equal(data, bytes_of(dense(item.tensor)).cpu())
-        assert matches(data, content)
+    copier = Copier(**{kind: [*tensors, torch.ones(0, device="cuda"), torch.ones(3)]})
+    result = copier.begin().finish()
+    assert (result.contents, result.changed) == (list(map(content_of, copier.tensors)), set())
+    for number, tensor in enumerate(tensors):
+        data = copier.data(number)
+        assert torch.equal(data, bytes_of(dense(tensor)).cpu())
+        assert matches(data, result.contents[number])
         data[-1] ^= 1
-        assert not matches(data, content)
+        assert not matches(data, result.contents[number])
+
+
+@pytest.mark.parametrize("stores", [True, False])
+def test_a_copy_finds_the_tensors_with_nan(stores) -> None:
+    tensors = [torch.ones(5000, device="cuda") for _ in range(4)]
+    tensors[1][77], tensors[2][4999] = math.nan, math.inf
+    assert Copier(tensors[:2], tensors[2:], stores=stores).begin().finish().not_finite == {1, 2}
 
 
 def test_the_training_goes_on_during_a_copy_and_only_the_update_waits() -> None:
     weight, buffer = torch.ones(5000, device="cuda"), torch.ones(7, device="cuda")
-    slot, items = slot_for([weight, buffer])
-    items[1] = items[1]._replace(is_stable=False)
+    copier = Copier([weight], [buffer])
     # CUDA loads a kernel at its first use, and may wait for all streams then.
-    Copy(items, slot, is_checked=True).contents()
+    copier.begin().finish()
     weight.add_(1).sum().item()
     with stopped_side_stream():
-        copy = Copy(items, slot, is_checked=True)
+        copy = copier.begin()
         assert buffer.add_(1).sum().item() == 14
         update = threading.Thread(target=lambda: (copy.before_update(), weight.add_(1)))
         update.start()
         update.join(0.2)
         assert update.is_alive()
     update.join()
-    assert [content.size for content in copy.contents()] == [20_000, 28]
-    assert slot.data(0, 20_000).view(torch.float32).tolist() == [2.0] * 5000
-    assert slot.data(items[1].offset, 28).view(torch.float32).tolist() == [1.0] * 7
+    assert not copy.finish().changed
+    assert [copier.data(number).view(torch.float32).tolist() for number in range(2)] == [[2.0] * 5000, [1.0] * 7]
 
 
-def test_a_write_during_the_copy_is_found_at_once_or_at_the_restore() -> None:
-    weight = torch.ones(5000, device="cuda")
-    slot, items = slot_for([weight])
-    Copy(items, slot, is_checked=True).contents()
-    weight[4999:].add_(1).item()
-
-    def disturbed(*, is_checked: bool) -> Copy:
-        with stopped_side_stream():
-            copy = Copy(items, slot, is_checked=is_checked)
-            weight[4999:].add_(1).item()
-        return copy
-
-    with pytest.raises(ChangedDuringCopy):
-        disturbed(is_checked=True).contents()
-    assert not matches(slot.data(0, 20_000), *disturbed(is_checked=False).contents())
+@pytest.mark.parametrize(
+    "write", [lambda data: data[4999:].add_(1), torch.neg_, lambda data: data[:4].copy_(data[:4].flip(0))]
+)
+def test_each_write_during_the_copy_is_found(write) -> None:
+    weights = [torch.randn(5000, device="cuda") for _ in range(3)]
+    copier = Copier(weights)
+    copier.begin().finish()
+    write(weights[1].data).cpu()
+    with stopped_side_stream():
+        copy = copier.begin()
+        write(weights[1].data).cpu()
+    assert copy.finish().changed == {1}
 
 
 def test_memory_that_the_script_frees_is_not_reused_during_the_copy() -> None:
     weight = torch.ones(5000, device="cuda")
-    slot, items = slot_for([weight])
-    expected = Copy(items, slot, is_checked=True).contents()
+    copier = Copier([weight])
+    expected = copier.begin().finish()
     with stopped_side_stream():
-        copy, address = Copy(items, slot, is_checked=False), weight.data_ptr()
+        copy, address = copier.begin(), weight.data_ptr()
         weight.untyped_storage().resize_(0)
         others = [torch.empty(5000, device="cuda") for _ in range(8)]
         assert address not in [other.data_ptr() for other in others]
-    assert copy.contents() == expected
+    assert copy.finish() == expected
 
 
 def test_a_copy_holds_neither_gradients_nor_dense_copies_on_the_gpu() -> None:
     weights = [torch.ones(8, 64, 32, 32, device="cuda").to(memory_format=torch.channels_last) for _ in range(4)]
-    slot, items = slot_for([*weights, torch.ones(1 << 18, device="cuda")])
-    items[-1] = items[-1]._replace(is_stable=False)
-    Copy(items, slot, is_checked=True).contents()
+    copier = Copier(weights, [torch.ones(1 << 18, device="cuda")])
+    copier.begin().finish()
     before = torch.cuda.memory_allocated()
-    copy = Copy(items, slot, is_checked=True)
-    items.pop()
+    copy = copier.begin()
+    copier.tensors.pop()
     assert torch.cuda.memory_allocated() == before - (1 << 20)
-    copy.contents()
+    copy.finish()
 
 
-def test_a_refusal_to_pin_is_named_and_fails_no_kernel_of_the_script(caplog: pytest.LogCaptureFixture) -> None:
-    weight = torch.ones(5000, device="cuda")
-    slot, items = slot_for([weight])
-    runtime, address = torch.cuda.cudart(), slot.data(0, 1).data_ptr()
-    # CUDA refuses memory that is pinned already.
-    assert int(runtime.cudaHostRegister(address, slot.capacity, 0)) == 0
-    try:
-        contents = Copy(items, slot, is_checked=True).contents()
-        assert matches(slot.data(0, 20_000), *contents)
-        assert "can't pin the memory of the snapshots" in caplog.text
-    finally:
-        runtime.cudaHostUnregister(address)
+class OnTheTrainingStream(TorchDispatchMode):
+    """Counts the operators that launch work there, and the bytes that they read of some tensors."""
+
+    def __init__(self, tensors):
+        super().__init__()
+        self._storages = {tensor.untyped_storage().data_ptr() for tensor in tensors}
+        self.launches, self.read = Counter(), 0
+
+    def __torch_dispatch__(self, operator, types, arguments=(), named=None):
+        inputs = [tensor for tensor in tensors_in(arguments) if tensor.is_cuda]
+        if operator is torch.ops.aten.record_stream.default:
+            return None
+        if inputs and not operator.is_view and torch.cuda.current_stream() == torch.cuda.default_stream():
+            # A kernel of torch takes at least 64 tensors of a list.
+            self.launches[operator.name()] += math.ceil(len(inputs) / 64)
+            self.read += sum(found.nbytes for found in inputs if found.untyped_storage().data_ptr() in self._storages)
+        return operator(*arguments, **(named or {}))
+
+
+def test_the_training_stream_gets_few_launches_and_reads_the_state_once() -> None:
+    """These are the tensors of 288 parameters with a fused AdamW."""
+    tensors = [torch.ones(shape, device="cuda") for shape in [(16_384,)] * 864 + [()] * 288]
+    copier = Copier(tensors, searched=864)
+    copier.begin().finish()
+    with OnTheTrainingStream(tensors) as counted:
+        copy = copier.begin()
+    copy.finish()
+    print(f"{counted.launches.total()} launches: {counted.launches}")
+    assert counted.launches.total() <= 50
+    assert counted.read == sum(tensor.nbytes for tensor in tensors)
+
+
+def test_a_refusal_to_pin_is_named_and_fails_no_kernel_of_the_script(caplog, monkeypatch) -> None:
+    def twice(*arguments, original=slots._call_cuda):
+        # CUDA refuses memory that is pinned already.
+        refusal = original(*arguments) or original(*arguments)
+        original(arguments[0], "cudaHostUnregister", arguments[2])
+        return refusal
+
+    with monkeypatch.context() as patch:
+        patch.setattr(slots, "_call_cuda", twice)
+        copier = Copier([torch.ones(5000, device="cuda")])
+    (content,) = copier.begin().finish().contents
+    assert matches(copier.data(0), content)
+    assert "can't pin the memory of the snapshots" in caplog.text
 
 
 ON_THE_SECOND_GPU = """
 import torch
-from seamark._torch import gpu
-from seamark._worker.host_memory import HostMemory
+from seamark._engine.pacing import Stopwatch
 from seamark._state.checksums import matches
-from seamark._storage.memory.copying import Copy, Item
-from seamark._storage.memory.slots import Slots
+from seamark._torch import gpu
+from support.copies import Copier
 
-slot = Slots(HostMemory.private(), 0).take(20_000, (), 1)
-copy = Copy([Item(torch.ones(5000, device="cuda:1"), 0, is_stable=True)], slot, is_checked=True)
+copier = Copier([torch.ones(5000, device="cuda:1")])
+watch, copy = Stopwatch(), copier.begin()
+assert not gpu.is_capturing()
 copy.before_update()
-assert matches(slot.data(0, 20_000), *copy.contents())
-assert copy.gpu_seconds() > 0
-slot.free()
+watch.mark()
+assert matches(copier.data(0), *copy.finish().contents)
+assert watch.read().seconds > 0
+copier.slot.free()
 assert gpu.devices() == [1]
 """
 
 
 @pytest.mark.gpus(2)
 def test_a_copy_makes_no_context_on_another_gpu() -> None:
-    subprocess.run([sys.executable, "-c", ON_THE_SECOND_GPU], check=True, timeout=120)
+    subprocess.run([sys.executable, "-c", ON_THE_SECOND_GPU], check=True, timeout=120, cwd=Path(__file__).parents[1])
 
 
 # --- jobs ------------------------------------------------------------------------------------------------------------

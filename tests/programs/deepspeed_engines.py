@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from seamark._state.plan import SnapshotPlan
 from seamark._state.state_dicts import copied
 from seamark._state.tracked_state import TrackedState
 from seamark.inprocess.exceptions import RestartAbort
@@ -91,9 +92,9 @@ def compare(*configuration):
     for name in ("weights", "masters"):
         torch.testing.assert_close(ends[0][name], ends[1][name], rtol=0, atol=0)
     assert (0 < engine.skipped_steps < STEPS - 2) == engine.fp16_enabled(), engine.skipped_steps
-    if ON_GPU:
-        large = [*objects.packed()["optimizer"]["weights"], *objects.packed()["optimizer"]["masters"]]
-        assert {tensor.data_ptr() for tensor in large if tensor.is_cuda} <= objects.state.stable_addresses()
+    plan = SnapshotPlan()
+    for _ in range(2):
+        assert "optimizer" in plan.capture(objects.state).stable
     assert not any(deepspeed_engine.untested(engine).values())
     return saved
 

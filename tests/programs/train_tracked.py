@@ -149,13 +149,12 @@ overlapped = []
 
 
 def note_overlap(slot_class):
-    def noting(slot, offset, size, original=slot_class.data):
-        data = original(slot, offset, size)
-        if torch.cuda.current_stream() != torch.cuda.default_stream() and data.is_pinned():
-            overlapped.append(size)
-        return data
+    def noting(slot, offset, data, original=slot_class.copy_from_gpu):
+        if torch.cuda.current_stream() != torch.cuda.default_stream() and slot.data(offset, 1).is_pinned():
+            overlapped.append(len(data))
+        original(slot, offset, data)
 
-    slot_class.data = noting
+    slot_class.copy_from_gpu = noting
 
 
 def train(kind):
@@ -174,7 +173,10 @@ def train(kind):
     for step in steps:
         began = time.monotonic()
         fault.happen("any", within=1.5 * seconds)
-        weights = sum(getattr(tensor, "_local_tensor", tensor).nbytes for tensor in model.parameters())
+        # In a slot, each tensor of a GPU is filled up to whole rows of 4 kB.
+        weights = sum(
+            -(-getattr(tensor, "_local_tensor", tensor).nbytes // 4096) * 4096 for tensor in model.parameters()
+        )
         report("begins", kind=kind, step=step, attempt=attempt, overlapped=sum(overlapped) / weights)
         overlapped.clear()
         optimizer.zero_grad()

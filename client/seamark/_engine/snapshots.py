@@ -1,27 +1,29 @@
 """The snapshot of each step: whether there is time for it, whether the state is good, and the vote of all ranks.
 
-The loop only waits for the copy to begin. A thread then holds the vote, whose result is needed a step later.
+The loop only waits for the copy to begin. A thread finishes it and holds the vote, which is needed a step later.
 """
 
 from __future__ import annotations
 
 import logging
-import math
-import time
+import weakref
 from collections.abc import Mapping
 
 from seamark._engine.bad_steps.guard import StateCheck, StepGuard
+from seamark._engine.cost import summary
+from seamark._engine.pacing import Pacing
 from seamark._state.loop_state import LoopState
+from seamark._state.plan import SnapshotPlan
 from seamark._storage.disk.disk_storage import DiskStorage
-from seamark._storage.memory.limits import Allowance
 from seamark._storage.memory.memory_storage import MemoryStorage
 from seamark._storage.memory.packing import Packed
 from seamark._storage.memory.retention import Vote
-from seamark._torch import nccl
+from seamark._torch import gpu, nccl
 from seamark._torch.background import Background
-from seamark._torch.group import totals, world_size
+from seamark._torch.group import own_rank, totals, world_size
+from seamark._torch.hooks import before_each_update
 from seamark._worker.call import Call
-from seamark._worker.notices import tell_user
+from seamark._worker.notices import print_line, tell_user
 
 log = logging.getLogger("seamark.snapshots")
 
@@ -34,23 +36,19 @@ class Snapshots:
         memory: gets them.
         disk: gets those for which a rank votes with ``disk_is_due``.
         guard: checks each state before it is kept.
-        max_overhead: the share of the training's time that they may take; None for no limit.
+        pacing: says which steps get one.
 
     Attributes:
-        names_its_cost: whether the user is told when some are left out.
+        has_replicas: whether other ranks keep the state through a fault, so that few faults need a snapshot.
     """
 
     def __init__(
-        self, call: Call, memory: MemoryStorage, disk: DiskStorage | None, guard: StepGuard, max_overhead: float | None
+        self, call: Call, memory: MemoryStorage, disk: DiskStorage | None, guard: StepGuard, pacing: Pacing
     ) -> None:
-        if max_overhead is not None and not max_overhead > 0:
-            raise ValueError(f"max_overhead is a share of the time, such as 0.02, or None; not {max_overhead!r}")
         self._call, self._memory, self._disk, self._guard = call, memory, disk, guard
-        self._max_overhead, self._allowance = max_overhead, Allowance(max_overhead)
+        self._pacing, self._plan = pacing, SnapshotPlan()
         self._voting: Background[Vote] | None = None
-        self._last = (0.0, 0.0)
-        """When the last step began, and the processor time of the snapshot before it."""
-        self.names_its_cost = True
+        self.has_replicas = self._has_hooks = self._has_named_limit = False
 
     def last_vote(self) -> Vote:
         """Waits for the vote on the last step. Raises `BadStep` or `RestartAbort` if that step was bad."""
@@ -82,16 +80,21 @@ class Snapshots:
             with self._call.fence.atomic():
                 self._voting = Background("seamark-snapshots")
         last = self.last_vote()
-        self._count_time()
-        is_for_memory = memory.outlives and (not last.too_costly or self._guard.needs(step))
-        is_for_disk = last.disk_is_due and not last.writing and not memory.kept.writing
-        began, processor_time, groups = time.monotonic(), time.thread_time(), len(nccl.groups())
-        memory.copy = None
-        check, numbers = self._begin_copy(step, state, own) if is_for_memory or is_for_disk else (None, {})
-        if not self._is_overlapped():
-            self._publish(check, numbers)
-        self._last = began, time.thread_time() - processor_time
-        own = own._replace(too_costly=self._allowance.is_used_up)
+        self._pacing.begin_step()
+        self._name_cost()
+        is_for_memory = memory.outlives and (not last.skips_next or self._guard.needs(step))
+        is_wanted = is_for_memory or bool(last.disk_is_due and not last.writing and not memory.kept.writing)
+        memory.copy, groups = None, len(nccl.groups())
+        with self._pacing.standstill():
+            check, numbers = self._begin_copy(step, state, own) if is_wanted else (None, {})
+            if not self._is_overlapped():
+                check = self._publish(check, numbers)
+        has_worked = memory.copy is not None or check is not None
+        is_usual = (state is not None and has_worked == is_wanted) and not memory.slots.are_being_made
+        is_beside_step = memory.is_large and self._is_overlapped()
+        own = own._replace(
+            skips_next=self._pacing.count(is_wanted if is_usual else None, is_beside_step=is_beside_step)
+        )
         is_bad = check is not None and self._guard.knows_of_bad(check)
         self._voting.start(lambda: self._vote(step, own, check, numbers, groups))
         if is_bad:
@@ -105,56 +108,97 @@ class Snapshots:
         self._memory.write(step, state.for_snapshot())
 
     def before_update(self) -> None:
-        """Waits until the GPU has copied the stable tensors. Call it before each step of an optimizer."""
-        if self._memory.copy is not None:
-            self._memory.copy.before_update()
+        """Waits until the stable tensors are copied. Call it before each step of an optimizer."""
+        # A wait would invalidate the capture of a CUDA graph, which changes no tensor.
+        if self._voting and self._voting.is_busy and self._is_overlapped() and not gpu.is_capturing():
+            assert self._memory.copy is not None
+            with self._pacing.standstill():
+                self._memory.copy.before_update()
 
-    def _count_time(self) -> None:
-        began, cost = self._last
-        if not began:
+    def let_optimizers_wait(self, state: LoopState) -> None:
+        """Has them call `before_update`, from the first copy on that needs it."""
+        if self._is_overlapped() and not self._has_hooks:
+            self._has_hooks = True
+            # An optimizer may outlive this attempt, whose slots must not stay mapped and pinned.
+            method = weakref.WeakMethod(self.before_update)
+            for _, optimizer in state.state.optimizers():
+                before_each_update(optimizer, lambda _: (wait := method()) and wait())
+
+    def _name_cost(self) -> None:
+        pacing, memory = self._pacing, self._memory
+        if not (memory.outlives and memory.has_room):
             return
-        seconds, cost = time.monotonic() - began, cost + (self._memory.copy.gpu_seconds() if self._memory.copy else 0.0)
-        # The first snapshots fill new pages of memory, which later ones don't.
-        self._allowance.step(seconds, cost if self._memory.copies > 2 else 0.0)
-        if self._allowance.is_used_up and self._memory.copy and self._max_overhead and self.names_its_cost:
-            self.names_its_cost = False
-            every = math.ceil(cost / self._max_overhead / max(seconds - cost, 1e-6))
-            log.warning("a snapshot takes %.1f ms, so one is taken about every %d steps", cost * 1_000, every)
+        if pacing.is_time_for_summary() and own_rank() == 0:
+            (state, taken), saves = memory.footprint(), self._disk.kept + 1 if self._disk else 0
+            print_line(
+                summary(
+                    pacing.cost, pacing.share, state=state, memory=taken, saves=saves, has_replicas=self.has_replicas
+                )
+            )
+        if pacing.allowance.is_used_up and pacing.share and not self.has_replicas and not self._has_named_limit:
+            self._has_named_limit, every = True, pacing.cost.steps_per_snapshot(pacing.share)
+            log.warning(
+                "a snapshot takes %.1f ms, so one is taken about every %.1f steps", pacing.cost.seconds * 1e3, every
+            )
             tell_user(
-                f"a snapshot in each step would take more than {self._max_overhead * 100:g} % of the time, so some are "
+                f"a snapshot in each step would take more than {pacing.share * 100:g} % of the time, so some are "
                 "left out, and a fault may repeat several steps. The rank's log has the numbers. To take all, pass "
                 "max_overhead=None, or with --auto-resume set SEAMARK_MAX_OVERHEAD=none"
             )
 
     def _begin_copy(self, step: int, state: LoopState | None, own: Vote) -> tuple[StateCheck | None, dict[str, int]]:
         """Returns the check of the state, and the numbers that the checked tensors have in the copy."""
-        packed = Packed(state.for_snapshot()) if state and self._memory.has_room else None
-        check = self._guard.begin_check(step, accumulates=bool(own.accumulates))
-        numbers = packed.numbers_of(check.tensors) if packed and check and self._guard.compares else {}
-        self._memory.begin_copy(step, packed, state.state.stable_addresses() if state and packed else ())
-        if check:
+        memory, guard, trained, numbers = self._memory, self._guard, None, {}
+        if state and memory.has_room:
+            planned, trained, stable = self._plan.capture(state.state)
+            packed = Packed(state.for_snapshot(planned))
+            numbers = packed.numbers_of(trained[0] | trained[1]) if guard.is_on else {}
+            # The search for a bad step can't do without this very snapshot.
+            is_needed = guard.needs(step)
+            waits = is_needed or self._pacing.share is None
+            memory.begin_copy(step, packed, frozenset() if is_needed else stable, list(numbers.values()), waits=waits)
+            if memory.copy is None and memory.slots.are_being_made:
+                return None, {}
+        else:
+            memory.begin_copy(step, None, waits=False)
+        numbers = numbers if memory.copy else {}
+        if check := guard.begin_check(step, accumulates=bool(own.accumulates), trained=trained, copied=numbers):
             check.release()
         return check, numbers
 
     def _is_overlapped(self) -> bool:
         return self._memory.copy is not None and self._memory.copy.is_overlapped
 
-    def _publish(self, check: StateCheck | None, numbers: Mapping[str, int]) -> None:
-        contents = self._memory.wait_for_copy()
-        if contents is not None and (check is None or self._guard.may_keep(check)):
+    def _publish(self, check: StateCheck | None, numbers: Mapping[str, int]) -> StateCheck | None:
+        """Returns the check with what the copy has found; None if that says nothing about the step."""
+        if self._memory.copy is None:
+            return check
+        if (result := self._memory.finish_copy()) is None:
+            return None
+        if check and result.not_finite:
+            check.state.found |= {name for name, number in numbers.items() if number in result.not_finite}
+        if check is None or self._guard.may_keep(check):
             if check:
-                check.checksums = {name: contents[number].checksum for name, number in numbers.items()}
-            self._memory.publish(contents)
+                compared = numbers.items() if self._guard.compares else ()
+                check.checksums = {name: result.contents[number].checksum for name, number in compared}
+            self._memory.publish(result)
+        return check
 
     def _vote(self, step: int, own: Vote, check: StateCheck | None, numbers: Mapping[str, int], groups: int) -> Vote:
         """Runs in the background."""
         memory = self._memory
+        gpu.allow_calls_during_capture()
         if self._is_overlapped():
-            self._publish(check, numbers)
+            check = self._publish(check, numbers)
         own = memory.vote(own)
-        vote = Vote(*totals(self._guard.vote(check, own) if check else own, memory.group))
-        if check and not self._guard.judge(
-            check, vote, memory.group, lambda: memory.is_invalid(groups), drop=lambda: memory.drop(step)
+        vote = Vote(*totals(self._guard.vote(check, own) if check else own._replace(unchecked=True), memory.group))
+        # A rank without a check has no snapshot either, so a bad state is not kept, and the next check finds it.
+        if (
+            check
+            and not vote.unchecked
+            and not self._guard.judge(
+                check, vote, memory.group, lambda: memory.is_invalid(groups), drop=lambda: memory.drop(step)
+            )
         ):
             vote = vote._replace(missing=world_size())
         if (snapshot := memory.follow(step, vote)) and self._disk:

@@ -14,7 +14,6 @@ loop                          in each step                              the disk
 from __future__ import annotations
 
 import contextlib
-import itertools
 import logging
 import sys
 import threading
@@ -25,6 +24,7 @@ from typing import Any, NamedTuple
 
 from seamark._base.exceptions import RestartAbort
 from seamark._engine.bad_steps.guard import StepGuard
+from seamark._engine.pacing import Pacing
 from seamark._engine.save_schedule import SaveSchedule, SinceSave, patience
 from seamark._engine.snapshots import Snapshots
 from seamark._engine.trainings import OpenTraining
@@ -36,13 +36,10 @@ from seamark._storage.disk.directory import Directory
 from seamark._storage.disk.disk_storage import DiskStorage, wait_for_writes, write_postponed
 from seamark._storage.interface import Found as Found
 from seamark._storage.interface import Storage
-from seamark._storage.memory.index import OnHost, SnapshotIndex, SnapshotView
+from seamark._storage.memory.index import SnapshotIndex
 from seamark._storage.memory.memory_storage import MemoryStorage
 from seamark._storage.memory.retention import Vote
-from seamark._storage.memory.slots import slots_in
-from seamark._torch import gpu
 from seamark._torch.group import gather, on_all_ranks, own_rank, world_size
-from seamark._torch.hooks import never_compiled
 from seamark._worker.call import Call
 from seamark._worker.notices import abort_job, report_save, tell_user
 from seamark._worker.preemption import EXIT_CODE, end_at_sigterm, preempted
@@ -89,7 +86,7 @@ class TrainingRun:
     def __init__(self, call: Call, schedule: SaveSchedule | None) -> None:
         self._call, self._schedule = call, schedule
         self.step = self.first_step = self._saved_step = self._updates_before = 0
-        self.is_in_step = self.exits = self.stops = self._has_hooks = False
+        self.is_in_step = self.exits = self.stops = False
         self._secured = 0
         """The last step that needs no further snapshot."""
         self._snapshot_step: int | None = None
@@ -151,7 +148,8 @@ class TrainingRun:
             peers = Peers(shards, min(filter(None, noted), default=0), read=lambda: None)
         storages = self._open_storages(peers.shards)
         self._guard = StepGuard(state.state, self.training.memory, peers.shards, bad_steps)
-        self.snapshots = Snapshots(self._call, self._memory, self._disk, self._guard, max_overhead)
+        pacing = Pacing(max_overhead, self.training.memory)
+        self.snapshots = Snapshots(self._call, self._memory, self._disk, self._guard, pacing)
 
         found = peers.read() or next(filter(None, (storage.read(state.packed) for storage in storages)), None)
         if found and found.step < loaded_step:
@@ -161,13 +159,14 @@ class TrainingRun:
         self.step = self.first_step = self._saved_step = self._secured = found.step if found else loaded_step
         self._call.state_source = found.source if found else "disk" if loaded_step else "new"
         self._call.repeated_steps = max(0, peers.finished - self.step) if peers.finished else -1
-        return found
+        self._memory.map_slots_ahead(self.step)
+        return found and found.with_own_metadata()
 
     def _open_storages(self, shards: Sequence[Shard]) -> list[Storage]:
         """In the order in which they are read."""
         memory = self.training.memory
         self._disk = disk = DiskStorage(self._directory, self._call, shards, memory) if self._directory else None
-        self._memory = MemoryStorage(memory, self._call, shards, disk.is_busy if disk else lambda: False)
+        self._memory = MemoryStorage(memory, self._call, shards, disk.is_busy if disk else None)
         return [self._memory, disk] if disk else [self._memory]
 
     @property
@@ -292,7 +291,7 @@ class TrainingRun:
         assert self._disk is not None
         self._disk.cancel()
         self._secure(state)
-        snapshot = self._secured_snapshot()
+        snapshot = self._memory.view(self.step)
         if on_all_ranks(snapshot is not None and not has_got_sigterm()) and snapshot:
             self._disk.postpone(self.step, snapshot)
         else:
@@ -302,15 +301,6 @@ class TrainingRun:
         """Right after `restore`, writes its result to the disk, unless it is there."""
         if self._disk and found.source != "disk" and not self._disk.has(found.step):
             self._save_now(lambda: found.state)
-
-    def _secured_snapshot(self) -> SnapshotView | None:
-        """That of this step, if all ranks have one that outlives them."""
-        memory, version = self.training.memory, self._memory.kept.confirmed
-        if not (memory and self._memory.outlives and version and version.step == self.step):
-            return None
-        slots = slots_in(memory)
-        own = next((slot.description for slot in slots.get(own_rank(), ()) if slot.version == version), None)
-        return SnapshotView(own, OnHost(itertools.chain(*slots.values()), version)) if own else None
 
     def _take_snapshot(self, state: TrackedState) -> None:
         state.before_snapshot()
@@ -323,7 +313,7 @@ class TrainingRun:
             self.check(state)
             self._save_now(state.for_snapshot)
         self.snapshots.take(self.step, None if is_hidden else state, self._own_vote()._replace(accumulates=accumulates))
-        self._let_optimizers_wait(state)
+        self.snapshots.let_optimizers_wait(state)
 
     def _own_vote(self) -> Vote:
         is_due = False
@@ -342,15 +332,6 @@ class TrainingRun:
         if writing := self._memory.kept.writing:
             self._saved_step = max(self._saved_step, writing.step)
         return vote
-
-    def _let_optimizers_wait(self, state: TrackedState) -> None:
-        """A GPU copies their tensors during the step. The script may start CUDA only after the training is opened."""
-        if self._memory.copy and gpu.is_used() and not self._has_hooks:
-            self._has_hooks = True
-            # torch.compile must not look into a hook that waits for the GPU.
-            wait = never_compiled(lambda *_, snapshots=self.snapshots: snapshots.before_update())
-            for _, optimizer in state.state.optimizers():
-                optimizer.register_step_pre_hook(wait)
 
     def _save_now(self, state: Callable[[], PackedState]) -> str:
         """Returns why the write has failed, if it has."""
@@ -395,8 +376,7 @@ class TrainingRun:
             self._save_copy(state)
         if self.step == self._secured or self.training.memory is None:
             return
-        # With replicas, a snapshot is only needed when all of them are lost.
-        self.snapshots.names_its_cost &= len(set(state.parts)) == len(state.parts)
+        self.snapshots.has_replicas = len(set(state.parts)) < len(state.parts)
         if is_last and self._disk is None:
             self.check(state)
             self._secure(state)

@@ -12,8 +12,8 @@ import ctypes
 import functools
 import threading
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple
 
+import msgspec
 import torch
 import xxhash
 
@@ -23,22 +23,22 @@ from seamark._torch.tensors import local
 
 ROW_WORDS = 1024
 ROW_BYTES = 4 * ROW_WORDS
-CACHED_BYTES = 64 << 10
-"""The processor hashes so much after copying it, while it is still in the cache."""
 PIECE_BYTES = 32 << 20
 """A GPU works on so much at a time, and needs twice that for the products."""
-SMALL_BYTES = 2 << 20
-"""The processor works on so much at a time. Smaller pieces are joined, which takes less time than their own kernels."""
+HOST_PIECE_BYTES = 2 << 20
+"""The same for the processor, in whose cache they should stay."""
 
 _as_memoryview = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)(
     ("PyMemoryView_FromMemory", ctypes.pythonapi)
 )
 _WRITABLE = 0x200
+_ALL_MEMORY: memoryview = _as_memoryview(1, 1 << 62, _WRITABLE)
+"""From address 1 on. A slice of it is made five times as fast as a new view."""
 
 hash_bytes = xxhash.xxh3_64_intdigest
 
 
-class Content(NamedTuple):
+class Content(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Stands for the bytes of a tensor. ``from_gpu`` says how the checksum is computed."""
 
     size: int
@@ -50,18 +50,8 @@ def content_of(tensor: torch.Tensor) -> Content:
     """That of a tensor on any device. It waits for a GPU."""
     tensor = dense(tensor)
     if tensor.is_cuda and tensor.numel():
-        return content_of_sums(tensor.nbytes, row_sums([tensor]).cpu())
+        return content_of_sums(tensor.nbytes, row_sums(tensor).cpu())
     return Content(tensor.nbytes, _hash(tensor.cpu()))
-
-
-def copy_and_hash(tensor: torch.Tensor, address: int) -> Content:
-    """Copies a `dense` tensor of the host to this address, and returns its content."""
-    source, target = _memory_at(tensor.data_ptr(), tensor.nbytes), _memory_at(address, tensor.nbytes)
-    checksum = xxhash.xxh3_64()
-    for start in range(0, len(source), CACHED_BYTES):
-        target[start : start + CACHED_BYTES] = piece = source[start : start + CACHED_BYTES]
-        checksum.update(piece)
-    return Content(len(source), checksum.intdigest())
 
 
 def matches(data: torch.Tensor, content: Content) -> bool:
@@ -70,45 +60,49 @@ def matches(data: torch.Tensor, content: Content) -> bool:
         return content_of(data) == content
     # Another thread would delay the training. And the current device may be one on which this rank does not work.
     if threading.current_thread() is threading.main_thread() and (device := gpu.own()) is not None:
-        sums = row_sums(piece.cuda(device) for piece in data.split(PIECE_BYTES))
+        sums = torch.cat([row_sums(piece.cuda(device)) for piece in data.split(PIECE_BYTES)])
     else:
-        sums = row_sums([data])
+        sums = row_sums(data)
     return content_of_sums(len(data), sums.cpu()) == content
 
 
-def row_sums(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
-    """The first half of a GPU's checksums, on the device of these tensors. Each one begins a new row."""
+def row_sums(tensor: torch.Tensor) -> torch.Tensor:
+    """The first half of a GPU's checksum, on the device of the tensor."""
+    size = PIECE_BYTES if tensor.is_cuda else HOST_PIECE_BYTES
+    return torch.cat([sums_of_piece(joined(parts)) for parts in pieces([tensor], size)])
+
+
+def sums_of_piece(piece: torch.Tensor) -> torch.Tensor:
+    """The same for bytes in whole rows."""
     # With words of 64 bits, two changes of the highest bit would cancel, as in the negative of a tensor.
-    sums = [(rows.view(torch.int32).view(-1, ROW_WORDS) * _weights(rows.device)).sum(1) for rows in _pieces(tensors)]
-    return sums[0] if len(sums) == 1 else torch.cat(sums)
+    return (piece.view(torch.int32).view(-1, ROW_WORDS) * _weights(piece.device)).sum(1)
+
+
+def pieces(tensors: Iterable[torch.Tensor], size: int) -> Iterator[list[torch.Tensor]]:
+    """The parts of pieces of this size: the bytes of the tensors, each filled up to whole rows with zeros."""
+    parts: list[torch.Tensor] = []
+    room = size
+    for tensor in tensors:
+        data, left = bytes_of(tensor), tensor.nbytes
+        while left > room:
+            yield [*parts, data[:room]] if room else parts
+            data, left, parts, room = data[room:], left - room, [], size
+        parts.append(data)
+        if missing := -left % ROW_BYTES:
+            parts.append(_zeros(data.device, missing))
+        room -= left + missing
+    if parts:
+        yield parts
+
+
+def joined(parts: list[torch.Tensor]) -> torch.Tensor:
+    """A piece as one tensor. Only bytes that begin at a multiple of 4 can be viewed as words."""
+    return parts[0] if len(parts) == 1 and not parts[0].storage_offset() % 4 else torch.cat(parts)
 
 
 def rows_in(size: int) -> int:
     """How many sums a tensor of so many bytes has."""
     return -(-size // ROW_BYTES)
-
-
-def _pieces(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
-    """The bytes of the tensors in whole rows, filled up with zeros."""
-    parts: list[torch.Tensor] = []
-    size = 0
-    for tensor in tensors:
-        data, most = bytes_of(tensor), PIECE_BYTES if tensor.is_cuda else SMALL_BYTES
-        for part in data.split(most) if tensor.nbytes > most else [data]:
-            parts.append(part)
-            if missing := -part.nbytes % ROW_BYTES:
-                parts.append(_zeros(part.device)[:missing])
-            size += part.nbytes + missing
-            if size >= SMALL_BYTES:
-                yield _joined(parts)
-                parts, size = [], 0
-    if parts:
-        yield _joined(parts)
-
-
-def _joined(parts: list[torch.Tensor]) -> torch.Tensor:
-    """Only bytes that begin at a multiple of 4 can be viewed as words."""
-    return parts[0] if len(parts) == 1 and not parts[0].storage_offset() % 4 else torch.cat(parts)
 
 
 def content_of_sums(size: int, sums: torch.Tensor) -> Content:
@@ -117,19 +111,21 @@ def content_of_sums(size: int, sums: torch.Tensor) -> Content:
 
 
 def _hash(tensor: torch.Tensor) -> int:
-    return hash_bytes(_memory_at(tensor.data_ptr(), tensor.nbytes))
+    return hash_bytes(memory_at(tensor.data_ptr(), tensor.nbytes))
 
 
-def _memory_at(address: int, size: int) -> memoryview:
-    # Tensor.numpy() would forbid the script to resize the tensor later.
-    memory: memoryview = _as_memoryview(address, size, _WRITABLE) if size else memoryview(b"")
-    return memory
+def memory_at(address: int, size: int) -> memoryview:
+    """These bytes of the host's memory. ``Tensor.numpy`` would forbid the script to resize its tensor later."""
+    return _ALL_MEMORY[address - 1 : address - 1 + size]
 
 
 @functools.cache
-def _zeros(device: torch.device) -> torch.Tensor:
+def _zeros(device: torch.device, size: int) -> torch.Tensor:
     # A copy from the host is complete when it returns, so any stream may use it.
-    return torch.zeros(ROW_BYTES, dtype=torch.uint8, device="cpu").to(device)
+    is_part = size < ROW_BYTES
+    return (
+        _zeros(device, ROW_BYTES)[:size] if is_part else torch.zeros(size, dtype=torch.uint8, device="cpu").to(device)
+    )
 
 
 @functools.cache

@@ -17,7 +17,8 @@ import math
 import pickle
 import sys
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import msgpack
@@ -57,6 +58,20 @@ class HealingError(RuntimeError):
     """A state could not be fetched; the message says from where, and why. The caller keeps its own state."""
 
 
+@dataclass
+class Prepacked:
+    """Stands in a state for a part whose skeleton is known already."""
+
+    skeleton: object
+    tensors: Sequence[torch.Tensor]
+
+    @classmethod
+    def of(cls, part: object) -> Prepacked:
+        """Raises as `pack`."""
+        packer = _Packer()
+        return cls(packer.convert(part), packer.tensors)
+
+
 def pack(state: object) -> tuple[bytes, list[torch.Tensor]]:
     """The skeleton of a state, and its tensors, which are not copied.
 
@@ -89,6 +104,9 @@ class _Packer:
             return _packed_int(value)  # type: ignore[arg-type]
         if kind is torch.Tensor:
             return self._tensor(value)
+        if isinstance(value, Prepacked):
+            self.tensors += value.tensors
+            return value.skeleton
         if isinstance(value, torch.Tensor):
             raise self._error(_type_name(kind), "make it a plain tensor, as `detach` does with a parameter")
         if kind not in (list, tuple, dict, OrderedDict):
@@ -213,11 +231,14 @@ def _allocated(description: list[Any]) -> torch.Tensor:
         raise HealingError(f"there is no memory for a tensor of {dtype} with the shape {tuple(shape)}") from None
 
 
+def is_dense(tensor: torch.Tensor) -> bool:
+    """Whether its memory has the values in their order."""
+    return bool(tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg())
+
+
 def dense(tensor: torch.Tensor) -> torch.Tensor:
-    """The same tensor, or a copy whose memory has the values in their order."""
-    if tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg():
-        return tensor
-    return tensor.resolve_conj().resolve_neg().contiguous()
+    """The same tensor, or a copy that `is_dense`."""
+    return tensor if is_dense(tensor) else tensor.resolve_conj().resolve_neg().contiguous()
 
 
 def bytes_of(tensor: torch.Tensor) -> torch.Tensor:

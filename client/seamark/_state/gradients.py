@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from seamark._state.in_place import can_take
 from seamark._state.state_dicts import parameters_of
 from seamark._state.training_state import TrainingState
 from seamark._torch.tensors import local
@@ -29,6 +30,7 @@ class Gradients:
         self._state = state
         self._wrappers = wrappers
         self._names = {id(parameter): name for name, parameter in state.named_parameters().items()}
+        self._parameters = [(self._names[id(parameter)], parameter) for parameter in state.all_parameters()]
         self._steps = dict(state.steps_of_optimizers)
         self._used: dict[str, weakref.ref[torch.Tensor]] = {}
         """By parameter, the gradient that an update of the last step has used."""
@@ -45,7 +47,7 @@ class Gradients:
         ]
         self._steps = dict(state.steps_of_optimizers)
         self.has_updated = bool(stepped) or not any(state.optimizers())
-        for name, parameter in self._parameters() if self._used else ():
+        for name, parameter in self._parameters if self._used else ():
             if name in self._used:
                 is_same = parameter.grad is not None and parameter.grad is self._used[name]()
                 (self._reused if is_same else self._deleted).add(name)
@@ -66,20 +68,20 @@ class Gradients:
         """The value of ``Metadata.gradients``."""
         return {
             name: local(parameter.grad)
-            for name, parameter in self._parameters()
+            for name, parameter in self._parameters
             if parameter.grad is not None and not self._is_unused(name, parameter.grad)
         }
 
     def load(self, packed: Mapping[str, torch.Tensor]) -> None:
-        """Takes it over."""
-        for name, parameter in self._parameters():
-            parameter.grad = torch.empty_like(parameter) if name in packed else None
-            if name in packed:
-                local(parameter.grad).copy_(packed[name])
+        """Takes it over, into the gradients that exist."""
+        for name, parameter in self._parameters:
+            if name not in packed:
+                parameter.grad = None
+                continue
+            if not can_take(parameter.grad, packed[name]):
+                parameter.grad = torch.empty_like(parameter)
+            local(parameter.grad).copy_(packed[name])
 
     def _is_unused(self, name: str, gradient: torch.Tensor) -> bool:
         # A sparse gradient can't be saved, so the script has no time to show that it deletes those.
         return name in self._used and name not in self._reused and (name in self._deleted or gradient.is_sparse)
-
-    def _parameters(self) -> list[tuple[str, torch.nn.Parameter]]:
-        return [(self._names[id(parameter)], parameter) for parameter in self._state.all_parameters()]

@@ -18,8 +18,8 @@ class LoopState(ABC):
         """The objects. Their tensors are not copied."""
 
     @abstractmethod
-    def for_snapshot(self) -> PackedState:
-        """The same with all else that a new process of this rank needs."""
+    def for_snapshot(self, planned: PackedState | None = None) -> PackedState:
+        """The same with all else that a new process of this rank needs. ``planned`` is for `TrainingState.packed`."""
 
     def after_step(self) -> None:  # noqa: B027 - not every state needs it
         """Takes note of what a step has done."""

@@ -74,6 +74,8 @@ class Metadata(TypedDict, total=False):
     """The hyperparameters and schedules with which the training began."""
     on_a_GPU: dict[str, list[str]]
     """By name, which tensors of the objects other than models were on a GPU."""
+    changed_in_place: list[tuple[Any, ...]]
+    """The paths of the tensors in dicts, lists and optimizers' settings that the script has never replaced."""
     generators: tuple[int, int, dict[str, Any]]
     """The rank, the number of ranks, and the states of that rank's global generators, unless Seamark seeds them."""
     own_positions: list[PackedPosition]

@@ -14,6 +14,8 @@ from seamark._torch.tensors import is_sharded, local, shard_of
 
 def to_builtin(state: Any) -> Any:
     """The same state with local tensors in place of sharded ones, and with the numbers and dicts of Python."""
+    if type(state) in (int, float, str):
+        return state
     if isinstance(state, dict):
         return {key: to_builtin(value) for key, value in state.items()}
     if isinstance(state, list | tuple):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import json
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
@@ -84,18 +83,18 @@ class TrackedState(LoopState):
         """All ranks call this together, after each step."""
         self._ddp.after_step()
 
-    def packed(self) -> PackedState:
+    def packed(self, planned: PackedState | None = None) -> PackedState:
         self.state.settings.keep()
-        return self.state.packed(is_committed=False) | entries(
+        return self.state.packed(planned, is_committed=False) | entries(
             gradients=self.gradients.packed(),
             buckets=self._ddp.buckets(),
             attributes=self.attributes.changed(),
             objects=self._as_json,
         )
 
-    def for_snapshot(self) -> PackedState:
+    def for_snapshot(self, planned: PackedState | None = None) -> PackedState:
         generators = own_rank(), world_size(), get_random_numbers()
-        return self.packed() | entries(generators=generators) | self._position()
+        return self.packed(planned) | entries(generators=generators) | self._position()
 
     def check_fit(self, saved: Mapping[str, Any], where: str) -> None:
         """Ends the job if a packed state is of other objects. All ranks call this together."""
@@ -103,11 +102,11 @@ class TrackedState(LoopState):
             raise does_not_fit(where, difference)
 
     def load(self, saved: Mapping[str, Any], where: str) -> None:
-        """Takes over a packed state, and may keep its tensors. All ranks call this together."""
+        """Takes over a packed state, and keeps none of its tensors. All ranks call this together."""
         self.state.settings.reset_flags()
         self._ddp.load_buckets(metadata(saved).get("buckets", []))
         try:
-            self.state.load({HOOKS: [], **saved})
+            self.state.load({HOOKS: [], **saved}, is_borrowed=True)
         except (KeyError, IndexError, RuntimeError, TypeError, ValueError) as error:
             name = getattr(error, "__notes__", ["a model"])[-1]
             raise does_not_fit(where, f"{name} refuses it ({type(error).__name__}: {error})") from error
@@ -118,7 +117,7 @@ class TrackedState(LoopState):
         self.state.load_models(saved, {name: saved[name + BUFFERS] for name, _ in self.state.models()})
         for name, thing in self.state.objects.items():
             if isinstance(thing, dict | list) and (value := as_value(thing)):
-                value.load_state_dict(self.state.on_devices(name, copy.deepcopy(saved[name]), saved))
+                value.load_state_dict(self.state.on_devices(name, copied(saved[name]), saved))
 
     def small(self) -> dict[str, Any]:
         """Copies of the small objects, and of the optimizers' settings."""

@@ -12,8 +12,9 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from seamark._state.buffers import Buffers
 from seamark._state.checksums import checksum
+from seamark._state.in_place import FirstTensors, OptimizerTensors
 from seamark._state.resharding import offsets
-from seamark._state.schema import BUFFERS, OFFSETS, OPTIMIZED, WITHOUT_MODEL, entries, metadata
+from seamark._state.schema import BUFFERS, KEYS, OFFSETS, OPTIMIZED, WITHOUT_MODEL, PackedState, entries, metadata
 from seamark._state.settings import Settings
 from seamark._state.state_dicts import (
     from_builtin,
@@ -26,7 +27,7 @@ from seamark._state.state_dicts import (
 from seamark._state.stateful import Value, as_metric, as_value
 from seamark._torch import gpu
 from seamark._torch.modules import scaler_stages
-from seamark._torch.tensors import is_sharded, local, on_gpu, to_gpu, tree_leaves
+from seamark._torch.tensors import is_sharded, local, map_tensors, on_gpu, to_gpu, tree_leaves
 
 BUILD = "build() returned"
 
@@ -46,6 +47,7 @@ class TrainingState:
         self.also_restored: list[object] = []
         """Objects of the script that one of these stands for."""
         self.settings = Settings(self.objects)
+        self._first_tensors = FirstTensors(self.objects)
         self._stateful = {
             name: as_value(thing) or thing for name, thing in objects.items() if not isinstance(thing, nn.Module)
         }
@@ -180,20 +182,6 @@ class TrainingState:
         """The same by their full names."""
         return {f"{name}.{key}": parameter for name, key, parameter in self._all_parameters()}
 
-    def stable_addresses(self) -> set[int]:
-        """Where the tensors on GPUs are that only the step of an optimizer changes, unless the script does."""
-        if not torch.cuda.is_initialized():
-            return set()
-        tensors = [parameter for parameter in self.all_parameters() if not parameter.requires_grad]
-        for _, optimizer in self.optimizers():
-            tensors += parameters_of(optimizer)
-            tensors += [leaf for leaf in tree_leaves(list(optimizer.state.values())) if isinstance(leaf, torch.Tensor)]
-        # An average of the weights is frozen too, but may change at any time.
-        trained = {id(parameter) for _, optimizer in self.optimizers() for parameter in parameters_of(optimizer)}
-        idle = [found.values() for found in self.parameters.values() if trained.isdisjoint(map(id, found.values()))]
-        unknown = {id(parameter) for parameters in idle for parameter in parameters}
-        return {local(tensor).data_ptr() for tensor in tensors if tensor.is_cuda and id(tensor) not in unknown}
-
     def _all_parameters(self) -> Iterator[tuple[str, str, nn.Parameter]]:
         return (
             (name, key, parameter)
@@ -212,29 +200,37 @@ class TrainingState:
 
     # --- packing -------------------------------------------------------------------------------------------
 
-    def packed(self, *, is_committed: bool = True) -> dict[str, Any]:
+    def packed(self, planned: PackedState | None = None, *, is_committed: bool = True) -> PackedState:
         """The state as tensors and plain data. The tensors are not copied.
 
         Args:
+            planned: the entries of a ``plan.Capture``, with which the result is only good for a snapshot.
             is_committed: whether the buffers are those of the last commit, or the present ones.
         """
-        state: dict[str, Any] = self.memory() | self.other_states() | entries(flags=self.settings.changed_flags())
-        state |= entries(first_settings=self.settings.first)
-        # For sharded tensors, they take longer than all the rest.
-        self._offsets = self._offsets or {name + OFFSETS: offsets(found) for name, found in self.parameters.items()}
-        state |= self._offsets
+        state: PackedState = (planned or self.memory() | self.described()) | self.other_states()
+        state |= entries(flags=self.settings.changed_flags(), first_settings=self.settings.first)
         for name, thing in self.objects.items():
             if isinstance(thing, nn.Module):
                 state[name + BUFFERS] = self.buffers.packed(name) if is_committed else self.buffers.present(name)
             elif name not in state:
                 state[name] = to_builtin(thing.state_dict())
-            if isinstance(thing, torch.optim.Optimizer):
-                names = {id(parameter): [model, key] for model, key, parameter in self._all_parameters()}
-                state[name + OPTIMIZED] = [names.get(id(parameter), ["", ""]) for parameter in parameters_of(thing)]
-        paths = {name: found for name in (*self._in_modules, *self._stateful) if (found := on_gpu(state[name]))}
+        known, names = state.pop(KEYS["on_a_GPU"], {}), (*self._in_modules, *self._stateful)
+        paths = {name: found for name in names if (found := known.get(name, []) + on_gpu(state[name]))}
         if paths or self._not_on_gpu_yet:
             state |= entries(on_a_GPU={**paths, **self._not_on_gpu_yet})
+        if in_place := self._first_tensors.still_there():
+            state |= entries(changed_in_place=in_place)
         return state
+
+    def described(self) -> PackedState:
+        """The entries that say where each shard begins, and which parameters each optimizer has."""
+        # For sharded tensors, they take longer than all the rest.
+        self._offsets = self._offsets or {name + OFFSETS: offsets(found) for name, found in self.parameters.items()}
+        names = {id(parameter): [model, key] for model, key, parameter in self._all_parameters()}
+        return self._offsets | {
+            name + OPTIMIZED: [names.get(id(parameter), ["", ""]) for parameter in parameters_of(optimizer)]
+            for name, optimizer in self.optimizers()
+        }
 
     def other_states(self, but: Container[str] = ()) -> dict[str, Any]:
         """The packed states of all objects but models, optimizers and schedules, and the extra states of modules."""
@@ -251,10 +247,14 @@ class TrainingState:
             for name, parameters in self.parameters.items()
         }
 
-    def load(self, state: Mapping[str, Any]) -> None:
-        """Takes over a packed state. Parameters may have arrived in their own `memory`.
+    def load(self, state: Mapping[str, Any], *, is_borrowed: bool = False) -> None:
+        """Takes over a packed state, into the tensors that exist. Parameters may have arrived in their own `memory`.
 
         An error of an object's ``load_state_dict`` has the object's name as its last note.
+
+        Args:
+            state: as `packed` returns it.
+            is_borrowed: whether its tensors are views of a slot or a file, which no object may keep.
         """
         if "flags" not in metadata(state):
             # An earlier Seamark has saved neither flags nor the parameters without a model.
@@ -263,7 +263,8 @@ class TrainingState:
                 **state,
             }
         self.load_models(state, {name: state[name + BUFFERS] for name, _ in self.models()})
-        self._load_others(state)
+        self._load_others(state, is_borrowed=is_borrowed)
+        self._first_tensors.put_back(metadata(state).get("changed_in_place", []))
         self.settings.set_flags(metadata(state).get("flags", {}))
         self.settings.keep()
         self.settings.first = metadata(state).get("first_settings") or self.settings.described()
@@ -282,23 +283,36 @@ class TrainingState:
         if self._loaded_into not in (None, self._layouts()):
             self._load_others(self.packed())
 
-    def _load_others(self, state: Mapping[str, Any]) -> None:
+    def _load_others(self, state: Mapping[str, Any], *, is_borrowed: bool = False) -> None:
         """Loads all but parameters and buffers. What was on a GPU goes to that of the models."""
         self._loaded_into, paths = self._layouts(), metadata(state).get("on_a_GPU", {})
-        moved = {name: to_gpu(state[name], paths[name], device) for name in paths if (device := self._gpu_for(name))}
-        state, self._not_on_gpu_yet = {**state, **moved}, {name: paths[name] for name in paths if name not in moved}
+        gpus = {name: device for name in paths if (device := self._gpu_for(name))}
+        self._not_on_gpu_yet = {name: paths[name] for name in paths if name not in gpus}
+        existing = OptimizerTensors(dict(self.optimizers()), self.all_parameters())
+
+        def placed(name: str) -> Any:
+            devices = dict.fromkeys(paths[name], gpus[name]) if name in gpus else {}
+
+            def place(path: str, tensor: torch.Tensor) -> torch.Tensor:
+                device = devices.get(path, tensor.device)
+                filled = existing.fill(name, path, tensor, device)
+                return tensor.to(device, copy=is_borrowed) if filled is None else filled
+
+            return map_tensors(place, state[name])
+
         # A training may continue in another precision, and then the optimizers follow the parameters.
         saved = (state.get(name, {}).get(key, parameter) for name, key, parameter in self._all_parameters())
         same_types = [tensor.dtype for tensor in saved] == [parameter.dtype for parameter in self.all_parameters()]
         for name in self._stateful:
             try:
-                self._load_object(name, state, types=same_types, devices=name in moved)
+                self._load_object(name, {**state, name: placed(name)}, types=same_types, devices=name in gpus)
             except Exception as error:
                 error.add_note(name)
                 raise
+        existing.put_back()
         # An earlier Seamark has not saved all of them.
         for name in self._in_modules.keys() & state.keys():
-            self._in_modules[name].load_state_dict(state[name])
+            self._in_modules[name].load_state_dict(placed(name))
 
     def on_devices(self, name: str, value: Any, state: Mapping[str, Any]) -> Any:
         """The value of an object in a packed state, with its tensors on the models' GPU if they were on one."""

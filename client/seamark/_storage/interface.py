@@ -8,18 +8,29 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, Protocol
 
-from seamark._state.schema import PackedState
+from seamark._state.schema import KEYS, PackedState
+from seamark._state.state_dicts import copied
 
 Template = Callable[[], Mapping[str, Any]]
 """Returns the packed state of the new objects. It is only needed to divide a saved model in another way."""
 
 
 class Found(NamedTuple):
-    """A packed state, and where it is from, as in ``Call.state_source``."""
+    """A packed state, and where it is from, as in ``Call.state_source``.
+
+    Its tensors may be views of a slot or a file, which are only good until the next write.
+    """
 
     step: int
     state: PackedState
     source: str
+
+    def with_own_metadata(self) -> Found:
+        """The same with copies of Seamark's small entries, which the loop may keep for a whole epoch."""
+        # A file of another program may hold anything, which the entry explains.
+        saved = self.state if isinstance(self.state, dict) else {}
+        small = {key: copied(saved[key]) for key in KEYS.values() if key in saved and key != KEYS["gradients"]}
+        return self._replace(state=saved | small) if small else self
 
 
 class Storage(Protocol):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import queue
 import sys
 import threading
@@ -10,6 +12,7 @@ from typing import Any
 
 _STARTING = frozenset({"_lazy_init", "is_available", "device_count"})
 """The functions of ``torch.cuda`` in which the driver starts."""
+_RELAXED = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
 
 
 def is_used() -> bool:
@@ -76,3 +79,18 @@ def empty_cache() -> None:
     """Give unused memory back. torch reuses it only in the same stream, and new process groups have other streams."""
     if is_used():
         sys.modules["torch"].cuda.empty_cache()
+
+
+def is_capturing() -> bool:
+    """Whether the script records a CUDA graph in this thread."""
+    if (device := own()) is None:
+        return False
+    with sys.modules["torch"].cuda.device(device):
+        return bool(sys.modules["torch"].cuda.is_current_stream_capturing())
+
+
+def allow_calls_during_capture() -> None:
+    """For a thread in the background. By default, its calls of CUDA would fail the script's capture of a graph."""
+    if is_used():
+        with contextlib.suppress(OSError, AttributeError):
+            ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_RELAXED)))

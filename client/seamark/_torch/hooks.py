@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -16,6 +17,31 @@ after_backward = torch.autograd.Variable._execution_engine.queue_callback
 """Has a function called at the end of the running backward pass."""
 backward_pass_id = torch._C._current_graph_task_id
 """Returns the number of the backward pass that this thread runs, or -1."""
+
+
+def before_each_update(optimizer: Any, function: Callable[[Any], object]) -> Any:
+    """Has a function called with the optimizer when its gradients are complete. Returns the handle of the hook."""
+    function = never_compiled(function)
+
+    def hook(optimizer: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, Any] | None:
+        def extended(closure: Callable[..., Any]) -> Callable[..., Any]:
+            @functools.wraps(closure)
+            def then_function(*given: Any, **given_by_name: Any) -> Any:
+                loss = closure(*given, **given_by_name)
+                function(optimizer)
+                return loss
+
+            return then_function
+
+        # Lightning makes the forward and backward pass in a closure, inside of the optimizer's step.
+        if callable(named.get("closure")):
+            return arguments, {**named, "closure": extended(named["closure"])}
+        if len(arguments) > 1 and callable(arguments[1]) and not isinstance(arguments[1], torch.nn.Module):
+            return (arguments[0], extended(arguments[1]), *arguments[2:]), named
+        function(optimizer)
+        return None
+
+    return optimizer.register_step_pre_hook(never_compiled(hook))
 
 
 def skip_frames_of(function: Callable[..., Any]) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import Any
 
@@ -21,6 +21,12 @@ def local(tensor: Any) -> torch.Tensor:
     """The memory of a parameter on this rank: its shard, if it is sharded."""
     found: torch.Tensor = tensor._local_tensor if is_sharded(tensor) else tensor.data
     return found
+
+
+def locals_of(tensors: Iterable[Any]) -> list[torch.Tensor]:
+    """`local` for many. A plain tensor stands for itself, which is quicker."""
+    found = [getattr(tensor, "_local_tensor", tensor) for tensor in tensors]
+    return [tensor if type(tensor) is torch.Tensor and not tensor.requires_grad else tensor.data for tensor in found]
 
 
 def is_sharded(value: object) -> bool:
@@ -62,4 +68,11 @@ def on_gpu(state: Any) -> list[str]:
 def to_gpu(state: Any, paths: list[str], gpu: torch.device) -> Any:
     """The same state with the tensors at these paths on a GPU."""
     wanted = set(paths)
-    return tree_map_with_path(lambda path, leaf: leaf.to(gpu) if keystr(path) in wanted else leaf, state)
+    return map_tensors(lambda path, tensor: tensor.to(gpu) if path in wanted else tensor, state)
+
+
+def map_tensors(function: Callable[[str, torch.Tensor], torch.Tensor], state: Any) -> Any:
+    """The same state with what a function returns for each tensor and its path."""
+    return tree_map_with_path(
+        lambda path, leaf: function(keystr(path), leaf) if isinstance(leaf, torch.Tensor) else leaf, state
+    )

@@ -36,7 +36,12 @@ _NAME_BYTES = 64
 _FREE_PAGES = 3
 """The mode of fallocate(2) that punches a hole and keeps the size."""
 
-_fallocate = ctypes.CDLL(None, use_errno=True).fallocate
+_MADV_POPULATE_WRITE = 23
+
+# Unlike the methods of mmap, these let other threads of Python run.
+_libc = ctypes.CDLL(None, use_errno=True)
+_madvise, _fallocate = _libc.madvise, _libc.fallocate
+_madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
 _fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
 
 
@@ -65,15 +70,23 @@ class Area(NamedTuple):
         """The size of the data."""
         return int.from_bytes(os.pread(self.fd, 8, self.start + _DATA - 8), "little")
 
-    def allocate(self, size: int) -> None:
-        """Gives the data this size. Without that, a lack of memory would end the process when it writes (SIGBUS)."""
-        os.posix_fallocate(self.fd, self.start + _DATA, size)
-        _fallocate(self.fd, _FREE_PAGES, self.start + _DATA + size, _DATA - size)
-        os.pwrite(self.fd, size.to_bytes(8, "little"), self.start + _DATA - 8)
+    def allocate(self, mapping: mmap.mmap, start: int, size: int) -> None:
+        """Gives the next piece of the data its pages, and keeps what is in them.
 
-    def map(self, size: int) -> mmap.mmap:
-        """The first bytes of the data."""
-        mapping = mmap.mmap(self.fd, size, mmap.MAP_SHARED | mmap.MAP_POPULATE, offset=self.start + _DATA)
+        Without that, a lack of memory would end the process when it writes (SIGBUS).
+        """
+        if _madvise(ctypes.addressof(ctypes.c_char.from_buffer(mapping, start)), size, _MADV_POPULATE_WRITE):
+            # Linux before 5.14 has only this way, which locks the file for all ranks. It also names a lack of memory.
+            os.posix_fallocate(self.fd, self.start + _DATA + start, size)
+        if start + size > self.allocated():
+            os.pwrite(self.fd, (start + size).to_bytes(8, "little"), self.start + _DATA - 8)
+
+    def map(self, size: int, *, is_private: bool = False) -> mmap.mmap:
+        """The first bytes of the data. What is written to a private mapping does not reach the file."""
+        if os.fstat(self.fd).st_size < (end := self.start + _DATA + size):
+            os.posix_fallocate(self.fd, end - 1, 1)
+        kind = mmap.MAP_PRIVATE if is_private else mmap.MAP_SHARED
+        mapping = mmap.mmap(self.fd, size, kind, offset=self.start + _DATA)
         mapping.madvise(mmap.MADV_DONTDUMP)
         return mapping
 

@@ -41,6 +41,12 @@ def tell_user(text: str) -> None:
     hand_over(legacy.worker_report, notice=without_passwords(text))
 
 
+def print_line(text: str) -> None:
+    """Say something that is no warning, among the output of this rank."""
+    with contextlib.suppress(OSError, ValueError):
+        print(f"seamark: {text}", file=sys.stderr, flush=True)
+
+
 def abort_job(reason: str) -> None:
     """Say why the job can't go on, and have it ended without a restart."""
     from seamark.protocol.messages import AbortJob
@@ -105,8 +111,7 @@ def _warn(text: str) -> None:
     streams = [handler for handler in handlers or [logging.lastResort] if isinstance(handler, logging.StreamHandler)]
     levels = [handler.level for handler in streams if handler.stream is sys.stderr]
     if not (log.isEnabledFor(logging.WARNING) and any(level <= logging.WARNING for level in levels)):
-        with contextlib.suppress(OSError, ValueError):
-            print(f"seamark: {text}", file=sys.stderr, flush=True)
+        print_line(text)
 
 
 def _send_save(**save: Any) -> None:

@@ -213,7 +213,7 @@ class LiveState(CommittedState):
     def _load_found(self, found: Found) -> None:
         wanted = self.state.settings.first | self.seeding.described()
         try:
-            self._load(found.state)
+            self._load(found.state, is_borrowed=True)
         except (KeyError, RuntimeError, ValueError) as error:
             raise RuntimeError(
                 f"the saved state of step {found.step} does not fit what build() returns ({type(error).__name__}: "
@@ -232,8 +232,8 @@ class LiveState(CommittedState):
             saved_settings = self.state.settings.first | self.seeding.described()
             name_continuation(found.step, self._training.directory, wanted, saved_settings)
 
-    def _load(self, state: Mapping[str, Any]) -> None:
-        self.state.load(state)
+    def _load(self, state: Mapping[str, Any], *, is_borrowed: bool = False) -> None:
+        self.state.load(state, is_borrowed=is_borrowed)
         self.computed_in = metadata(state).get("attempt")
         self.seeding.load(metadata(state).get("seeds"))
 
@@ -268,13 +268,13 @@ class LiveState(CommittedState):
         self.own.keep(Moment.COMMITTED, self.step)
         self.phase = StatePhase.WHOLE
 
-    def packed(self) -> PackedState:
-        return self.state.packed() | entries(
+    def packed(self, planned: PackedState | None = None) -> PackedState:
+        return self.state.packed(planned) | entries(
             attempt=self.computed_in, differing=list(self.differing), seeds=self.seeding.packed()
         )
 
-    def for_snapshot(self) -> PackedState:
-        state = self.packed() | entries(
+    def for_snapshot(self, planned: PackedState | None = None) -> PackedState:
+        state = self.packed(planned) | entries(
             own_positions=self.positions.packed(self.step), stopped_in_the_commit=self.stops
         )
         if self.seeding.seed is None:

@@ -12,7 +12,7 @@ import os
 import pickle
 import weakref
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -21,7 +21,6 @@ import xxhash
 from seamark._base.environment import NODE
 from seamark._base.exceptions import RestartAbort
 from seamark._engine.bad_steps import skipping
-from seamark._engine.bad_steps.finite import Scan, has_floats, trained_tensors
 from seamark._engine.bad_steps.verdicts import (
     BadStep,
     Findings,
@@ -34,6 +33,8 @@ from seamark._engine.bad_steps.verdicts import (
     regrouped,
 )
 from seamark._state.checksums import content_of
+from seamark._state.finite import Scan, has_floats
+from seamark._state.plan import Trained, trained_tensors
 from seamark._state.schema import Shard
 from seamark._state.training_state import TrainingState
 from seamark._storage.memory.retention import Vote
@@ -65,12 +66,14 @@ class StateCheck:
         kinds: Sequence[Mapping[str, torch.Tensor]],
         gradients: Sequence[torch.Tensor],
         waiting: Sequence[torch.Tensor],
+        copied: Container[str] = (),
     ) -> None:
         self.step = step
         self.kinds = [list(kind) for kind in kinds]
         self.tensors = {name: tensor for kind in kinds for name, tensor in kind.items()}
         self.checksums: dict[str, int] | None = None
-        self.state = Scan(self.tensors)
+        self.state = Scan(self.tensors, but=copied)
+        """A copy searches its own tensors, and adds what it finds."""
         self.gradients = Scan(dict(enumerate(reversed(gradients))))
         """By how many steps ago they were computed."""
         self.waiting = Scan(dict(enumerate(waiting)))
@@ -158,13 +161,27 @@ class StepGuard:
         return self._history.case is not None or step - 1 in self._history.skipped
 
     @property
+    def is_on(self) -> bool:
+        """Whether states are checked."""
+        return self._good is not None
+
+    @property
     def compares(self) -> bool:
         """Whether a check needs checksums."""
         has_replicas = any(firsts.count(firsts[self._rank]) > 1 for firsts in self._groups)
         return self._can_repeat and (has_replicas or self._history.case is not None)
 
-    def begin_check(self, step: int, *, accumulates: bool = False) -> StateCheck | None:
-        """Begins to check the state; None on all ranks if there is nothing to check."""
+    def begin_check(
+        self, step: int, *, accumulates: bool = False, trained: Trained | None = None, copied: Container[str] = ()
+    ) -> StateCheck | None:
+        """Begins to check the state; None on all ranks if there is nothing to check.
+
+        Args:
+            step: the steps that are done.
+            accumulates: whether gradients wait for a later step.
+            trained: the tensors, if a snapshot has collected them already.
+            copied: the names of those that its copy searches.
+        """
         if self._good is None:
             return None
         self._note_gradient()
@@ -175,14 +192,15 @@ class StepGuard:
         waiting = self._state.gradients() if accumulates and not is_scaled else []
         return StateCheck(
             step,
-            trained_tensors(self._state),
+            trained or trained_tensors(self._state),
             gradients,
             [local(parameter) for parameter in waiting if has_floats(parameter)],
+            copied,
         )
 
     def knows_of_bad(self, check: StateCheck) -> bool:
         """Whether the check has found something without waiting for a GPU."""
-        return bool(check.state.found & self._seen - self._exempt)
+        return bool((check.state.found & self._seen) - self._exempt)
 
     def _begin(self, step: int) -> None:
         self._good = step

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable
 from typing import Any
 
 from seamark._state.state_dicts import parameters_of
 from seamark._state.training_state import TrainingState
-from seamark._torch.hooks import never_compiled
+from seamark._torch.hooks import before_each_update
 from seamark._torch.tensors import local
 
 _hooks: list[Any] = []
@@ -29,23 +27,7 @@ def begin(state: TrainingState) -> None:
                 if name in saved and saved[name].shape == local(buffer).shape and 0 not in local(buffer).stride():
                     local(buffer).copy_(saved[name])
 
-    def before_update(optimizer: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, Any]:
-        def then_undo(closure: Callable[[], Any]) -> Any:
-            loss = closure()
-            undo(optimizer)
-            return loss
-
-        # Lightning makes the backward pass in a closure, inside of the optimizer's step.
-        if callable(named.get("closure")):
-            return arguments, {**named, "closure": functools.partial(then_undo, named["closure"])}
-        if len(arguments) > 1 and callable(arguments[1]):
-            return (arguments[0], functools.partial(then_undo, arguments[1]), *arguments[2:]), named
-        undo(optimizer)
-        return arguments, named
-
-    _hooks.extend(
-        optimizer.register_step_pre_hook(never_compiled(before_update)) for _, optimizer in state.optimizers()
-    )
+    _hooks.extend(before_each_update(optimizer, undo) for _, optimizer in state.optimizers())
 
 
 def end() -> None:

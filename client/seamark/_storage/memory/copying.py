@@ -1,151 +1,282 @@
-"""Copies the tensors of a state into a slot, and computes their checksums.
+"""Copies the tensors of a state into a slot, computes their checksums, and searches them for NaN and inf.
 
-The processor copies at once. A GPU computes the checksums between the two steps, and copies on a stream of its own,
-during the next forward and backward pass. What these passes may change is copied before they begin.
+What a forward or backward pass may change is copied before the step. The *stable* tensors are copied during it, by a
+GPU's second stream or by a thread, and the optimizer waits for that. Each copy finds out whether they really were
+stable: a GPU by checksums, the host by ``page_watch``.
 """
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import functools
-from collections.abc import Sequence
-from typing import NamedTuple
+import itertools
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
 
 import torch
+import xxhash
 
-from seamark._state.checksums import Content, content_of, content_of_sums, copy_and_hash, row_sums, rows_in
-from seamark._state.encoding import bytes_of, dense
+from seamark._state import checksums
+from seamark._state.checksums import (
+    Content,
+    content_of_sums,
+    hash_bytes,
+    joined,
+    memory_at,
+    pieces,
+    rows_in,
+    sums_of_piece,
+)
+from seamark._state.encoding import bytes_of, dense, is_dense
+from seamark._state.finite import Scan, is_finite
+from seamark._storage.memory.packing import HOST, Arrangement, Keeping, Run
+from seamark._storage.memory.page_watch import WatchedTensor, can_be_watched, page_marks
 from seamark._storage.memory.slots import ELSEWHERE, SnapshotSlot
 
-
-class Item(NamedTuple):
-    """A tensor, its offset in the slot, and whether it stays as it is until the next step of an optimizer."""
-
-    tensor: torch.Tensor
-    offset: int
-    is_stable: bool = False
+MOST_PIECES = 160
+"""A large state has larger ones: each takes four launches, and a stream with about 1,000 makes the host wait."""
 
 
-class ChangedDuringCopy(Exception):
-    """The script has written to a tensor that was taken for stable."""
+@dataclass
+class CopyResult:
+    """What a copy has found, by the numbers of the tensors.
+
+    Attributes:
+        changed: those that were written to during the copy. If there are any, nothing else here counts.
+    """
+
+    contents: list[Content]
+    not_finite: set[int] = field(default_factory=set)
+    changed: set[int] = field(default_factory=set)
 
 
 class Copy:
     """A copy that has begun.
 
     Args:
-        items: what to copy. Of a tensor that is `ELSEWHERE`, only the checksum is computed.
+        tensors: what to copy.
+        arrangement: their places.
         slot: has room for them.
-        is_checked: whether to find out if stable tensors change during the copy. A restore finds it in any case.
+        is_over: whether a fault has given the slot to a new attempt.
+
+    Attributes:
+        is_overlapped: whether `finish` has to wait or to work.
     """
 
-    def __init__(self, items: Sequence[Item], slot: SnapshotSlot, *, is_checked: bool) -> None:
-        self._contents: dict[int, Content] = {}
-        on_gpus: dict[torch.device, dict[int, Item]] = {}
-        address = slot.data(0, 1).data_ptr()
-        for number, item in enumerate(items):
-            if item.tensor.is_cuda and item.tensor.numel():
-                on_gpus.setdefault(item.tensor.device, {})[number] = item
-                continue
-            tensor = dense(item.tensor.cpu())
-            is_stored = item.offset != ELSEWHERE
-            self._contents[number] = copy_and_hash(tensor, address + item.offset) if is_stored else content_of(tensor)
-        if on_gpus:
-            slot.pin(next(iter(on_gpus)))
-        self._from_gpus = [_FromGpu(device, found, slot, is_checked) for device, found in on_gpus.items()]
-
-    @property
-    def is_overlapped(self) -> bool:
-        """Whether `contents` has to wait for a GPU."""
-        return bool(self._from_gpus)
-
-    def contents(self) -> list[Content]:
-        """Waits until the copy is complete, and returns the content of each item.
-
-        Raises:
-            ChangedDuringCopy: the slot may have other bytes than the checksums say.
-        """
-        for copy in self._from_gpus:
-            self._contents |= copy.contents()
-        return [self._contents[number] for number in range(len(self._contents))]
+    def __init__(
+        self, tensors: Sequence[torch.Tensor], arrangement: Arrangement, slot: SnapshotSlot, is_over: Callable[[], bool]
+    ) -> None:
+        self._result = CopyResult([Content(0, 0)] * len(tensors))
+        self._parts: list[_FromGpu | _FromHost] = []
+        # The GPUs come first, so that they work while the host copies.
+        for device in sorted({run.treatment.device for run in arrangement.runs}, reverse=True):
+            runs = [run for run in arrangement.runs if run.treatment.device == device]
+            shared = tensors, runs, arrangement, slot, self._result
+            self._parts.append(_FromHost(*shared, is_over) if device == HOST else _FromGpu(*shared))
+        self.is_overlapped = any(run.treatment.is_bulk for run in arrangement.runs)
 
     def before_update(self) -> None:
         """Waits until the stable tensors may change. The GPUs go on with the work that they have."""
-        for copy in self._from_gpus:
-            copy.before_update()
+        for part in self._parts:
+            part.before_update()
 
-    def gpu_seconds(self) -> float:
-        """How long the copy has kept the GPUs from training, as far as that is known without waiting."""
-        return max((copy.seconds() for copy in self._from_gpus), default=0.0)
+    def finish(self) -> CopyResult:
+        """Does the rest of the work, in any thread."""
+        for part in reversed(self._parts):
+            part.finish()
+        return self._result
+
+
+class _FromHost:
+    """The part of a copy that the processor makes."""
+
+    def __init__(
+        self,
+        tensors: Sequence[torch.Tensor],
+        runs: Sequence[Run],
+        arrangement: Arrangement,
+        slot: SnapshotSlot,
+        result: CopyResult,
+        is_over: Callable[[], bool],
+    ) -> None:
+        self._offsets, self._sizes = arrangement.offsets, arrangement.sizes
+        self._slot, self._address = slot, slot.data(0, 1).data_ptr()
+        self._result, self._is_over = result, is_over
+        self._bulk: dict[int, torch.dtype | None] = {}
+        """By number, as ``Treatment.floats``."""
+        self._watched: dict[int, WatchedTensor] = {}
+        self._reading = threading.Lock()
+        self._marks = page_marks() if any(run.treatment.is_stable for run in runs) else None
+        if self._marks and self._marks.users:
+            self._marks = None
+        for treatment, numbers in runs:
+            if not treatment.is_bulk:
+                self._copy_small(numbers, [_on_host(tensors[number]) for number in numbers], treatment.floats)
+                continue
+            for number in numbers:
+                self._bulk[number] = treatment.floats
+                if not (treatment.is_stable and self._watch(number, tensors[number])):
+                    self._copy_large(number, _on_host(tensors[number]))
+
+    def _copy_small(self, numbers: list[int], tensors: list[torch.Tensor], floats: torch.dtype | None) -> None:
+        memories = [memory_at(tensor.data_ptr(), tensor.nbytes) for tensor in tensors]
+        contents, data = self._result.contents, bytearray().join(memories)
+        for number, memory in zip(numbers, memories, strict=True):
+            contents[number] = Content(len(memory), hash_bytes(memory))
+        if (offset := self._offsets[numbers[0]]) != ELSEWHERE:
+            memory_at(self._address + offset, len(data))[:] = data
+        if floats and not is_finite(torch.frombuffer(data, dtype=floats)):
+            self._result.not_finite |= Scan(dict(zip(numbers, tensors, strict=True))).found
+
+    def _copy_large(self, number: int, tensor: torch.Tensor) -> None:
+        if self._offsets[number] == ELSEWHERE:
+            self._examine(number, bytes_of(tensor).split(checksums.HOST_PIECE_BYTES))
+        else:
+            ctypes.memmove(self._address + self._offsets[number], tensor.data_ptr(), tensor.nbytes)
+
+    def _watch(self, number: int, tensor: torch.Tensor) -> bool:
+        if self._marks and is_dense(tensor) and can_be_watched(tensor):
+            with contextlib.suppress(OSError):
+                self._watched[number] = WatchedTensor(tensor, self._marks)
+                self._marks.users.add(self)
+        return number in self._watched
+
+    def before_update(self) -> None:
+        """The thread that comes first reads the watched tensors, so that none waits for one that never comes."""
+        with self._reading:
+            watched, self._watched = self._watched, {}
+            # They count as changed until they are known not to be, because a restart may interrupt this.
+            self._result.changed |= watched.keys()
+            try:
+                read = [number for number, tensor in watched.items() if self._read(number, tensor)]
+                self._result.changed -= {number for number in read if watched[number].is_unchanged()}
+            finally:
+                for tensor in watched.values():
+                    tensor.end()
+                if self._marks:
+                    self._marks.users.discard(self)
+
+    def _read(self, number: int, tensor: WatchedTensor) -> bool:
+        if self._is_over():
+            return False
+        try:
+            if self._offsets[number] == ELSEWHERE:
+                self._examine(number, tensor.pieces())
+            else:
+                tensor.read(self._in_slot(number))
+        except OSError:
+            return False
+        return True
+
+    def finish(self) -> None:
+        self.before_update()
+        for number in self._bulk:
+            if self._offsets[number] != ELSEWHERE and not self._result.changed:
+                self._examine(number, self._in_slot(number).split(checksums.HOST_PIECE_BYTES))
+
+    def _in_slot(self, number: int) -> torch.Tensor:
+        return self._slot.data(self._offsets[number], self._sizes[number])
+
+    def _examine(self, number: int, data: Iterable[torch.Tensor]) -> None:
+        checksum, floats = xxhash.xxh3_64(), self._bulk[number]
+        for piece in data:
+            checksum.update(memory_at(piece.data_ptr(), piece.nbytes))
+            if floats and not is_finite(piece.view(floats)):
+                self._result.not_finite.add(number)
+        self._result.contents[number] = Content(self._sizes[number], checksum.intdigest())
+
+
+def _on_host(tensor: torch.Tensor) -> torch.Tensor:
+    return dense(tensor if tensor.is_cpu else tensor.cpu())
 
 
 class _FromGpu:
     """The part of a copy that one GPU makes.
 
+    The training's stream reads each tensor once, for its checksum. The second stream gathers the stable ones into
+    pieces, and copies these. The kernels between two copies let a ``.item()`` of the script get its turn.
+
     Each method makes this GPU the current one. In a new thread, and in a script that never calls ``set_device``, that
     is GPU 0, where CUDA would make a context of several hundred MB for each rank.
     """
 
-    def __init__(self, device: torch.device, items: dict[int, Item], slot: SnapshotSlot, is_checked: bool) -> None:
-        self._device = device
-        self._needed: torch.cuda.Event | None = None
-        stored = {number: item for number, item in items.items() if item.offset != ELSEWHERE}
-        later = {number: item for number, item in stored.items() if item.is_stable}
-        # The check needs the sums of the stable tensors in one piece, and small neighbours share their kernels.
-        order = sorted(items, key=lambda number: (number not in later, items[number].tensor.nbytes))
-        self._sizes = {number: items[number].tensor.nbytes for number in order}
-
-        def sums(numbers: list[int]) -> torch.Tensor:
-            return row_sums(items[number].tensor for number in numbers).to("cpu", non_blocking=True)
-
-        def copy(item: Item) -> None:
-            slot.data(item.offset, item.tensor.nbytes).copy_(bytes_of(dense(item.tensor)), non_blocking=True)
-
-        with torch.cuda.device(device):
-            training, side = torch.cuda.current_stream(), _side_stream(device)
-            self._began = _event(training)
-            self._sums = sums(order)
-            for item in stored.values():
-                if not item.is_stable:
-                    copy(item)
-            self._released = _event(training)
-            side.wait_event(self._released)
-            with torch.cuda.stream(side):
-                for item in later.values():
-                    # If the script frees this memory, no other tensor gets it before the copy has ended.
-                    item.tensor.record_stream(side)
-                    copy(item)
-                self._sums_after = sums(order[: len(later)]) if is_checked and later else self._sums[:0]
-            self._ended = _event(side)
-
-    def contents(self) -> dict[int, Content]:
+    def __init__(
+        self,
+        tensors: Sequence[torch.Tensor],
+        runs: Sequence[Run],
+        arrangement: Arrangement,
+        slot: SnapshotSlot,
+        result: CopyResult,
+    ) -> None:
+        self._device, self._runs = torch.device("cuda", runs[0].treatment.device), runs
+        self._arrangement, self._slot, self._result = arrangement, slot, result
+        self._piece_bytes = max(checksums.PIECE_BYTES, rows_in(arrangement.size // MOST_PIECES) * checksums.ROW_BYTES)
+        self._scans: list[Scan[int]] = []
         with torch.cuda.device(self._device):
-            self._ended.synchronize()
-        if not torch.equal(self._sums_after, self._sums[: len(self._sums_after)]):
-            raise ChangedDuringCopy
-        by_item = zip(self._sizes.items(), self._sums.split(list(map(rows_in, self._sizes.values()))), strict=True)
-        return {number: content_of_sums(size, sums) for (number, size), sums in by_item}
+            self._sums = [self._before_step(run, tensors) for run in runs]
+            side = _side_stream(self._device)
+            side.wait_stream(torch.cuda.current_stream())
+            with torch.cuda.stream(side):
+                self._sums_of_copies = [self._beside_step(run, tensors, side) for run in runs]
+            # A thread that waits for a blocking event sleeps. Otherwise it would spin.
+            self._ended = torch.cuda.Event(blocking=True)
+            self._ended.record(side)
+
+    def _before_step(self, run: Run, tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+        if not run.treatment.is_stable:
+            self._search(run, tensors)
+        return self._read(run, tensors, joined, copies=not run.treatment.is_stable)
+
+    def _beside_step(self, run: Run, tensors: Sequence[torch.Tensor], side: torch.cuda.Stream) -> torch.Tensor | None:
+        if not run.treatment.is_stable:
+            return None
+        for number in run.numbers:
+            # If the script frees this memory, no other tensor gets it before the copy has ended.
+            tensors[number].record_stream(side)
+        self._search(run, tensors)
+        # These sums are those of the very bytes that go to the host. So they also show a change that is undone again.
+        return None if run.treatment.keeping is Keeping.COMPARED else self._read(run, tensors, torch.cat, copies=True)
+
+    def _search(self, run: Run, tensors: Sequence[torch.Tensor]) -> None:
+        if run.treatment.floats:
+            self._scans.append(Scan({number: tensors[number] for number in run.numbers}))
+
+    def _read(
+        self,
+        run: Run,
+        tensors: Sequence[torch.Tensor],
+        join: Callable[[list[torch.Tensor]], torch.Tensor],
+        *,
+        copies: bool,
+    ) -> torch.Tensor:
+        """Returns the sums of the rows, which are on their way to the host."""
+        sums, offset = [], self._arrangement.offsets[run.numbers[0]]
+        for count, parts in enumerate(pieces((tensors[number] for number in run.numbers), self._piece_bytes)):
+            piece = join(parts)
+            if copies and offset != ELSEWHERE:
+                self._slot.copy_from_gpu(offset + count * self._piece_bytes, piece)
+            sums.append(sums_of_piece(piece))
+            # So the next piece gets the same memory.
+            del piece
+        return joined(sums).to("cpu", non_blocking=True)
 
     def before_update(self) -> None:
         with torch.cuda.device(self._device):
-            # A wait would invalidate the capture of a CUDA graph, which changes no tensor.
-            if not torch.cuda.is_current_stream_capturing():
-                self._needed = self._needed or _event(torch.cuda.current_stream())
-                # The host waits rather than the stream, because an optimizer may have streams of its own.
-                self._ended.synchronize()
+            # The host waits rather than the stream, because an optimizer may have streams of its own.
+            self._ended.synchronize()
 
-    def seconds(self) -> float:
-        with torch.cuda.device(self._device):
-            if not self._ended.query():
-                return 0.0
-            waited = self._needed.elapsed_time(self._ended) if self._needed and self._needed.query() else 0.0
-            return float(self._began.elapsed_time(self._released) + max(0.0, waited)) / 1_000
-
-
-def _event(stream: torch.cuda.Stream) -> torch.cuda.Event:
-    # A thread that waits for a blocking event sleeps. Otherwise it would spin.
-    event = torch.cuda.Event(enable_timing=True, blocking=True)
-    event.record(stream)
-    return event
+    def finish(self) -> None:
+        self.before_update()
+        result, sizes = self._result, self._arrangement.sizes
+        result.not_finite.update(*(scan.result() for scan in self._scans))
+        for (_, numbers), sums, of_copies in zip(self._runs, self._sums, self._sums_of_copies, strict=True):
+            rows = [rows_in(sizes[number]) for number in numbers]
+            for number, own in zip(numbers, sums.split(rows), strict=True):
+                result.contents[number] = content_of_sums(sizes[number], own)
+            if of_copies is not None and not torch.equal(sums, of_copies):
+                result.changed.update(itertools.compress(numbers, map(torch.any, (sums != of_copies).split(rows))))
 
 
 @functools.cache

@@ -7,21 +7,23 @@ which has kept it for both, or on another host. One that does not match its chec
 from __future__ import annotations
 
 import logging
+import mmap
 import os
 import socket
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, cast
 
 import torch
 
 from seamark._base.environment import NODE
 from seamark._state.checksums import Content, matches
-from seamark._state.encoding import bytes_of, unpack
+from seamark._state.encoding import unpack
 from seamark._state.layout import Fingerprint, check_divisible, layout_of, similar_rank
 from seamark._state.resharding import NewPart
 from seamark._state.schema import Shard
 from seamark._state.transfer import exchange
 from seamark._storage.interface import Found, Template
+from seamark._storage.memory.packing import LARGE_STATE
 from seamark._storage.memory.retention import Kept, StoredSnapshot, Version, kept_after_fault, restorable
 from seamark._storage.memory.sharing import RankHost
 from seamark._storage.memory.slots import ELSEWHERE, Description, Entry, SnapshotSlot, decode, slots_in
@@ -41,41 +43,46 @@ class OnHost:
 
     def __init__(self, slots: Iterable[SnapshotSlot], version: Version) -> None:
         self._descriptions: dict[int, Description] = {}
-        self._places: dict[Content, list[tuple[SnapshotSlot, int]]] = {}
+        self._places: dict[Content, list[tuple[mmap.mmap, int]]] = {}
         self.is_damaged = False
         for slot in slots:
             if (description := slot.description) and description.version == version:
                 self._descriptions[description.rank] = description
+                data = slot.for_reading() if description.size else None
                 for entry in description.entries.values():
                     for content, offset in zip(entry.contents, entry.offsets, strict=True):
-                        if offset != ELSEWHERE and offset + content.size <= description.size:
-                            self._places.setdefault(content, []).append((slot, offset))
+                        if data and content.size and offset != ELSEWHERE and offset + content.size <= len(data):
+                            self._places.setdefault(content, []).append((data, offset))
 
     def unchecked(self, content: Content) -> torch.Tensor:
         """The bytes of a tensor that the host is known to have."""
-        slot, offset = self._places[content][0]
-        return slot.data(offset, content.size)
+        return next(self._candidates(content))
+
+    def _candidates(self, content: Content) -> Iterator[torch.Tensor]:
+        for data, offset in self._places.get(content, ()):
+            yield torch.frombuffer(data, dtype=torch.uint8, count=content.size, offset=offset)
 
     def read(self, wanted: Wanted) -> torch.Tensor | None:
         """Its bytes, which are not copied; None if they are missing or damaged."""
         if isinstance(wanted, int):
             found = self._descriptions.get(wanted)
             return torch.frombuffer(bytearray(found.encode()), dtype=torch.uint8) if found else None
-        for slot, offset in self._places.get(wanted, ()):
-            if matches(data := slot.data(offset, wanted.size), wanted):
+        for data in self._candidates(wanted):
+            if matches(data, wanted):
                 return data
             self.is_damaged = True
         return None if wanted.size else torch.empty(0, dtype=torch.uint8, device="cpu")
 
 
-def state_of(entries: Mapping[str, Entry], fill: Callable[[torch.Tensor, Content], object]) -> dict[str, Any]:
-    """The packed state. ``fill`` gives an empty tensor its content."""
+def state_of(entries: Mapping[str, Entry], bytes_with: Callable[[Content], torch.Tensor]) -> dict[str, Any]:
+    """The packed state. Its tensors are views of these bytes, so equal ones share their memory."""
     state: dict[str, Any] = {}
     for entry in entries.values():
         contents = iter(entry.contents)
 
         def fill_next(tensor: torch.Tensor) -> None:
-            fill(tensor, next(contents))  # noqa: B023 - it is called in this turn of the loop
+            if (content := next(contents)).size:  # noqa: B023 - it is called in this turn of the loop
+                tensor.set_(bytes_with(content).view(tensor.dtype).view(tensor.shape))
 
         state |= cast(dict[str, Any], unpack(entry.skeleton, fill_next))
     return state
@@ -93,7 +100,7 @@ class SnapshotView(NamedTuple):
 
     def select(self, names: Collection[str]) -> dict[str, Any]:
         """These objects of the packed state."""
-        return state_of({name: self.description.entries[name] for name in names}, self._point_to)
+        return state_of({name: self.description.entries[name] for name in names}, self.on_host.unchecked)
 
     def check(self, refusal: str) -> None:
         """Refuses a file whose snapshot was damaged, or was overwritten after a restart while the file was written."""
@@ -103,10 +110,6 @@ class SnapshotView(NamedTuple):
                 f"{refusal}: its snapshot has changed in the host's memory. The next one will be saved"
             )
 
-    def _point_to(self, tensor: torch.Tensor, content: Content) -> None:
-        if content.size:
-            tensor.set_(self.on_host.unchecked(content).view(tensor.dtype).view(tensor.shape))
-
 
 class SnapshotIndex:
     """The snapshots that the hosts of all ranks have. All ranks make it, and call its methods, together.
@@ -114,6 +117,7 @@ class SnapshotIndex:
     Attributes:
         places: by rank.
         outlives: whether the memory of all ranks outlives their processes.
+        has_large_slots: whether any host has some.
     """
 
     def __init__(self, memory: HostMemory, *, outlives: bool) -> None:
@@ -121,10 +125,12 @@ class SnapshotIndex:
         self._slots = [slot for slots in slots_in(memory).values() for slot in slots]
         place = RankHost(os.environ.get(NODE) or socket.gethostname(), memory.id)
         described = (slot.description for slot in self._slots if slot.description)
-        told = gather((place, outlives, [StoredSnapshot(found.version, found.rank, place.host) for found in described]))
-        self.places: list[RankHost] = [place for place, _, _ in told]
-        self.outlives = all(outlives for _, outlives, _ in told)
-        self._stored: set[StoredSnapshot] = {stored for _, _, of_host in told for stored in of_host}
+        stored = [StoredSnapshot(found.version, found.rank, place.host) for found in described]
+        told = gather((place, outlives, stored, memory.used_bytes() >= LARGE_STATE))
+        places, outliving, by_rank, large = zip(*told, strict=True)
+        self.places: list[RankHost] = list(places)
+        self.outlives, self.has_large_slots = all(outliving), any(large)
+        self._stored: set[StoredSnapshot] = set().union(*by_rank)
         self._neighbours = [rank for rank, other in enumerate(self.places) if other.memory == place.memory]
         self._has_received = False
 
@@ -191,7 +197,7 @@ class SnapshotIndex:
         found = self._obtain(on_host, {content for entry in entries.values() for content in entry.contents})
         if found is None:
             return None
-        return state_of(entries, lambda tensor, content: bytes_of(tensor).copy_(found[content]))
+        return state_of(entries, found.__getitem__)
 
     def _obtain(self, on_host: OnHost, needed: Collection[Wanted]) -> dict[Wanted, torch.Tensor] | None:
         """The bytes of all these; None on all ranks if no host has something that one of them needs."""

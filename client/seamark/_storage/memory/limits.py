@@ -1,4 +1,4 @@
-"""How much memory and time snapshots may take."""
+"""How much memory snapshots may take."""
 
 from __future__ import annotations
 
@@ -14,8 +14,6 @@ import psutil
 MEMORY_SETTING = "SEAMARK_SNAPSHOT_MEGABYTES"
 MOST_SLOTS = 5
 """One for each kind of kept snapshot, and one to write the next."""
-CREDIT = 2.0
-"""Seconds that snapshots may take beyond their share. So a slow moment, or a short trial of a script, skips none."""
 
 
 class Need(NamedTuple):
@@ -27,6 +25,7 @@ class Need(NamedTuple):
         stored: the bytes of one snapshot of this rank.
         mirrored: those of them that go to another host.
         most_slots: less than `MOST_SLOTS` if it has failed to get more.
+        original: the bytes of its state that no lower rank has too.
     """
 
     host: str
@@ -34,6 +33,7 @@ class Need(NamedTuple):
     stored: int
     mirrored: int
     most_slots: int = MOST_SLOTS
+    original: int = 0
 
 
 class Room(NamedTuple):
@@ -80,26 +80,19 @@ def room_for(needs: Sequence[Need], receivers: Sequence[int]) -> Room:
     return Room(0, False, warning(host, 2 * stored[host], "none are taken, and each fault goes back to the disk"))
 
 
-class Allowance:
-    """The time that snapshots may still take.
+def slots_wanted(room: Room, *, outlives: bool, has_disk: bool) -> int:
+    """How many each rank makes ahead: those for all that can be ``Kept`` at a time, and one for the next snapshot."""
+    return min(room.slots, 2 + has_disk + 2 * room.mirrors if outlives else 1)
 
-    Args:
-        share: of the training's time; None for no limit.
-    """
 
-    def __init__(self, share: float | None) -> None:
-        self._share = share
-        self._seconds = CREDIT
-
-    def step(self, seconds: float, cost: float) -> None:
-        """Counts a step that has taken so long, with a snapshot of this cost."""
-        if self._share is not None:
-            self._seconds = min(CREDIT, self._seconds + self._share * (seconds - cost) - cost)
-
-    @property
-    def is_used_up(self) -> bool:
-        """Whether the next snapshot has to wait."""
-        return self._seconds < 0
+def bytes_on_fullest_host(needs: Sequence[Need], receivers: Sequence[int], slots: int) -> int:
+    """The memory that snapshots will take. ``receivers`` is empty without mirrors."""
+    taken = Counter[str]()
+    for need in needs:
+        taken[need.host] += slots * need.stored
+    for need, receiver in zip(needs, receivers, strict=False):
+        taken[needs[receiver].host] += 2 * need.mirrored
+    return max(taken.values())
 
 
 def allowed_bytes(used: int) -> int:
@@ -107,8 +100,13 @@ def allowed_bytes(used: int) -> int:
     setting = os.environ.get(MEMORY_SETTING, "").strip()
     if setting and not setting.isdecimal():
         raise ValueError(f"{MEMORY_SETTING} must be a whole number of megabytes, not {setting!r}")
-    # The other half is for the script, which needs room for a whole state when it restores one.
+    # The other half is for the script, whose loaders, evaluations and own checkpoints need more as it goes on.
     return min(int(setting) << 20, used + free_bytes()) if setting else (used + free_bytes()) // 2
+
+
+def is_memory_short(used: int) -> bool:
+    """Whether the script has taken nearly all of its half by now. An amount that the user has set is left alone."""
+    return used > 1.75 * allowed_bytes(used)
 
 
 def free_bytes(cgroups: Path = Path("/sys/fs/cgroup"), own: Path = Path("/proc/self/cgroup")) -> int:

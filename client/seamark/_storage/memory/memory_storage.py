@@ -8,21 +8,33 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Callable, Container, Sequence
+import time
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from seamark._state.checksums import Content, content_of
+import torch
+
+from seamark._state.checksums import content_of
 from seamark._state.schema import PackedState, Shard
 from seamark._storage.interface import Found, Storage, Template
-from seamark._storage.memory import mirror
-from seamark._storage.memory.copying import ChangedDuringCopy, Copy
+from seamark._storage.memory.copying import Copy, CopyResult
 from seamark._storage.memory.index import OnHost, SnapshotIndex, SnapshotView
-from seamark._storage.memory.limits import MOST_SLOTS, Need, Room, allowed_bytes, room_for
-from seamark._storage.memory.packing import Packed
+from seamark._storage.memory.limits import (
+    MOST_SLOTS,
+    Need,
+    Room,
+    allowed_bytes,
+    bytes_on_fullest_host,
+    is_memory_short,
+    room_for,
+    slots_wanted,
+)
+from seamark._storage.memory.mirror import Mirror
+from seamark._storage.memory.packing import Arrangement, Packed
 from seamark._storage.memory.retention import Kept, Version, Vote
 from seamark._storage.memory.sharing import Role, TensorKey, balance, receivers, roles_of
 from seamark._storage.memory.slots import Description, Slots, SnapshotSlot, slots_in
-from seamark._torch import nccl
+from seamark._torch import gpu, nccl
 from seamark._torch.background import Background
 from seamark._torch.group import gather, group_for, own_rank, totals, world_size
 from seamark._worker.call import Call
@@ -31,6 +43,9 @@ from seamark._worker.notices import tell_user
 
 log = logging.getLogger("seamark.snapshots")
 
+LOOK_AT_MEMORY = 5.0
+"""Seconds between two looks at the host's free memory."""
+
 
 class _Unpublished(NamedTuple):
     """A snapshot whose copy has begun. ``groups`` is the number of NCCL groups at that time."""
@@ -38,7 +53,7 @@ class _Unpublished(NamedTuple):
     step: int
     packed: Packed
     slot: SnapshotSlot
-    arrangement: tuple[list[int], int, int]
+    arrangement: Arrangement
     groups: int
 
 
@@ -49,21 +64,24 @@ class MemoryStorage(Storage):
         memory: that of the training on this host; None if there is none. Then snapshots only serve the disk.
         call: learns of each step that is safe.
         shards: by rank, its part of the model.
-        disk_is_busy: whether this rank still writes a snapshot to the disk, which must stay until then.
+        disk_is_busy: whether this rank still writes a snapshot to the disk, which must stay until then. None if
+            the training has no disk.
 
     Attributes:
         outlives: whether the snapshots outlive the processes.
         kept: those that no rank may overwrite.
         group: after `open`, the process group for the votes.
         copy: the last one into a slot.
-        copies: their number.
+        slots: after `open`, those of this rank.
     """
 
     def __init__(
-        self, memory: HostMemory | None, call: Call, shards: Sequence[Shard], disk_is_busy: Callable[[], bool]
+        self, memory: HostMemory | None, call: Call, shards: Sequence[Shard], disk_is_busy: Callable[[], bool] | None
     ) -> None:
         self._memory, self.outlives = memory or HostMemory.private(), memory is not None
-        self._call, self._iteration = call, call.iteration
+        self._call, iteration = call, call.iteration
+        self._is_over: Callable[[], bool] = lambda: call.iteration != iteration or call.is_given_up
+        """Whether a fault has ended this attempt. Then NCCL may have left wrong values, and the slots are another's."""
         self._rank, self._shards = own_rank(), shards
         self._disk_is_busy = disk_is_busy
         self._index: SnapshotIndex | None = None
@@ -71,11 +89,16 @@ class MemoryStorage(Storage):
         self._attempt = ""
         self._roles: dict[TensorKey, Role] = {}
         self._room: Room | None = None
-        self._needs_plan = self._overlaps = True
-        self._most_slots = MOST_SLOTS
-        self._is_short_of_memory = self._has_written = False
+        self._needs_plan = True
+        self._arrangement: Arrangement | None = None
+        self._changing: set[str] = set()
+        """The entries that were taken for stable, and have changed during a copy."""
+        self._slot_size: int | None = None
+        """That of the largest snapshot; None before the first."""
+        self._looked_at_memory = time.monotonic()
+        self._most_slots, self._allowed = MOST_SLOTS, 0
+        self._is_short_of_memory = False
         self.copy: Copy | None = None
-        self.copies = 0
         self._unpublished: _Unpublished | None = None
         self._own = Vote(missing=True)
         """What this rank has to say about its last copy."""
@@ -91,16 +114,19 @@ class MemoryStorage(Storage):
         """See `Storage`. It also waits until the other hosts have their copies."""
         self.open(step)
         version = self._version(step)
+        self._mirror.is_urgent = True
         # Twice, because the first vote may show that shared tensors have begun to differ.
         for _ in range(2 * self.outlives):
             self._mirroring.result()
-            if self.kept.confirmed != version or self.kept.sending not in (None, version):
-                self.begin_copy(step, Packed(state))
-                if (contents := self.wait_for_copy()) is not None:
-                    self.publish(contents)
+            is_unsent = self._room and self._room.mirrors and version not in (self.kept.sending, self.kept.mirrored)
+            if self.kept.confirmed != version or is_unsent:
+                self.begin_copy(step, Packed(state), waits=True)
+                if result := self.finish_copy():
+                    self.publish(result)
                 self.follow(step, Vote(*totals(self.vote(Vote()), self.group)))
                 self.free_unused()
         self._mirroring.result()
+        self._mirror.is_urgent = False
         gather(None)
         return "" if self.kept.confirmed == version else "a host has no room for it"
 
@@ -114,16 +140,37 @@ class MemoryStorage(Storage):
             index = SnapshotIndex(self._memory, outlives=self.outlives)
             self.kept = index.go_on_from(index.newest(step - 1))
         self._places, self.outlives = index.places, index.outlives
-        self._receivers = receivers([place.host for place in self._places]) if self.outlives else []
+        others = receivers([place.host for place in self._places]) if self.outlives else []
         self.group = group_for(self)
-        self._mirror_group = group_for(self) if self._receivers else None
+        self._mirror = Mirror(has_other_hosts=bool(others))
+        self._receivers = others if self._mirror.is_on else []
         attempt = gather(secrets.token_hex(8))[0]
-        self._slots = Slots(self._memory, self._rank)
         self._senders: dict[int, Slots] = {}
         self._of_others: list[Slots] = []
         with self._call.fence.atomic():
             self._mirroring = Background[bool]("seamark-mirror")
+            self.slots = Slots(self._memory, self._rank, Background("seamark-slots"))
         self._attempt = attempt
+
+    def map_slots_ahead(self, step: int) -> None:
+        """After a restore from large slots, which a new process has to map and pin again. This waits for all ranks."""
+        if self._index and self._index.has_large_slots:
+            self.open(step)
+            self.slots.gpu = None if (own := gpu.own()) is None else torch.device("cuda", own)
+            if size := self.slots.largest():
+                kept = self.kept.versions()
+                self.slots.make_ahead(size, kept, self.slots.count_ready(size, kept))
+
+    @property
+    def is_large(self) -> bool:
+        """Whether the last state was so large that threads have work with it."""
+        return self._arrangement is not None and self._arrangement.is_large
+
+    def footprint(self) -> tuple[int, int]:
+        """After a copy: the bytes of the whole state, and those that snapshots take on the fullest host."""
+        assert self._room is not None
+        memory = bytes_on_fullest_host(self._needs, self._receivers if self._room.mirrors else (), self._slots_wanted())
+        return sum(need.original for need in self._needs), memory
 
     @property
     def has_room(self) -> bool:
@@ -134,80 +181,100 @@ class MemoryStorage(Storage):
         """Whether NCCL may have left wrong values. If it has fewer groups than these, one may have been aborted."""
         return self._is_over() or nccl.has_failed() or len(nccl.groups()) < groups
 
-    def _is_over(self) -> bool:
-        """Whether a fault has ended this attempt. Then NCCL may have left wrong values, and the slots are another's."""
-        return self._call.iteration != self._iteration or self._call.is_given_up
-
     def _version(self, step: int) -> Version:
         return Version(step, self._attempt, world_size())
 
     # --- the copy ------------------------------------------------------------------------------------------
 
-    def begin_copy(self, step: int, packed: Packed | None, stable: Container[int] = ()) -> None:
+    def begin_copy(
+        self,
+        step: int,
+        packed: Packed | None,
+        stable: frozenset[str] = frozenset(),
+        searched: Sequence[int] = (),
+        *,
+        waits: bool,
+    ) -> None:
         """Begins to copy a state into a free slot, if there is one.
 
         Args:
             step: the next step.
             packed: None if the training could not go on from this moment on this rank.
-            stable: the addresses of the tensors on GPUs that don't change before ``copy.before_update()``.
+            stable: the entries that don't change before ``copy.before_update()``.
+            searched: the numbers of the tensors that must have no NaN or inf.
+            waits: whether to wait for a large slot that is not made yet.
         """
         self.copy = None
+        if self._changing and stable:
+            # Only now is it clear that the loop goes on, and that neither a restore nor later code made the change.
+            tell_user(
+                "the script changes weights or the state of an optimizer outside of optimizer.step(), so from now on "
+                f"each step waits for the copy of: {', '.join(sorted(self._changing))}"
+            )
         if self.has_room and self._needs_plan:
             self._plan(packed)
         if packed is None or self._room is None or not self.has_room:
             return
-        self._own = Vote(missing=True, needs_plan=not packed.keys() <= self._roles.keys())
-        offsets, size, _ = arrangement = packed.arrange(self._roles)
-        if slot := self._free_slot(step, size, self._room.slots):
-            self.copies += 1
-            # The snapshots 1, 2, 4, 8 and so on are checked.
-            is_checked = self.copies & (self.copies - 1) == 0
-            self.copy = Copy(packed.items(offsets, stable if self._overlaps else ()), slot, is_checked=is_checked)
+        arguments = packed, self._roles, stable - self._changing, searched
+        if self._arrangement is None or not self._arrangement.fits(*arguments):
+            self._arrangement = Arrangement(*arguments)
+        arrangement = self._arrangement
+        # The first snapshot may have had gradients that the later ones leave out, so more slots may fit.
+        has_shrunk = self._slot_size == 0 and arrangement.keys.keys() != self._roles.keys()
+        self._own = Vote(missing=True, needs_plan=has_shrunk or not arrangement.has_all_roles)
+        if slot := self._free_slot(step, arrangement, waits=waits or not arrangement.is_large):
+            self.copy = Copy(packed.tensors, arrangement, slot, self._is_over)
             self._unpublished = _Unpublished(step, packed, slot, arrangement, len(nccl.groups()))
         packed.release()
 
-    def wait_for_copy(self) -> list[Content] | None:
-        """The content of each of its tensors; None if there is no copy, or it may have wrong values."""
+    def finish_copy(self) -> CopyResult | None:
+        """What it has found; None if there is no copy, or it may have wrong values."""
         if self.copy is None or self._unpublished is None:
             return None
-        try:
-            contents, groups = self.copy.contents(), self._unpublished.groups
-        except ChangedDuringCopy:
-            self._overlaps = False
-            tell_user(
-                "the script changes weights or the state of an optimizer outside of optimizer.step(), so the "
-                "training waits for each snapshot from now on"
-            )
-            return None
+        result, (*_, arrangement, groups) = self.copy.finish(), self._unpublished
+        self._changing |= {arrangement.entries[number] for number in result.changed}
         # Only now have the collectives before the snapshot ended.
-        return None if (self.copy.is_overlapped or groups) and self.is_invalid(groups) else contents
+        return None if result.changed or ((self.copy.is_overlapped or groups) and self.is_invalid(groups)) else result
 
-    def publish(self, contents: list[Content]) -> None:
+    def publish(self, result: CopyResult) -> None:
         """Makes the copy a snapshot that a restart can find."""
         assert self._unpublished is not None
-        step, packed, slot, (offsets, size, mirrored), _ = self._unpublished
-        rank, entries = self._rank, packed.entries(contents, offsets)
+        step, packed, slot, places, _ = self._unpublished
+        rank, entries = self._rank, packed.entries(result.contents, places.offsets)
         try:
-            slot.publish(Description(self._version(step), rank, self._shards[rank], entries, size, mirrored))
+            slot.publish(
+                Description(self._version(step), rank, self._shards[rank], entries, places.size, places.mirrored)
+            )
         except OSError:
             self._most_slots, self._is_short_of_memory = 0, True
             return
-        self._own = self._own._replace(missing=False, unequal=balance(rank, self._roles, packed.checksums(contents)))
+        checksums = {key: result.contents[number].checksum for key, number in places.keys.items()}
+        self._own = self._own._replace(missing=False, unequal=balance(rank, self._roles, checksums))
 
     def drop(self, step: int) -> None:
         """Takes back this rank's snapshot of a step."""
         if not self._is_over():
-            self._slots.drop(self._version(step))
+            self.slots.drop(self._version(step))
 
-    def _free_slot(self, step: int, size: int, most: int) -> SnapshotSlot | None:
-        kept = self.kept.versions()
+    def _slots_wanted(self) -> int:
+        assert self._room is not None
+        return slots_wanted(self._room, outlives=self.outlives, has_disk=self._disk_is_busy is not None)
+
+    def _free_slot(self, step: int, arrangement: Arrangement, *, waits: bool) -> SnapshotSlot | None:
+        assert self._room is not None
+        kept, most, self.slots.gpu = self.kept.versions(), self._room.slots, arrangement.gpu
+        # The first snapshot may have gradients that later ones leave out, so only one slot gets its size.
+        is_first, size = self._slot_size is None, max(self._slot_size or 0, arrangement.size)
+        self._slot_size = 0 if is_first else size
         try:
-            slot = self._slots.take(size, kept, most)
+            if arrangement.is_large:
+                self.slots.make_ahead(size, kept, self.slots.count(kept) + 1 if is_first else self._slots_wanted())
+            slot = self.slots.take(size, kept, most, waits=waits)
         except OSError as error:
             log.warning("the snapshot of step %d is left out: %s", step, error)
-            self._most_slots, self._is_short_of_memory = self._slots.count(kept), True
+            self._most_slots, self._is_short_of_memory = self.slots.count_ready(size, kept), True
             return None
-        if slot is None and self._rank == 0:
+        if self.slots.count(kept) >= most and self._rank == 0:
             tell_user(
                 f"the hosts have memory for only {most} snapshots of each rank, so some steps get none while one is "
                 "written to the disk or sent to another host. A fault then repeats several steps"
@@ -218,16 +285,17 @@ class MemoryStorage(Storage):
         """Finds out which tensors are equal, and how many snapshots fit. This waits for all ranks."""
         # Ranks whose tensor has differed once never share it again, or each change would cost a snapshot.
         firsts = {key: role.first for key, role in self._roles.items()}
-        own = packed and {key: (content_of(tensor), firsts.get(key)) for key, tensor in packed.large().items()}
+        own = packed and {
+            key: (world_size() > 1 and content_of(packed.tensors[number]), firsts.get(key))
+            for key, number in packed.keys().items()
+        }
         checksums = gather(own, self.group)
         if packed is None or None in checksums:
             return
         self._needs_plan = False
         self._roles = roles_of(self._rank, checksums, self._places)
-        _, stored, mirrored = packed.arrange(self._roles)
-        allowed = allowed_bytes(self._memory.used_bytes())
-        need = Need(self._places[self._rank].host, allowed, stored, mirrored, self._most_slots)
-        self._room = room = room_for(gather(need, self.group), self._receivers)
+        self._needs = gather(self._need(Arrangement(packed, self._roles, frozenset(), ())), self.group)
+        self._room = room = room_for(self._needs, self._receivers)
         self._is_short_of_memory = False
         if room.warning and self._rank == 0:
             tell_user(room.warning)
@@ -238,6 +306,14 @@ class MemoryStorage(Storage):
             # An older snapshot would be restored in place of the newer states on the disk.
             self.kept = Kept(writing=self.kept.writing)
         self._assign_slots(room)
+
+    def _need(self, arrangement: Arrangement) -> Need:
+        # A host that runs short gives up one slot at a time (`free_unused`), and not all at once.
+        self._allowed = allowed = max(self._allowed, allowed_bytes(self._memory.used_bytes()))
+        host = self._places[self._rank].host
+        roles = ((key, self._roles.get(key)) for key in arrangement.keys)
+        original = sum(arrangement.sizes) - sum(key.size for key, role in roles if role and role.first != self._rank)
+        return Need(host, allowed, arrangement.size, arrangement.mirrored, self._most_slots, original)
 
     def _assign_slots(self, room: Room) -> None:
         """Finds the slots that this rank fills for others, and those that no rank on this host fills any more."""
@@ -265,42 +341,50 @@ class MemoryStorage(Storage):
             unequal=of_copy.unequal,
             sending=is_sending,
             not_sent=not_sent,
-            writing=self._disk_is_busy(),
+            resting=self._mirror.is_resting,
+            writing=bool(self._disk_is_busy and self._disk_is_busy()),
             needs_plan=of_copy.needs_plan or self._is_short_of_memory,
         )
 
     def follow(self, step: int, vote: Vote) -> SnapshotView | None:
         """Keeps and sends what the sum of the votes says. Returns the snapshot if it has to go to the disk now."""
         self._needs_plan |= bool(vote.needs_plan or (vote.unequal and not vote.missing))
-        version, before = self._version(step), self.kept
-        self.kept = kept = before.after(vote, version, mirrors=bool(self._room and self._room.mirrors))
-        self._has_written = bool(before.writing and not kept.writing)
+        version = self._version(step)
+        self.kept = kept = self.kept.after(vote, version, mirrors=bool(self._room and self._room.mirrors))
         if self._is_over():
             return None
         if kept.confirmed == version and self.outlives:
             self._call.saved(step)
         if kept.sending == version and not vote.sending:
-            self._begin_mirror(self._slots.having(version), kept.versions() - {version})
-        if kept.writing != version or vote.writing:
+            self._begin_mirror(self.slots.having(version), kept.versions() - {version})
+        return self.view(step) if kept.writing == version and not vote.writing else None
+
+    def view(self, step: int) -> SnapshotView | None:
+        """This rank's snapshot of a step, if that is the newest one which all ranks have."""
+        if (version := self._version(step)) != self.kept.confirmed:
             return None
-        description = self._slots.having(version).description
+        description = self.slots.having(version).description
         assert description is not None
         on_host = OnHost((slot for slots in slots_in(self._memory).values() for slot in slots), version)
         return SnapshotView(description, on_host)
 
     def _begin_mirror(self, slot: SnapshotSlot, kept: set[Version]) -> None:
         receiver, senders = self._receivers[self._rank], self._senders
-        self._mirroring.start(lambda: mirror.exchange(self._mirror_group, slot, receiver, senders, kept, self._is_over))
+        self._mirroring.start(lambda: self._mirror.exchange(slot, receiver, senders, kept, self._is_over))
 
     def free_unused(self) -> None:
-        """After `follow`, gives back the memory of the slots that are no longer needed."""
+        """After `follow`, gives back the slots that the host needs for other things, or that no rank fills any more."""
         if self._is_over():
             return
         if not self.outlives:
             self.kept = Kept(writing=self.kept.writing)
         kept = self.kept.versions()
-        if self._has_written or not self.has_room:
-            self._slots.shrink(kept, spare=int(self.outlives and self.has_room))
+        if self._room:
+            self.slots.shrink(kept, self._room.slots)
+        if self.is_large and self.has_room and time.monotonic() > self._looked_at_memory + LOOK_AT_MEMORY:
+            self._looked_at_memory = time.monotonic()
+            if self._slots_wanted() > 2 and is_memory_short(self._memory.used_bytes()):
+                self._most_slots, self._is_short_of_memory = self._slots_wanted() - 1, True
         for slots in self._of_others:
-            slots.shrink(kept, spare=0)
+            slots.shrink(kept, 0)
         self._of_others = [slots for slots in self._of_others if slots.count(kept)]

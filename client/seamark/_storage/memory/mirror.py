@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 import msgspec
@@ -45,7 +45,7 @@ class Mirror:
         settings = StateSettings.read()
         self.is_on = has_other_hosts and on_all_ranks(settings.mirror_every != math.inf)
         self.is_urgent = False
-        self._group = group_for(self, settings.mirror_interface) if self.is_on else None
+        self._group: Any = group_for(self, settings.mirror_interface) if self.is_on else None
         self._every, self._rests_until = settings.mirror_every, 0.0
 
     @property
@@ -61,8 +61,48 @@ class Mirror:
         kept: Collection[Version],
         is_over: Callable[[], bool],
     ) -> bool:
-        """See the function `exchange`."""
-        return exchange(self._group, own, receiver, senders, kept, is_over, self._paced)
+        """All ranks call this together. Returns whether this rank had room for what it has to receive.
+
+        Args:
+            own: this rank's snapshot.
+            receiver: the rank that gets it.
+            senders: by rank, the slots for what this rank receives.
+            kept: the earlier copies that must stay.
+            is_over: whether a fault has given the slots to a new attempt.
+        """
+        assert own.description is not None
+        group = self._group
+        copy = msgspec.structs.replace(own.description, size=own.description.mirrored)
+        header = torch.frombuffer(bytearray(copy.encode()), dtype=torch.uint8)
+        under_way = [group.send([message], receiver, SNAPSHOT) for message in (_number(len(header)), header)]
+        arriving = {}
+        for sender, slots in senders.items():
+            length = int(_receive(group, _number(0), sender))
+            description = decode(bytes(_receive(group, header.new_empty(length), sender).numpy()))
+            assert description is not None
+            try:
+                slot = None if is_over() else slots.take(description.size, kept, MOST_SLOTS)
+            except OSError:
+                slot = None
+            under_way.append(group.send([_number(slot is not None)], sender, ANSWER))
+            if slot is not None:
+                arriving[sender] = slot, description
+        to_send = copy.size if _receive(group, _number(0), receiver, ANSWER) else 0
+        longest = max([to_send, *(description.size for _, description in arriving.values())])
+        for at in self._paced(range(0, longest, PIECE_BYTES)):
+            # Each rank offers its piece before it waits for one, so a ring of ranks can't block itself.
+            sending = group.send([_piece(own, at, to_send)], receiver, SNAPSHOT) if at < to_send else None
+            for sender, (slot, description) in arriving.items():
+                if at < description.size:
+                    _receive(group, _piece(slot, at, description.size), sender)
+            if sending is not None:
+                sending.wait()
+        for slot, description in arriving.values():
+            if not is_over():
+                slot.publish(description)
+        for work in under_way:
+            work.wait()
+        return len(arriving) == len(senders)
 
     def _paced(self, offsets: range) -> Iterator[int]:
         """Only the pieces are timed, because the wait for a late rank or for a new slot does not load the network."""
@@ -75,60 +115,6 @@ class Mirror:
             yield offset
         now = time.monotonic()
         self._rests_until = now + rest_after(now - began, self._every)
-
-
-def exchange(
-    group: Any,
-    own: SnapshotSlot,
-    receiver: int,
-    senders: Mapping[int, Slots],
-    kept: Collection[Version],
-    is_over: Callable[[], bool],
-    paced: Callable[[range], Iterable[int]] = iter,
-) -> bool:
-    """All ranks call this together. Returns whether this rank had room for what it has to receive.
-
-    Args:
-        group: a Gloo group of all ranks, which nothing else uses.
-        own: this rank's snapshot.
-        receiver: the rank that gets it.
-        senders: by rank, the slots for what this rank receives.
-        kept: the earlier copies that must stay.
-        is_over: whether a fault has given the slots to a new attempt.
-        paced: gives the offset of each piece when it is time for it.
-    """
-    assert own.description is not None
-    copy = msgspec.structs.replace(own.description, size=own.description.mirrored)
-    header = torch.frombuffer(bytearray(copy.encode()), dtype=torch.uint8)
-    under_way = [group.send([message], receiver, SNAPSHOT) for message in (_number(len(header)), header)]
-    arriving = {}
-    for sender, slots in senders.items():
-        length = int(_receive(group, _number(0), sender))
-        description = decode(bytes(_receive(group, header.new_empty(length), sender).numpy()))
-        assert description is not None
-        try:
-            slot = None if is_over() else slots.take(description.size, kept, MOST_SLOTS)
-        except OSError:
-            slot = None
-        under_way.append(group.send([_number(slot is not None)], sender, ANSWER))
-        if slot is not None:
-            arriving[sender] = slot, description
-    to_send = copy.size if _receive(group, _number(0), receiver, ANSWER) else 0
-    longest = max([to_send, *(description.size for _, description in arriving.values())])
-    for at in paced(range(0, longest, PIECE_BYTES)):
-        # Each rank offers its piece before it waits for one, so a ring of ranks can't block itself.
-        sending = group.send([_piece(own, at, to_send)], receiver, SNAPSHOT) if at < to_send else None
-        for sender, (slot, description) in arriving.items():
-            if at < description.size:
-                _receive(group, _piece(slot, at, description.size), sender)
-        if sending is not None:
-            sending.wait()
-    for slot, description in arriving.values():
-        if not is_over():
-            slot.publish(description)
-    for work in under_way:
-        work.wait()
-    return len(arriving) == len(senders)
 
 
 def _piece(slot: SnapshotSlot, at: int, size: int) -> torch.Tensor:

@@ -2,88 +2,179 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
-from collections.abc import Container, KeysView, Mapping, Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
+from enum import IntEnum
+from typing import Any, NamedTuple
 
 import torch
 
-from seamark._state.checksums import Content, content_of
+from seamark._state.checksums import ROW_BYTES, Content, content_of
 from seamark._state.encoding import pack
+from seamark._state.finite import FLOATS
 from seamark._state.layout import Fingerprint
-from seamark._storage.memory.copying import Item
 from seamark._storage.memory.sharing import SMALLEST_SHARED, Role, TensorKey
 from seamark._storage.memory.slots import ELSEWHERE, Entry
 
 ALIGNMENT = 64
-_OWN = Role()
+LARGE_STATE = 16 << 20
+"""Bytes. For less, no work is left to a thread: it takes a few milliseconds, and the snapshot is safe at once."""
+LARGE_TENSOR = 64 << 10
+"""Bytes. A smaller tensor in the host's memory is copied in less time than it takes to watch it."""
+SCALAR = 16
+"""Bytes. Scripts set a learning rate or clamp a temperature at any time, so these never count as stable."""
+HOST = -1
+"""In place of the number of a GPU."""
 
 
 class Packed:
     """A packed state. Its plain data is copied at once, and its tensors are numbered.
+
+    Attributes:
+        tensors: until `release`.
+        spans: by entry, the numbers of its tensors.
 
     Raises:
         TypeError: it has other things than tensors and plain data; with their path.
     """
 
     def __init__(self, state: Mapping[str, Any]) -> None:
-        self._skeletons: dict[str, tuple[bytes, slice]] = {}
-        self._tensors: list[torch.Tensor] = []
-        self._large: dict[TensorKey, int] = {}
+        self._skeletons: dict[str, bytes] = {}
+        self.tensors: list[torch.Tensor] = []
+        self.spans: dict[str, slice] = {}
         for name, value in state.items():
-            skeleton, tensors = pack({name: value})
-            first, numbers = len(self._tensors), itertools.count()
-            self._skeletons[name] = skeleton, slice(first, first + len(tensors))
-            self._tensors += tensors
-            for index, tensor in enumerate(tensors, first):
-                if tensor.nbytes >= SMALLEST_SHARED:
-                    self._large[TensorKey(name, next(numbers), tensor.nbytes)] = index
+            self._skeletons[name], tensors = pack({name: value})
+            self.spans[name] = slice(len(self.tensors), len(self.tensors) + len(tensors))
+            self.tensors += tensors
+        self.sizes: list[int] = [tensor.nbytes for tensor in self.tensors]
 
-    def keys(self) -> KeysView[TensorKey]:
-        """Those of the tensors that ranks may share."""
-        return self._large.keys()
-
-    def large(self) -> dict[TensorKey, torch.Tensor]:
-        """These tensors."""
-        return {key: self._tensors[index] for key, index in self._large.items()}
-
-    def arrange(self, roles: Mapping[TensorKey, Role]) -> tuple[list[int], int, int]:
-        """The offset of each tensor, the size of the slot, and that of its first part, which goes to another host."""
-        by_index = {index: roles.get(key, _OWN) for key, index in self._large.items()}
-        offsets, ends, end = [ELSEWHERE] * len(self._tensors), [], 0
-        for mirrors in (True, False):
-            for index, tensor in enumerate(self._tensors):
-                role = by_index.get(index, _OWN)
-                if role.stores and role.mirrors == mirrors:
-                    offsets[index] = end
-                    end += -(-tensor.nbytes // ALIGNMENT) * ALIGNMENT
-            ends.append(end)
-        return offsets, ends[1], ends[0]
-
-    def items(self, offsets: Sequence[int], stable: Container[int]) -> list[Item]:
-        """What there is to copy. ``stable`` has addresses of tensors."""
-        pairs = zip(self._tensors, offsets, strict=True)
-        return [Item(tensor, offset, tensor.is_cuda and tensor.data_ptr() in stable) for tensor, offset in pairs]
+    def keys(self) -> dict[TensorKey, int]:
+        """The numbers of the tensors that ranks may share."""
+        return {
+            TensorKey(name, count, self.sizes[number]): number
+            for name, span in self.spans.items()
+            for count, number in enumerate(n for n in range(span.start, span.stop) if self.sizes[n] >= SMALLEST_SHARED)
+        }
 
     def numbers_of(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
-        """By name, the place among the `items` of those of these tensors that the state has."""
-        numbers = {(tensor.data_ptr(), tensor.nbytes): number for number, tensor in enumerate(self._tensors)}
-        found = ((name, numbers.get((tensor.data_ptr(), tensor.nbytes))) for name, tensor in tensors.items())
-        return {name: number for name, number in found if number is not None}
+        """By name, the numbers of those of these tensors that the state has."""
+        by_id = dict(zip(map(id, self.tensors), itertools.count()))
+        with contextlib.suppress(KeyError):
+            return {name: by_id[id(tensor)] for name, tensor in tensors.items()}
+        # A state_dict that is not planned has other objects for the same memory.
+        numbers = {(found.data_ptr(), found.nbytes, found.dtype): number for number, found in enumerate(self.tensors)}
+        places = ((name, (tensor.data_ptr(), tensor.nbytes, tensor.dtype)) for name, tensor in tensors.items())
+        return {name: numbers[place] for name, place in places if place in numbers}
 
     def release(self) -> None:
         """Lets go of the tensors, so that the script can free them."""
-        self._tensors = []
+        self.tensors = []
 
     def entries(self, contents: list[Content], offsets: list[int]) -> dict[str, Entry]:
         """The description of the objects."""
-        return {name: Entry(skeleton, contents[own], offsets[own]) for name, (skeleton, own) in self._skeletons.items()}
-
-    def checksums(self, contents: Sequence[Content]) -> dict[TensorKey, int]:
-        """Those of the tensors that ranks may share."""
-        return {key: contents[index].checksum for key, index in self._large.items()}
+        return {name: Entry(self._skeletons[name], contents[span], offsets[span]) for name, span in self.spans.items()}
 
     def fingerprints(self) -> dict[str, Fingerprint]:
         """Those of the objects, computed from the tensors as they are now."""
-        entries = self.entries([content_of(tensor) for tensor in self._tensors], [])
+        entries = self.entries([content_of(tensor) for tensor in self.tensors], [])
         return {name: entry.fingerprint() for name, entry in entries.items()}
+
+
+class Keeping(IntEnum):
+    """What a rank does with a tensor, in the order of its slot."""
+
+    MIRRORED = 0
+    STORED = 1
+    COMPARED = 2
+
+
+class Treatment(NamedTuple):
+    """What the tensors of a `Run` have in common.
+
+    Attributes:
+        device: the number of a GPU, or `HOST`.
+        is_bulk: whether they get their checksums outside of the loop's thread.
+        is_stable: whether they may be copied during the step.
+        floats: their type, if they are searched for NaN and inf.
+    """
+
+    keeping: Keeping
+    device: int
+    is_bulk: bool
+    is_stable: bool
+    floats: torch.dtype | None
+
+
+class Run(NamedTuple):
+    """Tensors that follow each other in a slot. Those from a GPU begin at whole rows of its checksums."""
+
+    treatment: Treatment
+    numbers: list[int]
+
+
+class Arrangement:
+    """The places of the tensors in a slot. It serves all snapshots that it `fits`.
+
+    Args:
+        packed: has the tensors.
+        roles: of those that ranks may share.
+        stable: the entries that don't change before the next step of an optimizer.
+        searched: the numbers of the tensors that must have no NaN or inf.
+
+    Attributes:
+        offsets: by number.
+        size: the bytes in the slot.
+        mirrored: the first of these, which go to another host.
+    """
+
+    def __init__(
+        self, packed: Packed, roles: Mapping[TensorKey, Role], stable: frozenset[str], searched: Sequence[int]
+    ) -> None:
+        self._signature = _signature(packed, roles, stable, searched)
+        self.sizes, self.keys = packed.sizes, packed.keys()
+        self.is_large = sum(self.sizes) >= LARGE_STATE
+        by_number = {number: roles[key] for key, number in self.keys.items() if key in roles}
+        self.has_all_roles = len(by_number) == len(self.keys)
+        self.entries = [name for name, span in packed.spans.items() for _ in range(span.start, span.stop)]
+        """By number, the entry that has the tensor."""
+        wanted, own = set(searched), Role()
+        runs: dict[tuple[Treatment, int], list[int]] = {}
+        for number, (tensor, size) in enumerate(zip(packed.tensors, self.sizes, strict=True)):
+            role, device = by_number.get(number, own), tensor.get_device() if tensor.is_cuda and size else HOST
+            is_bulk = device != HOST or (self.is_large and size >= LARGE_TENSOR)
+            treatment = Treatment(
+                Keeping.MIRRORED if role.mirrors else Keeping.STORED if role.stores else Keeping.COMPARED,
+                device,
+                is_bulk,
+                is_stable=is_bulk and size > SCALAR and self.entries[number] in stable,
+                floats=tensor.dtype if size and number in wanted and tensor.dtype in FLOATS else None,
+            )
+            # In the host's memory there are no gaps, so only items of the same size keep each other aligned.
+            runs.setdefault((treatment, tensor.itemsize if device == HOST else 0), []).append(number)
+        self.runs = sorted((Run(key[0], found) for key, found in runs.items()), key=lambda run: run.treatment.keeping)
+        gpus = (run.treatment.device for run in self.runs if run.treatment.device != HOST)
+        self.gpu = next((torch.device("cuda", number) for number in gpus), None)
+        self._place()
+
+    def _place(self) -> None:
+        self.offsets, self.size, self.mirrored = [ELSEWHERE] * len(self.sizes), 0, 0
+        for treatment, numbers in self.runs:
+            if treatment.keeping is not Keeping.COMPARED:
+                for number in numbers:
+                    self.offsets[number], size = self.size, self.sizes[number]
+                    self.size += size if treatment.device == HOST else size + -size % ROW_BYTES
+                self.size += -self.size % ALIGNMENT
+            if treatment.keeping is Keeping.MIRRORED:
+                self.mirrored = self.size
+
+    def fits(
+        self, packed: Packed, roles: Mapping[TensorKey, Role], stable: frozenset[str], searched: Sequence[int]
+    ) -> bool:
+        """Whether these would give the same one."""
+        return self._signature == _signature(packed, roles, stable, searched)
+
+
+def _signature(packed: Packed, *rest: object) -> tuple[object, ...]:
+    types, devices = [tensor.dtype for tensor in packed.tensors], list(map(torch.Tensor.get_device, packed.tensors))
+    return packed.spans, packed.sizes, types, devices, *rest

@@ -41,13 +41,15 @@ class Vote(NamedTuple):
         unequal: the sum is 0 if the tensors that only one rank has copied are still equal on the others.
         sending: it still sends or receives a copy.
         not_sent: its last copy has failed.
+        resting: it is too early for its next copy.
         writing: it still writes to the disk.
         disk_is_due: it is time to write to the disk.
         accumulates: its gradients wait for an update, so the state could not be divided among other ranks.
-        too_costly: snapshots have taken more time than they may.
+        skips_next: the next step should have no snapshot: to save time, or to measure a step without one.
         needs_plan: it has new tensors, or less memory than was planned.
         leaves: it has got SIGTERM.
         loop_ends: its loop has no further step.
+        unchecked: it has not searched its state for NaN and inf.
         not_finite: a weight, or a tensor of an optimizer, has got NaN or inf.
         differs: the sum is 0 if all replicas still have equal weights and optimizers.
     """
@@ -56,13 +58,15 @@ class Vote(NamedTuple):
     unequal: int = 0
     sending: int = 0
     not_sent: int = 0
+    resting: int = 0
     writing: int = 0
     disk_is_due: int = 0
     accumulates: int = 0
-    too_costly: int = 0
+    skips_next: int = 0
     needs_plan: int = 0
     leaves: int = 0
     loop_ends: int = 0
+    unchecked: int = 0
     not_finite: int = 0
     differs: int = 0
 
@@ -95,7 +99,7 @@ class Kept(NamedTuple):
             writing = None
         if not vote.missing and not vote.unequal:
             confirmed = version
-            if mirrors and not sending:
+            if mirrors and not sending and not vote.resting:
                 sending = version
             if vote.disk_is_due and not vote.writing and not vote.accumulates:
                 writing = version

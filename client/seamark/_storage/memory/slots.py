@@ -1,6 +1,8 @@
 """A snapshot in the host's memory: its tensors are the data of an area, and its `Description` is the area's header.
 
 The header is emptied before the data is written, and is written last. So a slot has a whole snapshot or none.
+
+New pages take about a second for each GB. So a thread makes large slots ahead, and they are kept.
 """
 
 from __future__ import annotations
@@ -9,6 +11,7 @@ import contextlib
 import errno
 import mmap
 import os
+import threading
 import weakref
 from collections.abc import Collection
 
@@ -21,12 +24,18 @@ from seamark._state.layout import Fingerprint
 from seamark._state.schema import Shard
 from seamark._storage.memory.limits import free_bytes
 from seamark._storage.memory.retention import Version
+from seamark._torch.background import Background
+from seamark._torch.gpu import allow_calls_during_capture
 from seamark._worker.host_memory import Area, HostMemory
 from seamark._worker.notices import tell_user
 
 PREFIX = "snapshot "
 ELSEWHERE = -1
 """The offset of a tensor that another rank has stored."""
+ALLOCATED_AT_ONCE = 2 << 20
+"""Bytes. Meanwhile the training can't get new memory from the kernel."""
+PINNED_AT_ONCE = 256 << 20
+"""Bytes. Meanwhile the training can't launch kernels."""
 _FOR_ALL_GPUS = 1  # cudaHostRegisterPortable
 
 
@@ -78,6 +87,7 @@ class SnapshotSlot:
 
     Attributes:
         description: of the snapshot in it, as this process has read or written it.
+        ready: the bytes that this process can write without waiting for pages.
     """
 
     def __init__(self, area: Area) -> None:
@@ -85,6 +95,7 @@ class SnapshotSlot:
         self._mapping: mmap.mmap | None = None
         self._unpin: weakref.finalize[..., SnapshotSlot] | None = None
         self.description = decode(area.read_header())
+        self.ready = 0
 
     @property
     def version(self) -> Version | None:
@@ -101,22 +112,33 @@ class SnapshotSlot:
         self.description = None
         self._area.write_header(b"")
 
-    def prepare(self, size: int) -> None:
-        """Clears the slot, and gives it room for so many bytes.
+    def is_ready(self, size: int, gpu: torch.device | None) -> bool:
+        """Whether `grow` has nothing to do."""
+        return self.ready > size and (gpu is None or self._unpin is not None)
+
+    def grow(self, size: int, gpu: torch.device | None) -> None:
+        """Gives the slot room for so many bytes, which are pinned if there is a GPU. Its snapshot stays.
 
         Raises:
             OSError: the host has too little memory.
         """
-        self.clear()
-        mapped = len(self._mapping) if self._mapping else 0
+        if self.is_ready(size, gpu):
+            return
+        self.ready = 0
         # With some room to spare, because a history grows in each step.
-        wanted = -(-(size + size // 64 + 1) // mmap.PAGESIZE) * mmap.PAGESIZE
-        if not size <= mapped <= wanted + size // 16 or not mapped:
-            if wanted - self.capacity > free_bytes() * 3 // 4:
+        wanted = max(-(-(size + size // 64 + 1) // mmap.PAGESIZE) * mmap.PAGESIZE, self.capacity)
+        mapping = self._area.map(wanted)
+        for start in range(0, wanted, ALLOCATED_AT_ONCE):
+            if self.capacity < start or not threading.main_thread().is_alive():
+                raise OSError(errno.ECANCELED, "the training has ended")
+            # The other ranks of the host take their memory at the same time.
+            if start % (32 * ALLOCATED_AT_ONCE) == 0 and wanted - self.capacity > free_bytes() * 3 // 4:
                 raise OSError(errno.ENOMEM, "too little memory is free")
-            self._unmap()
-            self._area.allocate(wanted)
-            self._mapping = self._area.map(wanted)
+            self._area.allocate(mapping, start, min(ALLOCATED_AT_ONCE, wanted - start))
+        self._replace_mapping(mapping)
+        if gpu is not None:
+            self._pin(gpu, wanted)
+        self.ready = wanted
 
     def publish(self, description: Description) -> None:
         """Makes the snapshot valid."""
@@ -125,8 +147,8 @@ class SnapshotSlot:
 
     def free(self) -> None:
         """Drops the snapshot, and gives its memory back."""
-        self.description = None
-        self._unmap()
+        self.description, self.ready = None, 0
+        self._replace_mapping(None)
         self._area.free()
 
     def data(self, offset: int, size: int) -> torch.Tensor:
@@ -138,25 +160,40 @@ class SnapshotSlot:
             self._mapping = self._area.map(self.description.size)
         return torch.frombuffer(self._mapping, dtype=torch.uint8, count=size, offset=offset)
 
-    def pin(self, gpu: torch.device) -> None:
-        """Lets GPUs copy into the slot while the processor goes on. If CUDA refuses, the processor waits instead."""
-        if self._unpin is None and self._mapping is not None:
-            address = self.data(0, 1).data_ptr()
-            if refusal := _call_cuda(gpu, "cudaHostRegister", address, len(self._mapping), _FOR_ALL_GPUS):
-                tell_user(f"CUDA can't pin the memory of the snapshots ({refusal}), so the training waits for each one")
-            self._unpin = weakref.finalize(self, _unpin, gpu, 0 if refusal else address, os.getpid(), self._mapping)
-            self._unpin.atexit = False
+    def for_reading(self) -> mmap.mmap:
+        """The data of its snapshot. It is not copied, and yet a write to it can't damage the slot."""
+        assert self.description is not None
+        return self._area.map(self.description.size, is_private=True)
 
-    def _unmap(self) -> None:
+    def copy_from_gpu(self, offset: int, data: torch.Tensor) -> None:
+        """Puts the copy of these bytes into the current stream."""
+        while len(data):
+            # CUDA refuses a copy that reaches from one pinned piece into the next.
+            size = min(len(data), PINNED_AT_ONCE - offset % PINNED_AT_ONCE)
+            self.data(offset, size).copy_(data[:size], non_blocking=True)
+            offset, data = offset + size, data[size:]
+
+    def _pin(self, gpu: torch.device, size: int) -> None:
+        """Lets GPUs copy into the slot while the processor goes on. If CUDA refuses, the processor waits instead."""
+        pinned: list[int] = []
+        self._unpin = weakref.finalize(self, _unpin, gpu, pinned, os.getpid(), self._mapping)
+        self._unpin.atexit = False
+        for piece in self.data(0, size).split(PINNED_AT_ONCE):
+            if refusal := _call_cuda(gpu, "cudaHostRegister", piece.data_ptr(), len(piece), _FOR_ALL_GPUS):
+                tell_user(f"CUDA can't pin the memory of the snapshots ({refusal}), so the training waits for each one")
+                break
+            pinned.append(piece.data_ptr())
+
+    def _replace_mapping(self, mapping: mmap.mmap | None) -> None:
         if self._unpin is not None:
             self._unpin()
-        self._mapping = self._unpin = None
+        self._mapping, self._unpin = mapping, None
 
 
-def _unpin(gpu: torch.device, address: int, pid: int, _: mmap.mmap) -> None:
+def _unpin(gpu: torch.device, addresses: list[int], pid: int, _: mmap.mmap | None) -> None:
     """The mapping is an argument so that it lives until CUDA has let go of it."""
     # A forked process, such as a DataLoader's worker, may collect the slot as garbage, and can't use CUDA.
-    if address and pid == os.getpid():
+    for address in addresses if pid == os.getpid() else ():
         _call_cuda(gpu, "cudaHostUnregister", address)
 
 
@@ -173,24 +210,75 @@ def _call_cuda(gpu: torch.device, function: str, *arguments: int) -> str:
 
 
 class Slots:
-    """The slots for one rank in a host's memory. The rank itself fills them, or on another host its receiver."""
+    """The slots for one rank in a host's memory. The rank itself fills them, or on another host its receiver.
 
-    def __init__(self, memory: HostMemory, rank: int) -> None:
-        self._memory = memory
+    Args:
+        thread: for `make_ahead`.
+
+    Attributes:
+        gpu: copies into them; None if none does.
+    """
+
+    def __init__(self, memory: HostMemory, rank: int, thread: Background[None] | None = None) -> None:
+        self._memory, self._thread = memory, thread
         self._prefix = f"{PREFIX}{rank} "
         self._slots = [SnapshotSlot(area) for area in memory.areas(self._prefix).values()]
+        self._growing: list[SnapshotSlot] = []
+        """These belong to the thread."""
+        self._error: OSError | None = None
+        self.gpu: torch.device | None = None
 
-    def take(self, size: int, kept: Collection[Version], most: int) -> SnapshotSlot | None:
-        """A cleared slot of this size; None if `most` slots have kept snapshots. Raises as `SnapshotSlot.prepare`."""
-        free = [slot for slot in self._slots if slot.version not in kept]
-        if len(self._slots) - len(free) >= most:
+    @property
+    def are_being_made(self) -> bool:
+        """Whether the thread is at work."""
+        return self._thread is not None and self._thread.is_busy
+
+    def make_ahead(self, size: int, kept: Collection[Version], count: int) -> None:
+        """Has the thread make so many slots ready, unless it is at work. Raises the OSError that has stopped it."""
+        assert self._thread is not None
+        if self.are_being_made:
+            return
+        error, self._error = self._error, None
+        if error:
+            raise error
+        self._add_up_to(count)
+        used = sorted(self._slots, key=lambda slot: (slot.version not in kept, -slot.capacity))[:count]
+        missing = (slot for slot in used if not slot.is_ready(size, self.gpu))
+        self._growing = sorted(missing, key=lambda slot: slot.version in kept)
+        if self._growing:
+            self._thread.start(lambda: self._grow_all(size))
+
+    def _grow_all(self, size: int) -> None:
+        allow_calls_during_capture()
+        try:
+            while self._growing:
+                self._growing[0].grow(size, self.gpu)
+                self._growing = self._growing[1:]
+        except OSError as error:
+            self._error, self._growing = error, []
+
+    def take(self, size: int, kept: Collection[Version], most: int, *, waits: bool = True) -> SnapshotSlot | None:
+        """A cleared slot of this size. Raises as `SnapshotSlot.grow`.
+
+        Returns:
+            None if ``most`` slots have kept snapshots, or if none is ready and the caller does not wait.
+        """
+        if self.count(kept) >= most:
             return None
-        if not free:
-            free = [SnapshotSlot(self._memory.area(f"{self._prefix}{len(self._slots)}"))]
-            self._slots += free
-        slot = max(free, key=lambda slot: slot.capacity)
-        slot.prepare(size)
+        ready = (slot for slot in self._free(kept) if slot not in self._growing and slot.is_ready(size, self.gpu))
+        if not (slot := next(ready, None)):
+            if not waits:
+                return None
+            self._wait()
+            self._add_up_to(self.count(kept) + 1)
+            slot = self._free(kept)[0]
+            slot.grow(size, self.gpu)
+        slot.clear()
         return slot
+
+    def largest(self) -> int:
+        """The bytes of the largest snapshot in them."""
+        return max((slot.description.size for slot in self._slots if slot.description), default=0)
 
     def having(self, version: Version) -> SnapshotSlot:
         """The slot with this snapshot."""
@@ -206,11 +294,27 @@ class Slots:
         """How many have a snapshot that is kept."""
         return sum(slot.version in kept for slot in self._slots)
 
-    def shrink(self, kept: Collection[Version], spare: int) -> None:
-        """Frees the slots without a kept snapshot, but for so many."""
-        free = sorted((slot for slot in self._slots if slot.version not in kept), key=lambda slot: -slot.capacity)
-        for slot in free[spare:]:
-            slot.free()
+    def count_ready(self, size: int, kept: Collection[Version]) -> int:
+        """How many have a snapshot that is kept, or room for one."""
+        return sum(slot.version in kept or slot.capacity > size for slot in self._slots)
+
+    def shrink(self, kept: Collection[Version], most: int) -> None:
+        """Frees slots without a kept snapshot, until so many are left."""
+        for slot in self._free(kept)[max(most - self.count(kept), 0) :]:
+            if slot.capacity and slot not in self._growing:
+                slot.free()
+
+    def _free(self, kept: Collection[Version]) -> list[SnapshotSlot]:
+        """The largest first."""
+        return sorted((slot for slot in self._slots if slot.version not in kept), key=lambda slot: -slot.capacity)
+
+    def _add_up_to(self, count: int) -> None:
+        for number in range(len(self._slots), count):
+            self._slots.append(SnapshotSlot(self._memory.area(f"{self._prefix}{number}")))
+
+    def _wait(self) -> None:
+        if self._thread:
+            self._thread.result()
 
 
 def slots_in(memory: HostMemory) -> dict[int, list[SnapshotSlot]]:

@@ -10,9 +10,8 @@ from torch import nn
 
 import seamark
 from seamark._engine.bad_steps import guard
-from seamark._engine.bad_steps.finite import Scan
 from seamark._engine.bad_steps.verdicts import BadStep
-from seamark._storage.memory import limits
+from seamark._state.finite import Scan
 from seamark.inprocess.exceptions import RestartAbort
 from support.one_rank import new_process
 
@@ -89,7 +88,7 @@ def test_a_script_may_drop_bad_gradients_itself(memory):
 
 
 def test_steps_without_snapshots_are_repeated_one_by_one(memory, monkeypatch):
-    monkeypatch.setattr(limits, "CREDIT", 0.0)
+    monkeypatch.setattr("seamark._engine.cost.CREDIT", 0.0)
     with pytest.raises(RestartAbort, match=r"step 9 has put NaN or inf into model\.weight on rank 0, also when"):
         train(always=[9], max_overhead=1e-9)
 

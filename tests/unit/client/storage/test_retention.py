@@ -25,6 +25,7 @@ OLD, NEW = Version(4, "a", 2), Version(5, "a", 2)
         pytest.param(Kept(OLD, sending=OLD), Vote(), Kept(NEW, OLD, NEW), id="the copy has arrived"),
         pytest.param(Kept(OLD, sending=OLD), Vote(sending=1), Kept(NEW, None, OLD), id="the network is slow"),
         pytest.param(Kept(OLD, sending=OLD), Vote(not_sent=1), Kept(NEW, None, NEW), id="a copy has failed"),
+        pytest.param(Kept(OLD, sending=OLD), Vote(resting=1), Kept(NEW, OLD), id="the network rests"),
         pytest.param(Kept(OLD), Vote(disk_is_due=1), Kept(NEW, None, NEW, NEW), id="the disk is due"),
         pytest.param(Kept(OLD), Vote(disk_is_due=1, accumulates=1), Kept(NEW, None, NEW), id="gradients wait"),
         pytest.param(Kept(OLD, writing=OLD), Vote(disk_is_due=1, writing=1), Kept(NEW, None, NEW, OLD), id="it hangs"),

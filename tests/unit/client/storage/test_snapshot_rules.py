@@ -1,4 +1,4 @@
-"""Who keeps which tensor, how much memory and time snapshots get, and which parts a saved state has."""
+"""Who keeps which tensor, how much memory snapshots get, and which parts a saved state has."""
 
 from __future__ import annotations
 
@@ -8,9 +8,8 @@ import pytest
 import torch
 
 from seamark._state.checksums import content_of, content_of_sums, row_sums
-from seamark._state.encoding import bytes_of
 from seamark._state.layout import SMALL, Fingerprint, check_divisible, layout_of
-from seamark._storage.memory.limits import CREDIT, MEMORY_SETTING, Allowance, Need, allowed_bytes, free_bytes, room_for
+from seamark._storage.memory.limits import MEMORY_SETTING, Need, allowed_bytes, free_bytes, room_for
 from seamark._storage.memory.sharing import RankHost, TensorKey, balance, receivers, roles_of
 from seamark.inprocess.exceptions import RestartAbort
 
@@ -66,15 +65,6 @@ def test_less_memory_gives_less_protection_and_one_warning(megabytes, slots, mir
     assert "the host large" not in room.warning
 
 
-def test_snapshots_get_their_share_of_the_time() -> None:
-    allowance, taken = Allowance(0.02), []
-    for _ in range(10_000):
-        taken.append(not allowance.is_used_up)
-        allowance.step(1.0 + 0.1 * taken[-1], 0.1 * taken[-1])
-    assert all(taken[: int(CREDIT / 0.1)])
-    assert sum(taken[-5_000:]) == pytest.approx(1_000, abs=1)
-
-
 def test_the_limit_of_a_container_counts_and_its_page_cache_is_free(tmp_path: Path) -> None:
     (tmp_path / "own").write_text("0::/job/step\n")
     (tmp_path / "job/step").mkdir(parents=True)
@@ -91,7 +81,7 @@ def test_a_wrong_setting_is_named(monkeypatch) -> None:
 
 
 def as_a_gpu_does(tensor):
-    return content_of_sums(tensor.nbytes, row_sums([bytes_of(tensor.contiguous())]))
+    return content_of_sums(tensor.nbytes, row_sums(tensor))
 
 
 @pytest.mark.parametrize("checksum", [content_of, as_a_gpu_does])

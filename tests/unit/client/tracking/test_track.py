@@ -350,7 +350,7 @@ def test_too_little_memory_is_one_warning_and_the_disk_protects(memory, tmp_path
 
 
 def test_costly_snapshots_are_left_out_and_the_user_is_told(memory, monkeypatch, caplog) -> None:
-    monkeypatch.setattr(limits, "CREDIT", 0.0)
+    monkeypatch.setattr("seamark._engine.cost.CREDIT", 0.0)
     with pytest.raises(Fault):
         result(simple(30), seamark.track, 29, max_overhead=1e-9)
     assert "some are left out, and a fault may repeat several steps" in notes(caplog)

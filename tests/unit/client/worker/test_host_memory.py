@@ -58,8 +58,8 @@ def test_a_later_process_finds_each_area_by_its_name(fd: int) -> None:
     for name in ("a", "b"):
         area = memory.within("training").area(name)
         area.write_header(name.encode())
-        area.allocate(MEGABYTE)
         with area.map(MEGABYTE) as data:
+            area.allocate(data, 0, MEGABYTE)
             data[-1:] = name.encode()
     memory.area("a").write_header(b"outside")
 
@@ -72,7 +72,10 @@ def test_a_later_process_finds_each_area_by_its_name(fd: int) -> None:
             assert area.read_header() == data[-1:] == name.encode()
 
 
-def test_only_allocated_data_takes_memory_until_it_shrinks_or_is_freed(fd: int) -> None:
+@pytest.mark.parametrize("has_populate", [True, False])
+def test_only_allocated_data_takes_memory_until_it_is_freed(fd: int, has_populate, monkeypatch) -> None:
+    if not has_populate:
+        monkeypatch.setattr("seamark._worker.host_memory._MADV_POPULATE_WRITE", 9_999)
     memory = HostMemory(fd)
     area, other = memory.area("area"), memory.area("other")
     other.write_header(b"stays")
@@ -81,8 +84,8 @@ def test_only_allocated_data_takes_memory_until_it_shrinks_or_is_freed(fd: int) 
         return os.fstat(area.fd).st_blocks * 512
 
     before = used()
-    for size in (8 * MEGABYTE, 4 * MEGABYTE):
-        area.allocate(size)
+    for size in (4 * MEGABYTE, 8 * MEGABYTE):
+        area.allocate(area.map(8 * MEGABYTE), size - 4 * MEGABYTE, 4 * MEGABYTE)
         # One page more has the size.
         assert (used(), memory.used_bytes()) == (before + size + mmap.PAGESIZE, size)
     area.write_header(b"goes")

@@ -1,0 +1,111 @@
+"""Times the steps of a rank, and asks ``cost`` whether the next one gets a snapshot."""
+
+from __future__ import annotations
+
+import contextlib
+import pickle
+import time
+from collections import deque
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+
+from seamark._engine.cost import LEAST_SNAPSHOTS, Allowance, SnapshotCost, TimedStep
+from seamark._torch import gpu
+from seamark._torch.group import own_rank
+from seamark._worker.host_memory import HostMemory
+
+SNAPSHOTS_BEFORE_SUMMARY = 12
+"""By then the first comparisons are made."""
+
+
+class Stopwatch:
+    """That of one step. With a GPU it goes by the training's stream, so the wait for the GPU's own work is no cost.
+
+    Attributes:
+        has_snapshot: None if the step can't be compared with others.
+    """
+
+    def __init__(self) -> None:
+        self._gpu = gpu.own()
+        self._marks: list[Any] = []
+        """The begin, then the begin and the end of each standstill, then the end."""
+        self.has_snapshot: bool | None = None
+        self.mark()
+
+    def mark(self) -> None:
+        """Notes the time."""
+        if self._gpu is None:
+            self._marks.append(time.monotonic())
+        else:
+            with torch.cuda.device(self._gpu):
+                self._marks.append(torch.cuda.current_stream().record_event(torch.cuda.Event(enable_timing=True)))
+
+    def read(self) -> TimedStep | None:
+        """After the last mark. None if the GPU has not come so far."""
+        times = self._marks
+        if self._gpu is not None:
+            with torch.cuda.device(self._gpu):
+                if not all(event.query() for event in times):
+                    return None
+                times = [times[0].elapsed_time(event) / 1_000 for event in times]
+        standstill = sum(end - begin for begin, end in zip(times[1:-1:2], times[2:-1:2], strict=False))
+        return TimedStep(times[-1] - times[0], standstill, bool(self.has_snapshot))
+
+
+class Pacing:
+    """That of one training on one rank.
+
+    Args:
+        share: of the time that snapshots may take; None for no limit.
+        memory: keeps what was measured through faults, so that the comparisons don't begin again after each.
+    """
+
+    def __init__(self, share: float | None, memory: HostMemory | None) -> None:
+        if share is not None and not share > 0:
+            raise ValueError(f"max_overhead is a share of the time, such as 0.02, or None; not {share!r}")
+        self.share, self.allowance = share, Allowance(share)
+        self._area = area = memory.area(f"cost {own_rank()}") if memory else None
+        header = area.read_header() if area else b""
+        self.cost: SnapshotCost = pickle.loads(header) if header else SnapshotCost()
+        self.cost.add(None)
+        self._is_summed_up = bool(header)
+        self._watches: deque[Stopwatch] = deque()
+        self._counted_at = time.monotonic()
+        self._in_a_row = 0
+
+    def begin_step(self) -> None:
+        """Ends the step before."""
+        if self._watches:
+            self._watches[-1].mark()
+        while self._watches and (timed := self._watches[0].read()):
+            self.cost.add(None if self._watches.popleft().has_snapshot is None else timed)
+        self._watches.append(Stopwatch())
+
+    @contextlib.contextmanager
+    def standstill(self) -> Iterator[None]:
+        """Around all that the loop does or waits for because of a snapshot."""
+        self._watches[-1].mark()
+        yield
+        self._watches[-1].mark()
+
+    def count(self, has_snapshot: bool | None, *, is_beside_step: bool) -> bool:
+        """Counts the step that has begun. Returns whether the next one should have no snapshot."""
+        self._watches[-1].has_snapshot = has_snapshot
+        before, self._counted_at = self._counted_at, time.monotonic()
+        self.allowance.step(self._counted_at - before, self.cost.seconds, has_snapshot=bool(has_snapshot))
+        self._in_a_row = self._in_a_row + 1 if has_snapshot and is_beside_step else 0
+        compares = self.share is not None and self._in_a_row >= self.cost.snapshots_between_comparisons(self.share)
+        return compares or self.allowance.is_used_up
+
+    def is_time_for_summary(self) -> bool:
+        """True once in a job, when the cost is known."""
+        needed = LEAST_SNAPSHOTS if self.cost.is_compared else SNAPSHOTS_BEFORE_SUMMARY
+        if self._is_summed_up or self.cost.snapshots < needed:
+            return False
+        self._is_summed_up = True
+        with contextlib.suppress(OSError):
+            if self._area:
+                self._area.write_header(pickle.dumps(self.cost))
+        return True

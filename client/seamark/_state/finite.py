@@ -1,0 +1,65 @@
+"""Finds the tensors that have NaN or inf."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Container, Mapping
+from typing import Generic, TypeVar
+
+import torch
+
+from seamark._torch.tensors import largest_magnitudes
+
+Name = TypeVar("Name")
+FLOATS = {torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128}
+
+
+def has_floats(value: object) -> bool:
+    """Whether it is a tensor that `Scan` can read."""
+    return isinstance(value, torch.Tensor) and value.dtype in FLOATS and value.layout is torch.strided
+
+
+def is_finite(tensor: torch.Tensor) -> bool:
+    """For a tensor in the host's memory that `has_floats`."""
+    values = _real(tensor)
+    # The sum is the quickest pass, but finite values can add up to inf.
+    return math.isfinite(values.sum()) or all(map(math.isfinite, values.aminmax()))
+
+
+def _real(tensor: torch.Tensor) -> torch.Tensor:
+    return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
+
+
+class Scan(Generic[Name]):
+    """Reads tensors as they are now. The processor does that at once. A GPU is not waited for.
+
+    Attributes:
+        found: the names of those that are known by now not to be finite.
+    """
+
+    def __init__(self, tensors: Mapping[Name, torch.Tensor], but: Container[Name] = ()) -> None:
+        self._names = list(tensors)
+        self.found: set[Name] = set()
+        on_gpus: dict[tuple[torch.device, torch.dtype], dict[Name, torch.Tensor]] = {}
+        for name, tensor in tensors.items():
+            if name in but or not has_floats(tensor) or not tensor.numel():
+                continue
+            if tensor.is_cuda:
+                on_gpus.setdefault((tensor.device, tensor.dtype), {})[name] = _real(tensor)
+            elif not is_finite(tensor):
+                self.found.add(name)
+        self._pending = []
+        for (device, _), alike in on_gpus.items():
+            with torch.cuda.device(device):
+                largest = largest_magnitudes(list(alike.values())).to("cpu", non_blocking=True)
+                copied = torch.cuda.Event(blocking=True)
+                copied.record()
+            self._pending.append((device, list(alike), largest, copied))
+
+    def result(self) -> list[Name]:
+        """Waits for the GPUs, in any thread. Returns the names of the tensors that are not finite, in their order."""
+        for device, names, largest, copied in self._pending:
+            with torch.cuda.device(device):
+                copied.synchronize()
+            self.found |= {name for name, top in zip(names, largest.tolist(), strict=True) if not math.isfinite(top)}
+        return [name for name in self._names if name in self.found] if self.found else []

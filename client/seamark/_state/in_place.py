@@ -1,0 +1,113 @@
+"""Keeps the addresses of tensors through a restore, although ``load_state_dict`` replaces them.
+
+A CUDA graph that the script has captured before its loop works on these addresses. And a second set of an optimizer's
+tensors may not fit into the memory.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+
+from seamark._state.state_dicts import parameters_of
+from seamark._torch.tensors import addresses_of, local
+
+KeyPath = tuple[Any, ...]
+"""The keys and indexes that lead to a tensor."""
+
+
+def can_take(existing: Any, values: Any) -> bool:
+    """Whether a tensor can get the very bits of another one."""
+    if not all(isinstance(side, torch.Tensor) and side.layout is torch.strided for side in (existing, values)):
+        return False
+    existing, values = local(existing), local(values)
+    is_writable = 0 not in existing.stride() and not existing.is_inference()
+    return is_writable and (existing.shape, existing.dtype) == (values.shape, values.dtype)
+
+
+class OptimizerTensors:
+    """Those that optimizers have for their parameters, before a state is loaded."""
+
+    def __init__(self, optimizers: Mapping[str, Any], parameters: Iterable[torch.Tensor]) -> None:
+        self._optimizers = optimizers
+        found = dict(_tensors_in(self._entries()))
+        # Two names for the same memory may have different values in the saved state.
+        uses = Counter(addresses_of([*found.values(), *parameters])) if found else Counter()
+        self._tensors = {path: tensor for path, tensor in found.items() if uses[local(tensor).data_ptr()] == 1}
+        self._by_text = {
+            (name, "".join(f"[{key!r}]" for key in ("state", *keys))): tensor
+            for (name, *keys), tensor in self._tensors.items()
+        }
+
+    def fill(self, name: str, path: str, values: torch.Tensor, device: torch.device) -> torch.Tensor | None:
+        """Copies values into the tensor at this path of a ``state_dict``, and returns it; None if none fits."""
+        existing = self._by_text.get((name, path))
+        fits = can_take(existing, values) and local(existing).device == device
+        return local(existing).copy_(values) if fits else None
+
+    def put_back(self) -> None:
+        """After the load, undoes the copies that an optimizer has made."""
+        _put_back(self._entries(), self._tensors)
+
+    def _entries(self) -> dict[str, Any]:
+        return {
+            name: [optimizer.state.get(parameter) for parameter in parameters_of(optimizer)]
+            for name, optimizer in self._optimizers.items()
+        }
+
+
+class FirstTensors:
+    """The tensors that tracked dicts and lists, and the settings of optimizers, have at the beginning.
+
+    One is only filled in place if the script has never replaced it. Otherwise it may be a constant of the script, as in
+    ``group["lr"] = first_rate * factor``.
+    """
+
+    def __init__(self, objects: Mapping[str, Any]) -> None:
+        self._objects = objects
+        found = _tensors_in(self._containers())
+        self._tensors = {path: tensor for path, tensor in found if not tensor.requires_grad and "params" not in path}
+
+    def still_there(self) -> list[KeyPath]:
+        """Those that are not replaced. The others are let go."""
+        containers = self._containers() if self._tensors else {}
+        self._tensors = {path: tensor for path, tensor in self._tensors.items() if _at(containers, path) is tensor}
+        return list(self._tensors)
+
+    def put_back(self, paths: Sequence[KeyPath]) -> None:
+        """After a load, gives these the loaded values, and their places."""
+        _put_back(self._containers(), {path: self._tensors[path] for path in paths if path in self._tensors})
+
+    def _containers(self) -> dict[str, Any]:
+        return {
+            name: thing.param_groups if isinstance(thing, torch.optim.Optimizer) else thing
+            for name, thing in self._objects.items()
+        }
+
+
+def _tensors_in(value: object, path: KeyPath = ()) -> Iterator[tuple[KeyPath, torch.Tensor]]:
+    if isinstance(value, torch.Tensor) and value.layout is torch.strided:
+        yield path, value
+    elif isinstance(value, dict | list):
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _tensors_in(item, (*path, key))
+
+
+def _at(value: Any, path: KeyPath) -> Any:
+    """What is at a path; None if nothing is. A defaultdict gets no new key."""
+    for key in path:
+        is_index = isinstance(value, list) and key in range(len(value))
+        value = value[key] if is_index else value.get(key) if isinstance(value, dict) else None
+    return value
+
+
+def _put_back(containers: Any, tensors: Mapping[KeyPath, torch.Tensor]) -> None:
+    for path, existing in tensors.items():
+        loaded = _at(containers, path)
+        if can_take(existing, loaded) and (existing.device, existing.stride()) == (loaded.device, loaded.stride()):
+            if local(existing).data_ptr() != local(loaded).data_ptr():
+                local(existing).copy_(local(loaded))
+            _at(containers, path[:-1])[path[-1]] = existing

@@ -1,0 +1,85 @@
+"""The cost of snapshots, on a paper clock."""
+
+from __future__ import annotations
+
+import random
+from types import SimpleNamespace
+
+import pytest
+
+from seamark._engine import pacing
+from seamark._engine.cost import CREDIT, Allowance, summary
+from seamark._engine.pacing import Pacing
+
+
+@pytest.fixture
+def train(monkeypatch):
+    """Makes steps of 1 s. Returns the pacing, and a text with an x for each snapshot."""
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(pacing, "time", clock)
+
+    def run(steps, standstill=lambda step: 0.005, slowdown=0.0, noise=0.0, share=0.02, memory=None, beside=True):
+        paced, skips, taken, chance = Pacing(share, memory), False, "", random.Random(0)
+        for step in range(steps):
+            takes = not skips
+            paced.begin_step()
+            with paced.standstill():
+                clock.now += takes * standstill(step)
+            skips = paced.count(takes, is_beside_step=beside)
+            clock.now += chance.gauss(1.0, noise) + takes * slowdown
+            taken += ".x"[takes]
+        return paced, taken
+
+    return run
+
+
+def test_costly_snapshots_get_their_share_of_the_time_at_even_distances(train):
+    _, taken = train(3_000, lambda step: 0.1, beside=False)
+    assert taken.startswith("x" * int(CREDIT / 0.1))
+    assert taken[-2_000:].count("x") == pytest.approx(400, abs=2)
+    assert "xx" not in taken[100:]
+
+
+def test_what_happens_once_is_no_cost(train):
+    _, taken = train(500, lambda step: 30.0 if step % 100 == 0 else 0.005, beside=False)
+    assert "." not in taken
+
+
+def test_a_copy_that_slows_the_step_down_is_found_through_noise(train):
+    paced, taken = train(3_000, slowdown=0.2, noise=0.03)
+    assert paced.cost.seconds == pytest.approx(0.205, rel=0.15)
+    assert taken[100:].count("x") * 0.205 / 2_900 == pytest.approx(0.02, rel=0.15)
+
+
+def test_noise_alone_leaves_out_few_snapshots_and_never_two_in_a_row(train):
+    _, taken = train(5_000, noise=0.05)
+    assert taken.count(".") < 100
+    assert ".." not in taken
+
+
+def test_without_a_limit_no_step_is_left_out_for_a_comparison(train):
+    assert "." not in train(200, slowdown=1.0, share=None)[1]
+
+
+def test_the_debt_is_at_most_one_snapshot():
+    allowance = Allowance(0.02)
+    for _ in range(100):
+        allowance.step(1.1, 0.1, has_snapshot=True)
+    for _ in range(6):
+        allowance.step(1.0, 0.1, has_snapshot=False)
+    assert not allowance.is_used_up
+
+
+def test_after_a_fault_neither_the_comparisons_nor_the_summary_come_again(train, memory):
+    first, taken = train(20, memory=memory)
+    assert (taken.count("."), first.is_time_for_summary(), first.is_time_for_summary()) == (5, True, False)
+    second, taken = train(20, memory=memory)
+    assert (taken.count("."), second.is_time_for_summary()) == (0, False)
+
+
+def test_the_summary(train):
+    cost = train(20, lambda step: 0.09)[0].cost
+    assert summary(cost, 0.02, state=2 * 10**9, memory=6 * 10**9, saves=4, has_replicas=False) == (
+        "the state has 2.0 GB; snapshots take 6.0 GB of a host's memory, and saves up to 8.0 GB of disk; one costs "
+        "90.0 ms, in all 2.0 % of the time; a fault repeats up to 5 steps"
+    )
