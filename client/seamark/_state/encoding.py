@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import msgpack
+import msgspec
 import numpy as np
 import torch
 
@@ -80,7 +81,12 @@ def pack(state: object) -> tuple[bytes, list[torch.Tensor]]:
         ValueError: the skeleton takes more than `HEADER_LIMIT` bytes.
     """
     packer = _Packer()
-    skeleton: bytes = msgpack.packb(packer.convert(state), unicode_errors="surrogatepass")
+    converted = packer.convert(state)
+    try:
+        # It gives the same bytes, several times as fast.
+        skeleton = msgspec.msgpack.encode(converted)
+    except UnicodeEncodeError:
+        skeleton = msgpack.packb(converted, unicode_errors="surrogatepass")
     if len(skeleton) > HEADER_LIMIT:
         raise ValueError(
             f"the plain data of the state takes {len(skeleton)} bytes, {HEADER_LIMIT} are allowed: put what is large "

@@ -77,7 +77,9 @@ class SnapshotPlan:
         signature = [
             *walk.order,
             {name: list(table) for name, table in tables.items()},
-            *(list(map(attrgetter(field), tensors)) for field in ("shape", "dtype", "is_cuda", "layout")),
+            *(list(map(attrgetter(field), tensors)) for field in ("ndim", "dtype", "is_cuda", "layout")),
+            # Thousands of tuples in each step would start Python's collector, which takes 0.2 s beside torch.
+            list(itertools.chain.from_iterable(map(attrgetter("shape"), tensors))),
         ]
         if signature != self._signature:
             self._make(state, tables)

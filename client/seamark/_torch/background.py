@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import os
 import queue
 import threading
@@ -66,6 +67,9 @@ class Background(Generic[T]):
 
 
 def _serve(tasks: queue.SimpleQueue[_Task | None]) -> None:
+    # Otherwise the thread would take the core from the loop that wakes it. Its share of the time stays the same.
+    with contextlib.suppress(OSError):
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     while task := tasks.get():
         functions, outcome, done = task
         try:

@@ -7,11 +7,11 @@ stable: a GPU by checksums, the host by ``page_watch``.
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import functools
 import itertools
 import threading
+import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
@@ -32,7 +32,7 @@ from seamark._state.checksums import (
 from seamark._state.encoding import bytes_of, dense, is_dense
 from seamark._state.finite import Scan, is_finite
 from seamark._storage.memory.packing import HOST, Arrangement, Keeping, Run
-from seamark._storage.memory.page_watch import WatchedTensor, can_be_watched, page_marks
+from seamark._storage.memory.page_watch import Watch, WatchedTensor
 from seamark._storage.memory.slots import ELSEWHERE, SnapshotSlot
 
 MOST_PIECES = 160
@@ -106,29 +106,31 @@ class _FromHost:
         self._result, self._is_over = result, is_over
         self._bulk: dict[int, torch.dtype | None] = {}
         """By number, as ``Treatment.floats``."""
-        self._watched: dict[int, WatchedTensor] = {}
         self._reading = threading.Lock()
-        self._marks = page_marks() if any(run.treatment.is_stable for run in runs) else None
-        if self._marks and self._marks.users:
-            self._marks = None
+        self._watch = Watch(
+            {number: tensors[number] for run in runs if run.treatment.is_stable for number in run.numbers}
+        )
         for treatment, numbers in runs:
             if not treatment.is_bulk:
-                self._copy_small(numbers, [_on_host(tensors[number]) for number in numbers], treatment.floats)
+                self._copy_small(numbers, tensors, treatment.floats)
                 continue
             for number in numbers:
                 self._bulk[number] = treatment.floats
-                if not (treatment.is_stable and self._watch(number, tensors[number])):
-                    self._copy_large(number, _on_host(tensors[number]))
+                if number not in self._watch.tensors:
+                    self._copy_large(number, dense(tensors[number].cpu()))
 
-    def _copy_small(self, numbers: list[int], tensors: list[torch.Tensor], floats: torch.dtype | None) -> None:
-        memories = [memory_at(tensor.data_ptr(), tensor.nbytes) for tensor in tensors]
-        contents, data = self._result.contents, bytearray().join(memories)
-        for number, memory in zip(numbers, memories, strict=True):
-            contents[number] = Content(len(memory), hash_bytes(memory))
+    def _copy_small(self, numbers: list[int], tensors: Sequence[torch.Tensor], floats: torch.dtype | None) -> None:
+        contents, sizes, data = self._result.contents, self._sizes, bytearray()
+        for number in numbers:
+            tensor = tensors[number]
+            if not (tensor.is_cpu and is_dense(tensor)):
+                tensor = dense(tensor.cpu())
+            data += (memory := memory_at(tensor.data_ptr(), sizes[number]))
+            contents[number] = Content(sizes[number], hash_bytes(memory))
         if (offset := self._offsets[numbers[0]]) != ELSEWHERE:
             memory_at(self._address + offset, len(data))[:] = data
         if floats and not is_finite(torch.frombuffer(data, dtype=floats)):
-            self._result.not_finite |= Scan(dict(zip(numbers, tensors, strict=True))).found
+            self._result.not_finite |= Scan({number: tensors[number] for number in numbers}).found
 
     def _copy_large(self, number: int, tensor: torch.Tensor) -> None:
         if self._offsets[number] == ELSEWHERE:
@@ -136,27 +138,17 @@ class _FromHost:
         else:
             ctypes.memmove(self._address + self._offsets[number], tensor.data_ptr(), tensor.nbytes)
 
-    def _watch(self, number: int, tensor: torch.Tensor) -> bool:
-        if self._marks and is_dense(tensor) and can_be_watched(tensor):
-            with contextlib.suppress(OSError):
-                self._watched[number] = WatchedTensor(tensor, self._marks)
-                self._marks.users.add(self)
-        return number in self._watched
-
     def before_update(self) -> None:
         """The thread that comes first reads the watched tensors, so that none waits for one that never comes."""
         with self._reading:
-            watched, self._watched = self._watched, {}
+            watched = self._watch.tensors
             # They count as changed until they are known not to be, because a restart may interrupt this.
             self._result.changed |= watched.keys()
             try:
                 read = [number for number, tensor in watched.items() if self._read(number, tensor)]
-                self._result.changed -= {number for number in read if watched[number].is_unchanged()}
+                self._result.changed -= set(filter(self._watch.is_unchanged, read))
             finally:
-                for tensor in watched.values():
-                    tensor.end()
-                if self._marks:
-                    self._marks.users.discard(self)
+                self._watch.end()
 
     def _read(self, number: int, tensor: WatchedTensor) -> bool:
         if self._is_over():
@@ -171,10 +163,12 @@ class _FromHost:
         return True
 
     def finish(self) -> None:
+        began = time.monotonic()
         self.before_update()
         for number in self._bulk:
             if self._offsets[number] != ELSEWHERE and not self._result.changed:
                 self._examine(number, self._in_slot(number).split(checksums.HOST_PIECE_BYTES))
+        self._watch.prepare_next((time.monotonic() - began) / 4)
 
     def _in_slot(self, number: int) -> torch.Tensor:
         return self._slot.data(self._offsets[number], self._sizes[number])
@@ -186,10 +180,6 @@ class _FromHost:
             if floats and not is_finite(piece.view(floats)):
                 self._result.not_finite.add(number)
         self._result.contents[number] = Content(self._sizes[number], checksum.intdigest())
-
-
-def _on_host(tensor: torch.Tensor) -> torch.Tensor:
-    return dense(tensor if tensor.is_cpu else tensor.cpu())
 
 
 class _FromGpu:

@@ -11,7 +11,7 @@ import torch
 
 from seamark._state.checksums import content_of
 from seamark._state.encoding import bytes_of
-from seamark._storage.memory import copying, packing
+from seamark._storage.memory import copying, packing, page_watch
 from seamark._storage.memory.page_watch import page_marks
 from support.copies import Copier
 
@@ -72,6 +72,7 @@ def test_each_write_during_the_copy_is_found(write, stores):
     # The C library gives a block of this size back to the kernel at once.
     copier = Copier([torch.ones(SIZE), torch.ones(9 << 20), torch.ones(SIZE)], stores=stores)
     assert not copier.begin().finish().changed
+    page_marks().join_pages(math.inf)
     copy = copier.begin()
     WRITES[write](copier.tensors[1])
     assert copy.finish().changed == {1}
@@ -89,6 +90,16 @@ def test_the_pages_at_the_ends_and_a_swap_of_the_memory_do_not_disturb_it(stores
 
 
 @needs_marks
+def test_a_write_to_a_neighbour_in_the_same_huge_page_is_not_blamed_on_others():
+    copier = Copier(torch.ones(4 << 20).split(100_000))
+    copier.begin().finish()
+    page_marks().join_pages(math.inf)
+    copy = copier.begin()
+    copier.tensors[20].zero_()
+    assert copy.finish().changed == {20}
+
+
+@needs_marks
 def test_a_second_copy_does_not_hide_a_write_from_the_first():
     weight = torch.ones(SIZE)
     first = Copier([weight]).begin()
@@ -100,7 +111,7 @@ def test_a_second_copy_does_not_hide_a_write_from_the_first():
 @pytest.mark.parametrize("why", ["an old kernel", "shared memory"])
 def test_what_cannot_be_watched_is_copied_at_once(why, monkeypatch):
     weight = torch.ones(SIZE)
-    weight.share_memory_() if why == "shared memory" else monkeypatch.setattr(copying, "page_marks", lambda: None)
+    weight.share_memory_() if why == "shared memory" else monkeypatch.setattr(page_watch, "page_marks", lambda: None)
     expected, copy = content_of(weight), Copier([weight]).begin()
     weight.zero_()
     assert copy.finish() == copying.CopyResult([expected])
