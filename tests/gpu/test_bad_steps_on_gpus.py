@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from seamark._engine.bad_steps.finite import Scan
+from seamark._state.finite import Scan
 from support.bad_step_jobs import BAD_DATA, train, train_plainly
 from support.proofs import size
 

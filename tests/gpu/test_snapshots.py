@@ -258,6 +258,19 @@ GPU = torch.device("cuda", torch.cuda.device_count() - 1)
 native, semaphore = ctypes.CDLL(None), ctypes.create_string_buffer(64)
 native.sem_init(semaphore, 0, 0)
 
+def change(weight, optimizer):
+    if sys.argv[1] == "one value":
+        weight.data[7:8].add_(0.01)
+    elif sys.argv[1] == "a reset":
+        optimizer.state[weight]["exp_avg"].zero_()
+        optimizer.state.clear()
+    else:
+        trained = weight.detach().clone()
+        weight.data.zero_().tolist()
+        native.sem_post(semaphore)
+        _side_stream(GPU).synchronize()
+        weight.data.copy_(trained)
+
 def train(is_tracked):
     torch.manual_seed(0)
     model = torch.nn.Linear(64, 64, device=GPU)
@@ -266,16 +279,20 @@ def train(is_tracked):
     steps = range(8)
     if is_tracked:
         # The write below must meet the copy of its step, so no snapshot may be left out.
-        steps = seamark.track(None, max_overhead=None, model=model, optimizer=optimizer, totals=totals).steps(8)
+        state = seamark.track(None, max_overhead=None, model=model, optimizer=optimizer, totals=totals)
+        steps = state.steps(8)
     for step in steps:
         torch.cuda.set_sync_debug_mode("default")
-        model.bias.data.add_(0.01 if step == 4 else 0.0).tolist()
+        if step == 4:
+            change(model.bias, optimizer)
+            model.bias.tolist()
         if is_tracked:
             say("step", step)
             if step == 4:
                 native.sem_post(semaphore)
-            if step == 7 and not (OUT / "killed").exists():
+            if step == int(sys.argv[2]) and not (OUT / "killed").exists():
                 (OUT / "killed").touch()
+                state._run.snapshots.last_vote()
                 die()
         optimizer.zero_grad()
         loss = model(torch.randn(2, 64, device=GPU)).square().mean()
@@ -297,13 +314,18 @@ train(is_tracked=False)
 """
 
 
-def test_a_script_that_writes_to_a_weight_during_the_copy_gets_its_state_back_on_its_gpu(home: Path) -> None:
-    job = run_job(home, CHANGES_A_WEIGHT, ranks=1, options=("--max-restarts", "1"))
+CHANGES = size([("a swap", 4)], list(itertools.product(["one value", "a swap", "a reset"], [4, 7])))
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize(("change", "killed_in"), CHANGES)
+def test_a_change_during_the_copy_gives_the_plain_bits_on_the_same_gpu(change, killed_in, home: Path) -> None:
+    job = run_job(home, CHANGES_A_WEIGHT, change, str(killed_in), ranks=1, options=("--max-restarts", "1"))
     tracked, plain = job.said(0, "result")
     assert tracked == plain
     assert [device[:4] for device, _ in tracked] == ["cuda", "cpu", "cuda", "cuda", "cuda", "cpu"]
     assert "changes weights or the state of an optimizer outside of optimizer.step()" in job.terminal
-    assert job.said(0, "step")[8:] in ([6, 7], [7])
+    assert job.said(0, "step")[killed_in + 1] == (3 if killed_in == 4 else 7)
 
 
 TIMES_OUT = """

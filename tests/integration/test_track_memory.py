@@ -1,9 +1,13 @@
-"""The snapshots of seamark.track need no room in /dev/shm, and their memory is freed however the job ends."""
+"""The snapshots of seamark.track need no room in /dev/shm, and their memory is freed however the job ends.
+
+A restore needs no second state in memory.
+"""
 
 from __future__ import annotations
 
 import math
 import os
+import re
 import signal
 from contextlib import closing
 from pathlib import Path
@@ -13,7 +17,7 @@ import pytest
 
 from support.host_memories import holders, kill_at_once, memory_file
 from support.proofs import size
-from support.standalone import Standalone, descendants_of, wait_for
+from support.standalone import Standalone, descendants_of, standalone, wait_for
 from support.suite import small_disk
 from support.unreplicated_jobs import PRELOAD, SCRIPT, next_start
 
@@ -58,3 +62,64 @@ def test_a_state_larger_than_dev_shm_survives_a_kill_and_is_freed_with_the_job(t
         assert psutil.disk_usage(str(shm)).used == 0
     print(f"state of {STATE // 10**6} MB, snapshots of {used // 10**6} MB, steps repeated after the kill: {repeated}")
     print(f"Shmem: {before} MB before, {during} MB with the job, {shared_megabytes()} MB after kill -9")
+
+
+UNDER_A_LIMIT = """
+import os, signal, sys, torch, torch.distributed as dist, seamark
+from pathlib import Path
+
+cgroup, size, marker = Path(sys.argv[1]), int(sys.argv[2]), Path(sys.argv[3])
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+width = int((size / 12 / 20) ** 0.5)
+model = torch.nn.Sequential(*(torch.nn.Linear(width, width) for _ in range(20)))
+model = torch.nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
+optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+
+def update():
+    model(torch.randn(1, width)).sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+
+# So the optimizer has its tensors before the restore, which is the harder case.
+update(), update()
+state = seamark.track(None, max_overhead=None, model=model, optimizer=optimizer)
+for step in state.steps(4):
+    dist.barrier()
+    if dist.get_rank() == 0 and marker.exists() and step == 3:
+        peak = int((cgroup / "memory.max_usage_in_bytes").read_text())
+        print("BEYOND", (peak - int(marker.read_text())) / size, flush=True)
+    update()
+    if dist.get_rank() == 0 and not marker.exists() and step == 3:
+        marker.write_text(before := (cgroup / "memory.max_usage_in_bytes").read_text())
+        (cgroup / "memory.limit_in_bytes").write_text(str(int(before) + int(1.2 * size)))
+        (cgroup / "memory.max_usage_in_bytes").write_text("0")
+        os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+@pytest.fixture
+def cgroup():
+    """A new one for memory, inside of that of the test."""
+    own = re.search(r":memory:/(.*)", Path("/proc/self/cgroup").read_text())
+    if not own or not os.access(parent := Path("/sys/fs/cgroup/memory", own[1]), os.W_OK):
+        pytest.skip("needs the right to make a cgroup of version 1")
+    (made := parent / f"seamark-test-{os.getpid()}").mkdir()
+    yield made
+    wait_for("the end of its processes", lambda: not (made / "tasks").read_text())
+    made.rmdir()
+
+
+def test_four_ranks_of_ddp_are_restored_with_little_more_memory_than_they_train_with(cgroup, tmp_path):
+    (script := tmp_path / "script.py").write_text(UNDER_A_LIMIT)
+    enter = ("sh", "-c", 'echo $$ > "$0" && exec "$@"', str(cgroup / "cgroup.procs"))
+    arguments = (str(cgroup), str(2 * STATE), str(tmp_path / "before"))
+    with standalone(
+        tmp_path, *PRELOAD, "--nproc-per-node", "4", script=script, arguments=arguments, prefix=enter
+    ) as run:
+        assert run.finish(300) == 0, run.text() + run.logs()
+        assert "continued from the memory of the hosts" in run.logs()
+        beyond = float(re.search(r"BEYOND (\S+)", run.logs())[1])
+    assert "oom_kill 0" in (cgroup / "memory.oom_control").read_text()
+    print(f"the restore of {2 * STATE // 10**6} MB took {beyond:.2f} states more than the training")
+    assert beyond < 1.2
