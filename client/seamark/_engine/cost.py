@@ -23,6 +23,7 @@ class TimedStep(NamedTuple):
     seconds: float
     standstill: float
     has_snapshot: bool
+    has_updated: bool
 
 
 class SnapshotCost:
@@ -40,15 +41,19 @@ class SnapshotCost:
         self._with_snapshot: deque[TimedStep] = deque(maxlen=9)
         self._differences: deque[float] = deque(maxlen=31)
         """Between a step with a snapshot and the next one without: only neighbours, because speeds drift."""
-        self._last: TimedStep | None = None
+        self._last: dict[bool, TimedStep] = {}
+        """By ``has_updated``: a step that only adds up gradients is shorter."""
 
     def add(self, step: TimedStep | None) -> None:
         """Takes the next step; None for one that can't be compared with others."""
-        before, self._last = self._last, step
-        if step and step.has_snapshot:
+        if step is None:
+            self._last.clear()
+            return
+        if step.has_snapshot:
             self._with_snapshot.append(step)
+            self._last[step.has_updated] = step
             self.snapshots += 1
-        elif step and before and before.has_snapshot:
+        elif before := self._last.pop(step.has_updated, None):
             self._differences.append(before.seconds - step.seconds)
         else:
             return
@@ -63,8 +68,9 @@ class SnapshotCost:
 
     def snapshots_between_comparisons(self, share: float) -> int:
         """After so many in a row, a step gets none. The periods are primes, so they don't follow those of a script."""
+        # If the steps without one are never of the same kind as the others, another period has to do.
         if not self.is_compared:
-            return 2
+            return 2 if self.snapshots < 4 * LEAST_COMPARISONS else 10
         return 10 if median(self._differences) > share * self.step else 100
 
     def steps_per_snapshot(self, share: float | None) -> float:

@@ -32,6 +32,7 @@ class Stopwatch:
         self._marks: list[Any] = []
         """The begin, then the begin and the end of each standstill, then the end."""
         self.has_snapshot: bool | None = None
+        self.has_updated = True
         self.mark()
 
     def mark(self) -> None:
@@ -51,7 +52,7 @@ class Stopwatch:
                     return None
                 times = [times[0].elapsed_time(event) / 1_000 for event in times]
         standstill = sum(end - begin for begin, end in zip(times[1:-1:2], times[2:-1:2], strict=False))
-        return TimedStep(times[-1] - times[0], standstill, bool(self.has_snapshot))
+        return TimedStep(times[-1] - times[0], standstill, bool(self.has_snapshot), self.has_updated)
 
 
 class Pacing:
@@ -75,9 +76,10 @@ class Pacing:
         self._counted_at = time.monotonic()
         self._in_a_row = 0
 
-    def begin_step(self) -> None:
-        """Ends the step before."""
+    def begin_step(self, *, has_updated: bool = True) -> None:
+        """Ends the step before, in which an optimizer has made an update or not."""
         if self._watches:
+            self._watches[-1].has_updated = has_updated
             self._watches[-1].mark()
         while self._watches and (timed := self._watches[0].read()):
             self.cost.add(None if self._watches.popleft().has_snapshot is None else timed)

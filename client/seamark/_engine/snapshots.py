@@ -80,7 +80,7 @@ class Snapshots:
             with self._call.fence.atomic():
                 self._voting = Background("seamark-snapshots")
         last = self.last_vote()
-        self._pacing.begin_step()
+        self._pacing.begin_step(has_updated=not own.accumulates)
         self._name_cost()
         is_for_memory = memory.outlives and (not last.skips_next or self._guard.needs(step))
         is_wanted = is_for_memory or bool(last.disk_is_due and not last.writing and not memory.kept.writing)
@@ -157,7 +157,7 @@ class Snapshots:
             is_needed = guard.needs(step)
             waits = is_needed or self._pacing.share is None
             memory.begin_copy(step, packed, frozenset() if is_needed else stable, list(numbers.values()), waits=waits)
-            if memory.copy is None and memory.slots.are_being_made:
+            if memory.copy is None and memory.slots.are_being_made and guard.has_seen(trained):
                 return None, {}
         else:
             memory.begin_copy(step, None, waits=False)

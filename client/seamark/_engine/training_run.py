@@ -158,6 +158,7 @@ class TrainingRun:
         self._guard.agree()
         self.step = self.first_step = self._saved_step = self._secured = found.step if found else loaded_step
         self._call.state_source = found.source if found else "disk" if loaded_step else "new"
+        self._failed_step = peers.finished
         self._call.repeated_steps = max(0, peers.finished - self.step) if peers.finished else -1
         self._memory.map_slots_ahead(self.step)
         return found and found.with_own_metadata()
@@ -250,6 +251,9 @@ class TrainingRun:
     def before_step(self, state: TrackedState) -> None:
         """Takes a snapshot. If a rank has got SIGTERM, all ranks save, and that one ends."""
         if self.step != self._secured:
+            if self.step == self._failed_step:
+                # NaN in the weights may have crashed this step before the check beside it had ended.
+                self.check(state)
             self._take_snapshot(state)
         self.begin_step(state)
 

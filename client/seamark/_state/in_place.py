@@ -6,6 +6,7 @@ tensors may not fit into the memory.
 
 from __future__ import annotations
 
+import weakref
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
@@ -70,6 +71,19 @@ class FirstTensors:
         self._objects = objects
         found = _tensors_in(self._containers())
         self._tensors = {path: tensor for path, tensor in found if not tensor.requires_grad and "params" not in path}
+        self._of_optimizers = {
+            name: list(map(weakref.ref, _top_tensors(thing)))
+            for name, thing in objects.items()
+            if isinstance(thing, torch.optim.Optimizer) and thing.state
+        }
+
+    def replacing_optimizers(self) -> list[str]:
+        """Those that had a state at the beginning, and have replaced a tensor of it. The same holds for these."""
+        return [
+            name
+            for name, first in self._of_optimizers.items()
+            if not {id(reference()) for reference in first} <= set(map(id, _top_tensors(self._objects[name])))
+        ]
 
     def still_there(self) -> list[KeyPath]:
         """Those that are not replaced. The others are let go."""
@@ -86,6 +100,11 @@ class FirstTensors:
             name: thing.param_groups if isinstance(thing, torch.optim.Optimizer) else thing
             for name, thing in self._objects.items()
         }
+
+
+def _top_tensors(optimizer: Any) -> list[torch.Tensor]:
+    entries = (entry for entry in optimizer.state.values() if isinstance(entry, dict))
+    return [value for entry in entries for value in entry.values() if isinstance(value, torch.Tensor)]
 
 
 def _tensors_in(value: object, path: KeyPath = ()) -> Iterator[tuple[KeyPath, torch.Tensor]]:

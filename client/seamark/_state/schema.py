@@ -76,6 +76,8 @@ class Metadata(TypedDict, total=False):
     """By name, which tensors of the objects other than models were on a GPU."""
     changed_in_place: list[tuple[Any, ...]]
     """The paths of the tensors in dicts, lists and optimizers' settings that the script has never replaced."""
+    replacing_optimizers: list[str]
+    """Those that have replaced a tensor which they had before the training."""
     generators: tuple[int, int, dict[str, Any]]
     """The rank, the number of ranks, and the states of that rank's global generators, unless Seamark seeds them."""
     own_positions: list[PackedPosition]

@@ -220,6 +220,8 @@ class TrainingState:
             state |= entries(on_a_GPU={**paths, **self._not_on_gpu_yet})
         if in_place := self._first_tensors.still_there():
             state |= entries(changed_in_place=in_place)
+        if replacing := self._first_tensors.replacing_optimizers():
+            state |= entries(replacing_optimizers=replacing)
         return state
 
     def described(self) -> PackedState:
@@ -288,7 +290,9 @@ class TrainingState:
         self._loaded_into, paths = self._layouts(), metadata(state).get("on_a_GPU", {})
         gpus = {name: device for name in paths if (device := self._gpu_for(name))}
         self._not_on_gpu_yet = {name: paths[name] for name in paths if name not in gpus}
-        existing = OptimizerTensors(dict(self.optimizers()), self.all_parameters())
+        replacing = metadata(state).get("replacing_optimizers", [])
+        keeping = {name: optimizer for name, optimizer in self.optimizers() if name not in replacing}
+        existing = OptimizerTensors(keeping, self.all_parameters())
 
         def placed(name: str) -> Any:
             devices = dict.fromkeys(paths[name], gpus[name]) if name in gpus else {}

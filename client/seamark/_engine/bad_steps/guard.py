@@ -198,6 +198,10 @@ class StepGuard:
             copied,
         )
 
+    def has_seen(self, trained: Trained) -> bool:
+        """Whether a check may be left out. The first one of a tensor decides whether it may have NaN or inf."""
+        return all(kind.keys() <= self._seen for kind in trained)
+
     def knows_of_bad(self, check: StateCheck) -> bool:
         """Whether the check has found something without waiting for a GPU."""
         return bool((check.state.found & self._seen) - self._exempt)
@@ -250,6 +254,7 @@ class StepGuard:
     def vote(self, check: StateCheck, own: Vote) -> Vote:
         """Adds this rank's findings to its vote."""
         not_finite, digests = bool(self._not_finite(check)), self._digests(check)
+        self._seen |= set().union(*check.kinds) - check.state.found
         return own._replace(not_finite=not_finite, differs=imbalance(self._rank, self._groups, digests))
 
     def may_keep(self, check: StateCheck) -> bool:

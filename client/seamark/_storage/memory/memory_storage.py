@@ -33,7 +33,7 @@ from seamark._storage.memory.mirror import Mirror
 from seamark._storage.memory.packing import Arrangement, Packed
 from seamark._storage.memory.retention import Kept, Version, Vote
 from seamark._storage.memory.sharing import Role, TensorKey, balance, receivers, roles_of
-from seamark._storage.memory.slots import Description, Slots, SnapshotSlot, slots_in
+from seamark._storage.memory.slots import SPARE, Description, Slots, SnapshotSlot, slots_in
 from seamark._torch import gpu, nccl
 from seamark._torch.background import Background
 from seamark._torch.group import gather, group_for, own_rank, totals, world_size
@@ -95,6 +95,7 @@ class MemoryStorage(Storage):
         """The entries that were taken for stable, and have changed during a copy."""
         self._slot_size: int | None = None
         """That of the largest snapshot; None before the first."""
+        self._growths = 0
         self._looked_at_memory = time.monotonic()
         self._most_slots, self._allowed = MOST_SLOTS, 0
         self._is_short_of_memory = False
@@ -149,7 +150,7 @@ class MemoryStorage(Storage):
         self._of_others: list[Slots] = []
         with self._call.fence.atomic():
             self._mirroring = Background[bool]("seamark-mirror")
-            self.slots = Slots(self._memory, self._rank, Background("seamark-slots"))
+            self.slots = Slots(self._memory, self._rank, Background("seamark-slots"), self._is_over)
         self._attempt = attempt
 
     def map_slots_ahead(self, step: int) -> None:
@@ -265,7 +266,12 @@ class MemoryStorage(Storage):
         kept, most, self.slots.gpu = self.kept.versions(), self._room.slots, arrangement.gpu
         # The first snapshot may have gradients that later ones leave out, so only one slot gets its size.
         is_first, size = self._slot_size is None, max(self._slot_size or 0, arrangement.size)
-        self._slot_size = 0 if is_first else size
+        if self._slot_size and size > self._slot_size * (1 + SPARE / 2):
+            self._growths += 1
+            self._slot_size = size = size + size // 8 * (self._growths > 1)
+        self._slot_size = 0 if is_first else self._slot_size or size
+        # A state that keeps growing could outgrow each slot before that is ready.
+        waits |= self._growths > 1
         try:
             if arrangement.is_large:
                 self.slots.make_ahead(size, kept, self.slots.count(kept) + 1 if is_first else self._slots_wanted())

@@ -13,7 +13,7 @@ import mmap
 import os
 import threading
 import weakref
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 import msgspec
 import torch
@@ -32,6 +32,8 @@ from seamark._worker.notices import tell_user
 PREFIX = "snapshot "
 ELSEWHERE = -1
 """The offset of a tensor that another rank has stored."""
+SPARE = 1 / 64
+"""A slot has so much more room than it needs, because a history grows in each step."""
 ALLOCATED_AT_ONCE = 2 << 20
 """Bytes. Meanwhile the training can't get new memory from the kernel."""
 PINNED_AT_ONCE = 256 << 20
@@ -116,7 +118,7 @@ class SnapshotSlot:
         """Whether `grow` has nothing to do."""
         return self.ready > size and (gpu is None or self._unpin is not None)
 
-    def grow(self, size: int, gpu: torch.device | None) -> None:
+    def grow(self, size: int, gpu: torch.device | None, is_over: Callable[[], bool] = bool) -> None:
         """Gives the slot room for so many bytes, which are pinned if there is a GPU. Its snapshot stays.
 
         Raises:
@@ -125,11 +127,11 @@ class SnapshotSlot:
         if self.is_ready(size, gpu):
             return
         self.ready = 0
-        # With some room to spare, because a history grows in each step.
-        wanted = max(-(-(size + size // 64 + 1) // mmap.PAGESIZE) * mmap.PAGESIZE, self.capacity)
+        wanted = max(-(-(int(size * (1 + SPARE)) + 1) // mmap.PAGESIZE) * mmap.PAGESIZE, self.capacity)
         mapping = self._area.map(wanted)
         for start in range(0, wanted, ALLOCATED_AT_ONCE):
-            if self.capacity < start or not threading.main_thread().is_alive():
+            # A later training frees the areas of this one.
+            if is_over() or (start and not self.capacity) or not threading.main_thread().is_alive():
                 raise OSError(errno.ECANCELED, "the training has ended")
             # The other ranks of the host take their memory at the same time.
             if start % (32 * ALLOCATED_AT_ONCE) == 0 and wanted - self.capacity > free_bytes() * 3 // 4:
@@ -214,13 +216,16 @@ class Slots:
 
     Args:
         thread: for `make_ahead`.
+        is_over: whether a fault has given the slots to a new attempt, which stops that thread.
 
     Attributes:
         gpu: copies into them; None if none does.
     """
 
-    def __init__(self, memory: HostMemory, rank: int, thread: Background[None] | None = None) -> None:
-        self._memory, self._thread = memory, thread
+    def __init__(
+        self, memory: HostMemory, rank: int, thread: Background[None] | None = None, is_over: Callable[[], bool] = bool
+    ) -> None:
+        self._memory, self._thread, self._is_over = memory, thread, is_over
         self._prefix = f"{PREFIX}{rank} "
         self._slots = [SnapshotSlot(area) for area in memory.areas(self._prefix).values()]
         self._growing: list[SnapshotSlot] = []
@@ -252,7 +257,7 @@ class Slots:
         allow_calls_during_capture()
         try:
             while self._growing:
-                self._growing[0].grow(size, self.gpu)
+                self._growing[0].grow(size, self.gpu, self._is_over)
                 self._growing = self._growing[1:]
         except OSError as error:
             self._error, self._growing = error, []

@@ -18,15 +18,17 @@ def train(monkeypatch):
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
     monkeypatch.setattr(pacing, "time", clock)
 
-    def run(steps, standstill=lambda step: 0.005, slowdown=0.0, noise=0.0, share=0.02, memory=None, beside=True):
+    def run(
+        steps, standstill=lambda step: 0.005, slowdown=0.0, noise=0.0, share=0.02, memory=None, beside=True, every=1
+    ):
         paced, skips, taken, chance = Pacing(share, memory), False, "", random.Random(0)
         for step in range(steps):
             takes = not skips
-            paced.begin_step()
+            paced.begin_step(has_updated=(step - 1) % every == 0)
             with paced.standstill():
                 clock.now += takes * standstill(step)
             skips = paced.count(takes, is_beside_step=beside)
-            clock.now += chance.gauss(1.0, noise) + takes * slowdown
+            clock.now += chance.gauss(1.0, noise) + takes * slowdown - 0.5 * (step % every > 0)
             taken += ".x"[takes]
         return paced, taken
 
@@ -83,3 +85,9 @@ def test_the_summary(train):
         "the state has 2.0 GB; snapshots take 6.0 GB of a host's memory, and saves up to 8.0 GB of disk; one costs "
         "90.0 ms, in all 2.0 % of the time; a fault repeats up to 5 steps"
     )
+
+
+@pytest.mark.parametrize("every", [2, 3, 4])
+def test_the_time_of_an_update_is_not_taken_for_that_of_a_snapshot(train, every):
+    paced, taken = train(3_000, every=every)
+    assert (paced.cost.seconds, taken.count(".") < 50) == (pytest.approx(0.005), True)

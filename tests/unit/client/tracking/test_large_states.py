@@ -209,14 +209,50 @@ def test_a_restore_overwrites_no_constant_and_joins_no_equal_tensors(memory):
         model, optimizer = build(lr=(first_rate := torch.tensor(0.01)))
         zeros = torch.zeros(20_000)
         totals = {"a": zeros, "b": zeros}
+        update(model, optimizer)
+        optimizer.state[model.bias]["before"] = anchor = model.bias.detach().clone()
         objects = {"model": model, "optimizer": optimizer, "totals": totals}
         for step in seamark.track(None, max_overhead=None, **objects).steps(steps) if is_tracked else range(steps):
             optimizer.param_groups[0]["lr"] = first_rate / (1 + step)
             update(model, optimizer)
+            optimizer.state[model.bias]["before"] = model.bias.detach().clone()
             if step == 0:
                 totals.update(a=zeros + 1, b=zeros + 1)
             totals["a"] += step > 4
-        return [tensor.tolist() for tensor in (model.weight, zeros, *totals.values())]
+        return [tensor.tolist() for tensor in (model.weight, zeros, anchor, *totals.values())]
 
     train(4)
     assert train(8) == train(8, is_tracked=False)
+
+
+def test_moments_are_known_to_be_finite_before_the_first_slot_is_ready(memory):
+    model, optimizer = build()
+    with pytest.raises(BadStep, match="exp_avg_sq"):
+        for step in seamark.track(None, model=model, optimizer=optimizer).steps(5):
+            update(model, optimizer, 1e30 if step == 1 else 1.0)
+
+
+def test_a_state_that_grows_in_each_step_gets_snapshots(memory):
+    history = [torch.ones(100_000)]
+    for step in (state := seamark.track(None, history=history)).steps(12):
+        history.append(torch.ones(20_000))
+        settle(state)
+        assert step < 6 or state._run._memory.kept.confirmed.step >= step - 1
+
+
+def test_a_bad_step_is_found_although_the_next_one_crashes_before_its_check_has_ended(memory, monkeypatch):
+    def train():
+        model, optimizer = build()
+        for step in (state := seamark.track(None, max_overhead=None, model=model, optimizer=optimizer)).steps(8):
+            settle(state)
+            torch.distributions.Categorical(logits=model.weight)
+            update(model, optimizer, math.nan if step == 4 else 1.0)
+
+    def until_the_crash(storage, original=memory_storage.MemoryStorage.finish_copy):
+        return None if (result := original(storage)).not_finite else result
+
+    monkeypatch.setattr(memory_storage.MemoryStorage, "finish_copy", until_the_crash)
+    with pytest.raises(ValueError, match="logits"):
+        train()
+    with pytest.raises(BadStep, match="step 4"):
+        train()
