@@ -89,6 +89,8 @@ for step in state.steps(4):
     if dist.get_rank() == 0 and marker.exists() and step == 3:
         peak = int((cgroup / "memory.max_usage_in_bytes").read_text())
         print("BEYOND", (peak - int(marker.read_text())) / size, flush=True)
+        # The end of a forked Python copies most of its pages.
+        (cgroup / "memory.limit_in_bytes").write_text("-1")
     update()
     if dist.get_rank() == 0 and not marker.exists() and step == 3:
         marker.write_text(before := (cgroup / "memory.max_usage_in_bytes").read_text())
@@ -115,7 +117,15 @@ def test_four_ranks_of_ddp_are_restored_with_little_more_memory_than_they_train_
     enter = ("sh", "-c", 'echo $$ > "$0" && exec "$@"', str(cgroup / "cgroup.procs"))
     arguments = (str(cgroup), str(2 * STATE), str(tmp_path / "before"))
     with standalone(
-        tmp_path, *PRELOAD, "--nproc-per-node", "4", script=script, arguments=arguments, prefix=enter
+        tmp_path,
+        *PRELOAD,
+        "--nproc-per-node",
+        "4",
+        "--max-restarts",
+        "1",
+        script=script,
+        arguments=arguments,
+        prefix=enter,
     ) as run:
         assert run.finish(300) == 0, run.text() + run.logs()
         assert "continued from the memory of the hosts" in run.logs()

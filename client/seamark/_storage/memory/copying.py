@@ -146,7 +146,7 @@ class _FromHost:
             self._result.changed |= watched.keys()
             try:
                 read = [number for number, tensor in watched.items() if self._read(number, tensor)]
-                self._result.changed -= set(filter(self._watch.is_unchanged, read))
+                self._result.changed -= {number for number in read if self._watch.is_unchanged(number)}
             finally:
                 self._watch.end()
 

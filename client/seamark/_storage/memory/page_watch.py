@@ -92,7 +92,7 @@ class PageMarks:
     def _scan(self, start: int, end: int, flags: int, answer: int = 0) -> int:
         question = (1, 1, 0, _PAGE_IS_WRITTEN, 0, _PAGE_IS_WRITTEN) if answer else (0,) * 6
         pm_scan_arg = struct.pack("12Q", 96, flags | _PM_SCAN_CHECK_WPASYNC, start, end, 0, answer, *question)
-        return fcntl.ioctl(self._pagemap, _PAGEMAP_SCAN, bytearray(pm_scan_arg), True)
+        return int(fcntl.ioctl(self._pagemap, _PAGEMAP_SCAN, bytearray(pm_scan_arg)))
 
 
 @functools.cache
