@@ -128,7 +128,10 @@ class Snapshots:
         pacing, memory = self._pacing, self._memory
         if not (memory.outlives and memory.has_room):
             return
-        if pacing.is_time_for_summary() and own_rank() == 0:
+        is_measured = pacing.is_time_for_summary()
+        if is_measured and self._disk:
+            self._disk.measure_speed(memory.share)
+        if is_measured and own_rank() == 0:
             (state, taken), saves = memory.footprint(), self._disk.kept + 1 if self._disk else 0
             print_line(
                 summary(

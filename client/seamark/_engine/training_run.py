@@ -116,7 +116,9 @@ class TrainingRun:
     def has_state(self) -> bool:
         """Whether there is a snapshot, or a saved step in the training's directory."""
         directory = self._directory
-        return self.prefers_snapshot() or any(gather(bool(directory and any(map(directory.steps, directory.parts())))))
+        if self.prefers_snapshot():
+            return True
+        return any(gather(directory and any([directory.snapshot_steps(), *map(directory.steps, directory.parts())])))
 
     def meet(self, own: Any) -> list[Any]:
         """Returns what each rank says. With that they have all accepted the directory, and the training begins."""
@@ -282,6 +284,9 @@ class TrainingRun:
     def stop(self, state: TrackedState) -> None:
         """Keeps a checked state in memory and on the disk. A rank that has got SIGTERM then ends."""
         self._secure(state)
+        if self._disk:
+            self._disk.cancel()
+            self._disk.let_last_save_pass()
         error = self._save_now(state.for_snapshot)
         # If an earlier write to the disk had the last free slot, there is room now.
         self._secure(state)
@@ -290,7 +295,7 @@ class TrainingRun:
     def keep_until_exit(self, state: TrackedState) -> None:
         """In place of `finish`, if the directory goes when the script ends: the hosts' memory is enough, if it can be.
 
-        The disk gets the state later if another training needs that memory, or through `save_found`.
+        The disk gets the state later if another training needs that memory, or the job does not succeed.
         """
         assert self._disk is not None
         self._disk.cancel()
@@ -300,11 +305,6 @@ class TrainingRun:
             self._disk.postpone(self.step, snapshot)
         else:
             self.stop(state)
-
-    def save_found(self, found: Found) -> None:
-        """Right after `restore`, writes its result to the disk, unless it is there."""
-        if self._disk and found.source != "disk" and not self._disk.has(found.step):
-            self._save_now(lambda: found.state)
 
     def _take_snapshot(self, state: TrackedState) -> None:
         state.before_snapshot()
@@ -362,6 +362,8 @@ class TrainingRun:
             may_change: whether the rest of the step may change the state, so that a save waits for `end_step`.
         """
         self.training.note_finished(self.step)
+        if state.stops and self._disk:
+            self._disk.let_last_save_pass()
         if state.stops or (self._save_is_due(self.step) and not may_change):
             self._save_copy(state)
         if state.stops:

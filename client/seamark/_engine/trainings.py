@@ -15,16 +15,16 @@ from typing import Any, NamedTuple
 
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
 from seamark._storage.disk.directory import Directory
+from seamark._storage.memory.index import own_host
+from seamark._storage.save_order import FINISHED, SaveNotes
 from seamark._torch.group import gather, own_rank
 from seamark._worker.host_memory import HostMemory, host_memory
-from seamark._worker.notices import tell_user
+from seamark._worker.notices import report_found, some, tell_user
 from seamark.checkpointing.job_lock import WrongDirectory, new_job_label, unlock_all
 
 LIST = "trainings "
 """With the rank behind it, the header in a host's memory with the `Known` trainings."""
 
-FINISHED = "finished steps"
-"""The header in a training's memory with their number."""
 
 CallSite = tuple[int, int]
 """The number of a wrapped call in the script, and the number of a training in it."""
@@ -40,6 +40,7 @@ class Training(NamedTuple):
         earlier_uses: how many earlier trainings of the job have named the same one.
         first_step: the step at which this job has taken it up; None until that is known.
         has_ended: whether its loop has come to the last step.
+        hosts: those that were checked for whether they share the directory.
     """
 
     number: int
@@ -48,6 +49,7 @@ class Training(NamedTuple):
     earlier_uses: int = 0
     first_step: int | None = None
     has_ended: bool = False
+    hosts: tuple[str, ...] = ()
 
 
 class Known(NamedTuple):
@@ -106,6 +108,7 @@ def has_trainings() -> bool:
 def remove_saved_states(directory: str) -> None:
     """For a directory that Seamark has chosen itself, once no run needs it any more."""
     Directory(directory).remove()
+    report_found(Directory(directory).path, None)
 
 
 class OpenTraining:
@@ -126,10 +129,10 @@ class OpenTraining:
     def __init__(self, place: CallSite, directory: str, *, after_restart: bool, call: str) -> None:
         self._host_memory = host_memory()
         own = max(_process.known, self._read(), Known(job=new_job_label()))
-        told = gather((own, directory, directory and os.path.abspath(directory)))
-        known: Known = max(theirs for theirs, _, _ in told)
-        given = list(dict.fromkeys(name for _, name, _ in told if name)) or [""]
-        paths = list(dict.fromkeys(path for _, _, path in told if path)) or [""]
+        told = gather((own, directory, directory and os.path.abspath(directory), own_host()))
+        lists, names, absolute, self._hosts = zip(*told, strict=True)
+        known: Known = max(lists)
+        given, paths = (list(dict.fromkeys(filter(None, found))) or [""] for found in (names, absolute))
         training = identify(known.trainings, place, paths)
         self.number = training.number
         self._is_new = training.number == len(known.trainings)
@@ -160,7 +163,7 @@ class OpenTraining:
                     f"is saved in {self.directory}. To continue a training, use the same object again"
                 )
         self._known, self._training = known, training
-        self._finished = self.memory.area(f"{FINISHED} {own_rank()}") if self.memory else None
+        self._finished = self.memory.area(f"{FINISHED}{own_rank()}") if self.memory else None
 
     def note_finished(self, steps: int) -> None:
         """Notes in the host's memory how many steps this rank has finished, so that repeated ones can be counted."""
@@ -177,11 +180,33 @@ class OpenTraining:
     def begin(self) -> None:
         """Notes the training. Call it after a collective, which shows that rank 0 has not refused the directory."""
         Directory(self.directory).lock(self._known.job, is_checked=False)
+        if self.directory:
+            SaveNotes(self.memory, own_rank()).order(os.path.abspath(self.directory), self._known.job)
+            self._check_hosts()
         if self._training not in self._known.trainings:
             self._known = self._known.updated(self._training)
         self._write(self._known)
         if self._is_new:
             self._free_memory()
+
+    def _check_hosts(self) -> None:
+        """Names the hosts that don't see the directory of rank 0. Ranks can pass parts on, so the training goes on."""
+        hosts = tuple(dict.fromkeys(self._hosts))
+        if len(hosts) == 1 or set(hosts) <= set(self._training.hosts):
+            return
+        self._training, directory, probe = self._training._replace(hosts=hosts), Directory(self.directory), None
+        with contextlib.ExitStack() as stack:
+            # The first save explains a directory that can't be written.
+            with contextlib.suppress(OSError):
+                probe = stack.enter_context(directory.probe()) if own_rank() == 0 else None
+            probe, looks = gather(probe)[0], self._hosts.index(own_host()) == own_rank()
+            blind = [*filter(None, gather(own_host() if probe and looks and not directory.sees(probe) else ""))]
+        if blind and own_rank() == 0:
+            tell_user(
+                f"the hosts don't share {self.directory}: what {hosts[0]} writes there is not seen on "
+                f"{some(blind, ', ')}. A later run finds the state only on these same hosts: name a directory on "
+                "storage that all hosts mount"
+            )
 
     def mark(self, step: int, *, has_ended: bool) -> None:
         """Notes how far the training is."""

@@ -2,6 +2,7 @@
 
 A `Content` stands for a tensor, so a sum of the values would not do: two permutations have the same. It is `hash_bytes`
 of the memory. A GPU computes a weighted sum for each row of 4 kB instead, and the processor hashes these sums.
+Saved snapshots have both kinds, so neither may change.
 
 `checksum` is such a weak sum, for comparisons across devices: a processor takes 3 to 8 times as long with the weights.
 """
@@ -13,11 +14,11 @@ import functools
 import threading
 from collections.abc import Iterable, Iterator
 
-import msgspec
 import torch
 import xxhash
 
 from seamark._state.encoding import bytes_of, dense, pack
+from seamark._state.schema import Content
 from seamark._torch import gpu
 from seamark._torch.tensors import local
 
@@ -36,14 +37,6 @@ _ALL_MEMORY: memoryview = _as_memoryview(1, 1 << 62, _WRITABLE)
 """From address 1 on. A slice of it is made five times as fast as a new view."""
 
 hash_bytes = xxhash.xxh3_64_intdigest
-
-
-class Content(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Stands for the bytes of a tensor. ``from_gpu`` says how the checksum is computed."""
-
-    size: int
-    checksum: int
-    from_gpu: bool = False
 
 
 def content_of(tensor: torch.Tensor) -> Content:

@@ -8,9 +8,12 @@ none is ever renamed, and all are optional.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple, TypedDict, Unpack, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict, Unpack, cast
 
-import torch
+import msgspec
+
+if TYPE_CHECKING:
+    import torch
 
 PackedState = dict[str, Any]
 
@@ -31,6 +34,14 @@ OPTIMIZED = " parameters"
 
 WITHOUT_MODEL = " without a model"
 """Behind the name of an optimizer: its parameters that no model has."""
+
+
+class Content(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Stands for the bytes of a tensor. ``from_gpu`` says how ``checksums.py`` computes the checksum."""
+
+    size: int
+    checksum: int
+    from_gpu: bool = False
 
 
 class Position(NamedTuple):

@@ -24,6 +24,8 @@ class Found(NamedTuple):
     step: int
     state: PackedState
     source: str
+    is_snapshot: bool = False
+    """A checkpoint has other entries, because it is of all ranks. The disk may have either."""
 
     def with_own_metadata(self) -> Found:
         """The same with copies of Seamark's small entries, which the loop may keep for a whole epoch."""

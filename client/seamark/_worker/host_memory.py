@@ -37,6 +37,8 @@ _FREE_PAGES = 3
 """The mode of fallocate(2) that punches a hole and keeps the size."""
 
 _MADV_POPULATE_WRITE = 23
+_F_OFD_GETLK, _F_OFD_SETLKW = 36, 38
+_LOCK = struct.Struct("hhqqi4x")
 
 # Unlike the methods of mmap, these let other threads of Python run.
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -94,6 +96,22 @@ class Area(NamedTuple):
         """Gives the memory of the header and the data back."""
         _fallocate(self.fd, _FREE_PAGES, self.start, _WINDOW)
 
+    @contextlib.contextmanager
+    def held(self) -> Iterator[None]:
+        """Waits until no other process holds it. Then `is_held` is true, until the block or this process ends."""
+        with open(f"/proc/self/fd/{self.fd}", "r+b", buffering=0) as own:
+            fcntl.fcntl(own, _F_OFD_SETLKW, self._lock())
+            yield
+
+    def is_held(self) -> bool:
+        """Whether a process reads the data, which must stay as it is."""
+        with contextlib.suppress(OSError):
+            return bool(_LOCK.unpack(fcntl.fcntl(self.fd, _F_OFD_GETLK, self._lock()))[0] != fcntl.F_UNLCK)
+        return False
+
+    def _lock(self) -> bytes:
+        return _LOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, self.start, 1, 0)
+
     def _preambles(self) -> Iterator[tuple[tuple[int, ...], int]]:
         for place in (self.start + offset for offset in _HEADERS):
             yield _PREAMBLE.unpack(os.pread(self.fd, _PREAMBLE.size, place).ljust(_PREAMBLE.size, b"\0")), place
@@ -136,6 +154,10 @@ class HostMemory:
             for number, name in enumerate(self._names())
             if number and name.startswith(self._prefix + prefix)
         }
+
+    def headers(self, prefix: str) -> list[bytes]:
+        """Those of these areas, if they have one."""
+        return [header for area in self.areas(prefix).values() if (header := area.read_header())]
 
     def used_bytes(self) -> int:
         """The data of all these areas."""

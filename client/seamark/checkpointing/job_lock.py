@@ -13,7 +13,7 @@ from typing import BinaryIO
 from seamark._base.environment import JOB
 from seamark._base.exceptions import RestartAbort
 from seamark.checkpointing.files import lock, make_directory
-from seamark.checkpointing.places import place_for_saving
+from seamark.checkpointing.places import place_for_saving, places
 
 NAME = "job"
 
@@ -53,6 +53,14 @@ def lock_directory(directory: str, job: str, *, is_checked: bool) -> None:
         lock(descriptor, shared=True)
         _locked[os.path.abspath(directory)] = file
         unless_locked.pop_all()
+
+
+def last_job(directory: Path) -> str | None:
+    """The label of the job that has locked it last; None if that is not known."""
+    with contextlib.suppress(OSError):
+        for place in places(directory):
+            return (place / NAME).read_text("utf-8", errors="replace").strip() or None
+    return None
 
 
 # The script's threads have ended by then, and so have its saves.

@@ -161,9 +161,6 @@ class AttachedTraining:
                 saved = metadata(found.state)
                 self._frozen.check(saved.get("frozen_weights"), found.step, self.directory)
                 self.has_ended, self.saved = saved["loop"]
-                if self.has_ended:
-                    # The rest of the script has failed once. If that ends the job, a later run need not train again.
-                    run.save_found(found)
                 self._pending = PendingState(found, state, run)
                 if run.continues_earlier_run and own_rank() == 0:
                     tell_user(f"an earlier run has left that state: to start again, remove {self.directory}")

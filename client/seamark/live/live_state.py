@@ -200,12 +200,12 @@ class LiveState(CommittedState):
             self._load_found(found)
         else:
             self.give_own_parts(compare_names(self.state, self.parts))
-        step, state, source = found or Found(0, {}, "new")
+        step, state, source, is_snapshot = found or Found(0, {}, "new")
         self.state.undo_forward()
         self.own.start_from(step, metadata(state).get("of_each_rank"))
         self._begin(step)
         # The disk gets a step at its commit, and a snapshot is taken after the code behind that.
-        was_interrupted = source == "disk" and committed == step and not self._training.has_ended
+        was_interrupted = source == "disk" and not is_snapshot and committed == step and not self._training.has_ended
         self.step_has_ended = not metadata(state).get("stopped_in_the_commit") and not was_interrupted
         kind = "saved state" if source == "disk" else "snapshot"
         return f"continued from the {kind} of step {step}" if found else "started with a new state"
@@ -220,7 +220,7 @@ class LiveState(CommittedState):
                 f"{error}): continue with the program that has saved it, or name another directory in call.live()"
             ) from error
         saved = metadata(found.state)
-        if found.source == "disk":
+        if not found.is_snapshot:
             self.positions.saved = saved.get("positions")
         else:
             self.positions.go_back(found.step, saved["own_positions"])

@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import contextlib
 import mmap
+import os
+import secrets
 import shutil
-from collections.abc import Collection
+import time
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from seamark._state.schema import Metadata, PackedState, Shard, metadata
+from seamark._storage.disk import snapshot_files
 from seamark.checkpointing.files import make_directory, names_in, path_of, steps
 from seamark.checkpointing.job_lock import lock_directory
+from seamark.checkpointing.places import place_for_saving
 from seamark.checkpointing.reading import examine, load
 from seamark.checkpointing.saving import SaveGuard, Streaming, remove, remove_older, save_behind
 
@@ -34,6 +39,23 @@ def steps_to_keep(wanted: int, earlier: Collection[int], complete: int | None, *
     if complete is not None and complete in earlier:
         return max(wanted, 1 + sum(step >= complete for step in earlier))
     return max(wanted, KEPT if is_divided else 2)
+
+
+class SavedSnapshot:
+    """A file of ``snapshot_files``."""
+
+    def __init__(self, path: Path) -> None:
+        self._path, self.description = path, snapshot_files.description_in(path)
+
+    def for_reading(self) -> memoryview:
+        """Its data. Unlike ``mmap``, torch keeps no descriptor, of which a rank has fewer than a job may have files."""
+        assert self.description is not None
+        try:
+            size = self.description.size
+            return memoryview(torch.from_file(str(self._path), False, size, dtype=torch.uint8, device="cpu").numpy())
+        except RuntimeError:
+            # Some file systems can't map a file.
+            return memoryview(bytearray(self._path.read_bytes()))
 
 
 class Directory:
@@ -74,6 +96,50 @@ class Directory:
         """Those that were written to their end."""
         names = names_in(self.of(part))
         return steps(names, ".pt") & steps(names, ".done")
+
+    def snapshot_steps(self) -> set[int]:
+        """Those of which the last save of a job has written anything."""
+        return set(snapshot_files.folders_in(self.path).values())
+
+    def snapshots(self, step: int) -> list[SavedSnapshot]:
+        """The files of such a step."""
+        folders = (folder for folder, saved in snapshot_files.folders_in(self.path).items() if saved == step)
+        return [SavedSnapshot(path) for folder in folders for path in snapshot_files.files_in(folder)]
+
+    def drop_snapshots(self, step: int) -> None:
+        """Removes those that a complete checkpoint of this step replaces."""
+        snapshot_files.remove_until(self.path, step)
+
+    @contextlib.contextmanager
+    def probe(self) -> Iterator[Path]:
+        """A new, empty file within the block, as a path relative to this directory."""
+        path = place_for_saving(self.path) / f"probe-{secrets.token_hex(8)}"
+        try:
+            path.touch()
+            yield path.relative_to(self.path)
+        finally:
+            with contextlib.suppress(OSError):
+                path.unlink()
+
+    def sees(self, probe: Path) -> bool:
+        """Whether another host's `probe` is here."""
+        with contextlib.suppress(OSError):
+            make_directory(self.path)
+            # An own change of a directory makes NFS forget what it has cached of it.
+            with self.probe():
+                return (self.path / probe).exists()
+        return False
+
+    def seconds_for(self, size: int) -> float:
+        """Measures how long so many bytes take to reach the disk."""
+        # Some file systems compress zeros.
+        piece = os.urandom(1 << 20)
+        with self.probe() as name, open(self.path / name, "wb") as file:
+            began = time.monotonic()
+            file.writelines([piece] * (size >> 20))
+            file.flush()
+            os.fsync(file.fileno())
+            return time.monotonic() - began
 
     def verify(self, part: Shard, step: int) -> None:
         """Raises a CheckpointError if a part is missing or damaged."""

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
+from seamark._base.environment import SAVE_TIMEOUT
 from seamark._state.layout import Fingerprint, layout_of
 from seamark._state.schema import PackedState, Shard, entries, metadata
 from seamark._state.state_dicts import copied
@@ -22,15 +23,19 @@ from seamark._storage.disk.reader import StateReader, newest_step
 from seamark._storage.interface import Found, Storage, Template
 from seamark._storage.memory.index import SnapshotView
 from seamark._storage.memory.packing import Packed
+from seamark._storage.save_order import SaveNotes
 from seamark._torch import nccl
 from seamark._torch.background import Background
 from seamark._torch.group import gather, own_rank
 from seamark._worker import fence
 from seamark._worker.call import Call
 from seamark._worker.host_memory import HostMemory
-from seamark._worker.notices import report_found, report_save
+from seamark._worker.notices import report_found, report_save, tell_user
+from seamark._worker.state_settings import StateSettings
 from seamark.checkpointing.marks import CheckpointError
 from seamark.checkpointing.saving import SaveGuard, writing
+
+PROBE_BYTES = 32 << 20
 
 _writers: dict[int, Background[None]] = {}
 """By process, the thread that writes. It outlives a restart, so that one write follows the other."""
@@ -60,6 +65,7 @@ class DiskStorage(Storage):
             with call.fence.atomic():
                 _writers[os.getpid()] = Background("seamark-disk")
         self._writer = _writers[os.getpid()]
+        self._notes = SaveNotes(memory, self._rank)
         self._parts: Sequence[Shard] = ()
         """By rank, those of the last save."""
         self._last = (-1, "")
@@ -82,8 +88,14 @@ class DiskStorage(Storage):
             # The job may be stopped before it saves anything, and then says what an earlier run has saved.
             report_found(self._directory.path, newest_step(self._directory))
         reader = StateReader(self._directory, list(self._shards))
-        found, self.has_left_out = reader.read_newest(template), bool(reader.left_out)
-        self._complete = found.step if found else None
+        found, self.has_left_out = (
+            reader.read_newest(template, is_new_job=not self._call.restarts),
+            bool(reader.left_out),
+        )
+        self._complete = found.step if found and not found.is_snapshot else None
+        self._notes.on_disk(found.step if found else 0)
+        if found and found.is_snapshot and self._rank == 0:
+            report_found(self._directory.path, found.step)
         return found
 
     def write(self, step: int, state: PackedState) -> str:
@@ -98,11 +110,34 @@ class DiskStorage(Storage):
             )
         if part := self._own_part(fingerprints, lambda names: {name: state[name] for name in names}, None):
             self._write(step, part, fence.current)
-        return next(filter(None, gather(self._last[1] if part else "")), "")
+        return self._agree_on_error(step, self._last[1] if part else "")
 
-    def has(self, step: int) -> bool:
-        """Whether this is the newest complete step, as far as rank 0 sees."""
-        return any(gather(self._rank == 0 and newest_step(self._directory) == step))
+    def _agree_on_error(self, step: int, own: str) -> str:
+        if not (error := next(filter(None, gather(own)), "")):
+            self._notes.on_disk(step)
+            self._directory.drop_snapshots(step)
+        return error
+
+    def let_last_save_pass(self) -> None:
+        """After SIGTERM, the newest snapshot comes first. A later step only gets the time that is left."""
+        with self._call.saving():
+            self._notes.wait_for_writer()
+
+    def measure_speed(self, share: int) -> None:
+        """Warns if the last save would take too long. All ranks write a probe at the same time, as they would then."""
+
+        def measure() -> None:
+            with contextlib.suppress(OSError), writing():
+                needed = self._directory.seconds_for(PROBE_BYTES) * share / PROBE_BYTES
+                if self._rank == 0 and needed > (limit := StateSettings.read().save_timeout):
+                    tell_user(
+                        f"at its measured speed, {self._directory.path} needs about {needed:.0f} s for the state, but "
+                        f"a job that is stopped has {limit:g} s to save: raise {SAVE_TIMEOUT}, or use a faster disk"
+                    )
+
+        if share >= PROBE_BYTES and not self.is_busy():
+            self._unreported = None
+            self._writer.start(measure)
 
     def postpone(self, step: int, snapshot: SnapshotView) -> None:
         """Prepares the last write, which `write_postponed` can then make without the other ranks."""
@@ -158,7 +193,7 @@ class DiskStorage(Storage):
                         why = self._last[1] or f"step {step} in {self._directory.of(part)} is of another attempt"
             except CheckpointError as error:
                 why = self._last[1] or str(error)
-        return next(filter(None, gather(why)), "")
+        return self._agree_on_error(step, why)
 
     # --- the parts -----------------------------------------------------------------------------------------
 
@@ -201,6 +236,8 @@ class DiskStorage(Storage):
                     with contextlib.suppress(OSError):
                         self._directory.drop(*self._incomplete)
                     self._incomplete = None
+                if self._complete is not None:
+                    self._directory.drop_snapshots(self._complete)
                 state = state_of_part() | entries(parts=parts)
                 attempt = metadata(state).get("attempt") or ""
                 self._replace(parts[self._rank], step, state, guard)

@@ -13,11 +13,14 @@ from seamark._state.schema import KEYS, Shard, metadata
 from seamark._state.transfer import exchange
 from seamark._storage.disk.directory import KEPT, Directory
 from seamark._storage.interface import Found, Template
+from seamark._storage.memory.index import SnapshotFinder, own_host
 from seamark._torch.group import gather, own_rank
 from seamark._worker.notices import tell_user
 from seamark.checkpointing.marks import CheckpointError
 
 log = logging.getLogger("seamark.live")
+
+LIKELY_CAUSE = "Probably the hosts don't share the directory, and the other parts are on a host of an earlier run"
 
 
 class MissingPart(RestartAbort):
@@ -47,38 +50,57 @@ class StateReader:
         self.left_out: dict[int, list[Shard]] = {}
         """The saved steps that were not complete, newest first, and the parts that the model had then."""
 
-    def read_newest(self, template: Template) -> Found | None:
+    def read_newest(self, template: Template, *, is_new_job: bool = False) -> Found | None:
         """As ``DiskStorage.read``."""
         parts = {*self._parts, *self._directory.parts()}
-        seen: list[dict[Shard, set[int]]] = gather({part: self._directory.steps(part) for part in parts})
+        told = gather(({part: self._directory.steps(part) for part in parts}, self._directory.snapshot_steps()))
+        seen: list[dict[Shard, set[int]]] = [checkpoints for checkpoints, _ in told]
+        of_checkpoints = set().union(*(found for rank in seen for found in rank.values()))
+        of_snapshots: set[int] = set().union(*(steps for _, steps in told))
         newest = None
-        for step in sorted(set().union(*(found for rank in seen for found in rank.values())), reverse=True):
-            now = [{part for part, found in rank.items() if step in found} for rank in seen]
-            first = next(rank for rank, found in enumerate(now) if found)
-            states = {part: self._read(part, step) for part in sorted(now[first])[:1] if first == self._rank}
-            origin: Origin | None = gather(next(map(_origin, states.values()), None))[first]
-            saved_parts = origin.parts if origin and origin.parts else self._shards
-            self._parts = self._shards
-            if origin and origin.differing:
-                self._parts = self._same_ranks(origin)
-            if set(saved_parts) == set(self._parts):
-                found, state = self._read_own(step, now, states, origin)
-            else:
-                found, state = self._read_other_parts(step, now, sorted(set(saved_parts)), template(), origin)
-            if found:
-                newest = Found(step, self._with_own_objects(self._share(state, step, origin)), "disk")
+        for step in sorted(of_checkpoints | of_snapshots, reverse=True):
+            newest = self._read_checkpoint(step, seen, template) if step in of_checkpoints else None
+            if newest := newest or (self._read_snapshot(step, template) if step in of_snapshots else None):
                 break
-            if any(saved_parts):
-                self.left_out[step] = saved_parts
-                if self._rank == 0:
-                    log.warning(
-                        "the saved step %d is left out: a part is missing, damaged, or of another attempt", step
-                    )
         self._check_losses(has_complete_step=newest is not None)
+        latest = max([*of_snapshots, *self.left_out], default=0)
+        if self._rank == 0 and latest > (first := newest.step if newest else 0) and is_new_job:
+            tell_user(
+                f"{self._directory.path} has only parts of step {latest}, so the training begins at step {first}. "
+                f"{LIKELY_CAUSE}, or that save was cut off or damaged"
+            )
         if (own := self._parts[self._rank]) and self._parts.index(own) == self._rank:
             # If each part has its place before the first save, a missing one is lost, and not merely late.
             self._directory.add(own)
         return newest
+
+    def _read_checkpoint(self, step: int, seen: list[dict[Shard, set[int]]], template: Template) -> Found | None:
+        now = [{part for part, found in rank.items() if step in found} for rank in seen]
+        first = next(rank for rank, found in enumerate(now) if found)
+        states = {part: self._read(part, step) for part in sorted(now[first])[:1] if first == self._rank}
+        origin: Origin | None = gather(next(map(_origin, states.values()), None))[first]
+        saved_parts = origin.parts if origin and origin.parts else self._shards
+        self._parts = self._shards
+        if origin and origin.differing:
+            self._parts = self._same_ranks(origin)
+        if set(saved_parts) == set(self._parts):
+            found, state = self._read_own(step, now, states, origin)
+        else:
+            found, state = self._read_other_parts(step, now, sorted(set(saved_parts)), template(), origin)
+        if found:
+            return Found(step, self._with_own_objects(self._share(state, step, origin)), "disk")
+        if any(saved_parts):
+            self.left_out[step] = saved_parts
+            if self._rank == 0:
+                log.warning("the saved step %d is left out: a part is missing, damaged, or of another attempt", step)
+        return None
+
+    def _read_snapshot(self, step: int, template: Template) -> Found | None:
+        when_damaged = f"a file of step {step} in {self._directory.path} does not match its checksum, and is not used"
+        _, found = SnapshotFinder(self._directory.snapshots(step), own_host(), when_damaged).restore(
+            self._shards, template
+        )
+        return found and found._replace(source="disk")
 
     def _with_own_objects(self, state: Any) -> Any:
         """The part with this rank's small objects, in the place of those of the rank that has written it."""
@@ -120,7 +142,8 @@ class StateReader:
             return
         raise MissingPart(
             f"{disk.path} {problem}: make all directories shard-N available to the hosts of the job. To continue from "
-            "an older step, or from step 0, move the files of the later steps away"
+            "an older step, or from step 0, move the files of the later steps away. "
+            f"{LIKELY_CAUSE}"
         )
 
     def _read_own(

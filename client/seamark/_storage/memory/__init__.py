@@ -1,6 +1,7 @@
 """Snapshots: each rank copies its state into memory that outlives its process.
 
-``memory_storage`` is what the engine calls, and ``index`` gets a state back after a fault. ``slots`` is the format,
+``memory_storage`` is what the engine calls, and ``index`` gets a state back after a fault. ``slots`` and
+``description`` are the format,
 ``packing`` gives each tensor its place, ``copying`` fills a slot with the help of ``page_watch``, and ``mirror`` sends
 it to another host.
 

@@ -19,21 +19,14 @@ import torch
 import xxhash
 
 from seamark._state import checksums
-from seamark._state.checksums import (
-    Content,
-    content_of_sums,
-    hash_bytes,
-    joined,
-    memory_at,
-    pieces,
-    rows_in,
-    sums_of_piece,
-)
+from seamark._state.checksums import content_of_sums, hash_bytes, joined, memory_at, pieces, rows_in, sums_of_piece
 from seamark._state.encoding import bytes_of, dense, is_dense
 from seamark._state.finite import Scan, is_finite
+from seamark._state.schema import Content
+from seamark._storage.memory.description import ELSEWHERE
 from seamark._storage.memory.packing import HOST, Arrangement, Keeping, Run
 from seamark._storage.memory.page_watch import Watch, WatchedTensor
-from seamark._storage.memory.slots import ELSEWHERE, SnapshotSlot
+from seamark._storage.memory.slots import SnapshotSlot
 
 MOST_PIECES = 160
 """A large state has larger ones: each takes four launches, and a stream with about 1,000 makes the host wait."""

@@ -1,4 +1,4 @@
-"""Gets a state back from the memory of the hosts.
+"""Gets a state back from snapshots: in the memory of the hosts, or saved from there.
 
 A tensor is looked for by its checksum, in all snapshots of the step: in the rank's own one, in that of a neighbour
 which has kept it for both, or on another host. One that does not match its checksum counts as missing.
@@ -7,26 +7,26 @@ which has kept it for both, or on another host. One that does not match its chec
 from __future__ import annotations
 
 import logging
-import mmap
 import os
 import socket
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 import torch
 
 from seamark._base.environment import NODE
-from seamark._state.checksums import Content, matches
+from seamark._state.checksums import matches
 from seamark._state.encoding import unpack
 from seamark._state.layout import Fingerprint, check_divisible, layout_of, similar_rank
 from seamark._state.resharding import NewPart
-from seamark._state.schema import Shard
+from seamark._state.schema import Content, Shard
 from seamark._state.transfer import exchange
 from seamark._storage.interface import Found, Template
+from seamark._storage.memory.description import Description, Entry, decode
 from seamark._storage.memory.packing import LARGE_STATE
 from seamark._storage.memory.retention import Kept, StoredSnapshot, Version, kept_after_fault, restorable
 from seamark._storage.memory.sharing import RankHost
-from seamark._storage.memory.slots import ELSEWHERE, Description, Entry, SnapshotSlot, decode, slots_in
+from seamark._storage.memory.slots import SnapshotSlot, slots_in
 from seamark._torch.group import gather, own_rank
 from seamark._worker.fence import InvalidStateError
 from seamark._worker.host_memory import HostMemory
@@ -38,21 +38,28 @@ Wanted = Content | int
 """A tensor, or the description of a rank's snapshot."""
 
 
+class HasSnapshot(Protocol):
+    """A slot, or its file."""
+
+    description: Description | None
+
+    def for_reading(self) -> memoryview:
+        """The data."""
+
+
 class OnHost:
     """What this host has of one version."""
 
-    def __init__(self, slots: Iterable[SnapshotSlot], version: Version) -> None:
+    def __init__(self, slots: Iterable[HasSnapshot], version: Version) -> None:
         self._descriptions: dict[int, Description] = {}
-        self._places: dict[Content, list[tuple[mmap.mmap, int]]] = {}
+        self._places: dict[Content, list[tuple[memoryview, int]]] = {}
         self.is_damaged = False
         for slot in slots:
             if (description := slot.description) and description.version == version:
                 self._descriptions[description.rank] = description
-                data = slot.for_reading() if description.size else None
-                for entry in description.entries.values():
-                    for content, offset in zip(entry.contents, entry.offsets, strict=True):
-                        if data and content.size and offset != ELSEWHERE and offset + content.size <= len(data):
-                            self._places.setdefault(content, []).append((data, offset))
+                data = slot.for_reading() if description.size else memoryview(b"")
+                for content, offset in description.stored():
+                    self._places.setdefault(content, []).append((data, offset))
 
     def unchecked(self, content: Content) -> torch.Tensor:
         """The bytes of a tensor that the host is known to have."""
@@ -111,32 +118,29 @@ class SnapshotView(NamedTuple):
             )
 
 
-class SnapshotIndex:
-    """The snapshots that the hosts of all ranks have. All ranks make it, and call its methods, together.
+class SnapshotFinder:
+    """The snapshots that all ranks see. All ranks make it, and call its methods, together.
+
+    Args:
+        slots: what this rank sees.
+        memory: is equal on the ranks that see the same.
+        when_damaged: for the user.
+        more: goes to all ranks, which saves a restart a collective.
 
     Attributes:
         places: by rank.
-        outlives: whether the memory of all ranks outlives their processes.
-        has_large_slots: whether any host has some.
     """
 
-    def __init__(self, memory: HostMemory, *, outlives: bool) -> None:
-        self._rank = own_rank()
-        self._slots = [slot for slots in slots_in(memory).values() for slot in slots]
-        place = RankHost(os.environ.get(NODE) or socket.gethostname(), memory.id)
-        described = (slot.description for slot in self._slots if slot.description)
+    def __init__(self, slots: Sequence[HasSnapshot], memory: str, when_damaged: str, more: Any = None) -> None:
+        self._rank, self._slots, self._when_damaged = own_rank(), slots, when_damaged
+        place = RankHost(own_host(), memory)
+        described = (slot.description for slot in slots if slot.description)
         stored = [StoredSnapshot(found.version, found.rank, place.host) for found in described]
-        told = gather((place, outlives, stored, memory.used_bytes() >= LARGE_STATE))
-        places, outliving, by_rank, large = zip(*told, strict=True)
+        places, by_rank, self._more = zip(*gather((place, stored, more)), strict=True)
         self.places: list[RankHost] = list(places)
-        self.outlives, self.has_large_slots = all(outliving), any(large)
         self._stored: set[StoredSnapshot] = set().union(*by_rank)
         self._neighbours = [rank for rank, other in enumerate(self.places) if other.memory == place.memory]
         self._has_received = False
-
-    def newest(self, until: int) -> Version | None:
-        """The newest version that seems complete, up to this step."""
-        return next((version for version in restorable(self._stored) if version.step <= until), None)
 
     def restore(self, shards: Sequence[Shard], template: Template) -> tuple[Version, Found] | tuple[None, None]:
         """The newest version that all ranks can restore, and this rank's state. ``shards`` are the present ones."""
@@ -144,23 +148,13 @@ class SnapshotIndex:
             on_host, self._has_received = OnHost(self._slots, version), False
             state = self._state(on_host, version, shards, template)
             if on_host.is_damaged:
-                tell_user(
-                    f"a snapshot in the memory of {self.places[self._rank].host} does not match its checksum, and is "
-                    "not used. If this happens again, check that host's memory"
-                )
+                tell_user(self._when_damaged)
             if state is not None:
-                return version, Found(version.step, state, "other host" if self._has_received else "memory")
+                return version, Found(
+                    version.step, state, "other host" if self._has_received else "memory", is_snapshot=True
+                )
             log.warning("the snapshot of step %d is left out: a part of it is missing or damaged", version.step)
         return None, None
-
-    def go_on_from(self, version: Version | None) -> Kept:
-        """Drops the snapshots that are not kept. No rank may take a new one before the next collective."""
-        kept = kept_after_fault(self._stored, version)
-        if self._rank == self._neighbours[0]:
-            for slot in self._slots:
-                if slot.version and slot.version not in kept.versions():
-                    slot.clear()
-        return kept
 
     def _state(
         self, on_host: OnHost, version: Version, shards: Sequence[Shard], template: Template
@@ -222,3 +216,42 @@ class SnapshotIndex:
             found |= zip(transfers[self._rank, source], pieces, strict=True)
             self._has_received = True
         return found
+
+
+class SnapshotIndex(SnapshotFinder):
+    """Those in the memory of the hosts.
+
+    Attributes:
+        outlives: whether the memory of all ranks outlives their processes.
+        has_large_slots: whether any host has some.
+    """
+
+    _slots: list[SnapshotSlot]
+
+    def __init__(self, memory: HostMemory, *, outlives: bool) -> None:
+        slots = [slot for slots in slots_in(memory).values() for slot in slots]
+        when_damaged = (
+            f"a snapshot in the memory of {own_host()} does not match its checksum, and is not used. If this happens "
+            "again, check that host's memory"
+        )
+        super().__init__(slots, memory.id, when_damaged, (outlives, memory.used_bytes() >= LARGE_STATE))
+        outliving, large = zip(*self._more, strict=True)
+        self.outlives, self.has_large_slots = all(outliving), any(large)
+
+    def newest(self, until: int) -> Version | None:
+        """The newest version that seems complete, up to this step."""
+        return next((version for version in restorable(self._stored) if version.step <= until), None)
+
+    def go_on_from(self, version: Version | None) -> Kept:
+        """Drops the snapshots that are not kept. No rank may take a new one before the next collective."""
+        kept = kept_after_fault(self._stored, version)
+        if self._rank == self._neighbours[0]:
+            for slot in self._slots:
+                if slot.version and slot.version not in kept.versions():
+                    slot.clear()
+        return kept
+
+
+def own_host() -> str:
+    """The name of this rank's node."""
+    return os.environ.get(NODE) or socket.gethostname()

@@ -18,6 +18,7 @@ from seamark._state.checksums import content_of
 from seamark._state.schema import PackedState, Shard
 from seamark._storage.interface import Found, Storage, Template
 from seamark._storage.memory.copying import Copy, CopyResult
+from seamark._storage.memory.description import Description
 from seamark._storage.memory.index import OnHost, SnapshotIndex, SnapshotView
 from seamark._storage.memory.limits import (
     MOST_SLOTS,
@@ -33,7 +34,8 @@ from seamark._storage.memory.mirror import Mirror
 from seamark._storage.memory.packing import Arrangement, Packed
 from seamark._storage.memory.retention import Kept, Version, Vote
 from seamark._storage.memory.sharing import Role, TensorKey, balance, receivers, roles_of
-from seamark._storage.memory.slots import SPARE, Description, Slots, SnapshotSlot, slots_in
+from seamark._storage.memory.slots import SPARE, Slots, SnapshotSlot, slots_in
+from seamark._storage.save_order import SaveNotes
 from seamark._torch import gpu, nccl
 from seamark._torch.background import Background
 from seamark._torch.group import gather, group_for, own_rank, totals, world_size
@@ -84,6 +86,7 @@ class MemoryStorage(Storage):
         """Whether a fault has ended this attempt. Then NCCL may have left wrong values, and the slots are another's."""
         self._rank, self._shards = own_rank(), shards
         self._disk_is_busy = disk_is_busy
+        self._notes = SaveNotes(memory, self._rank)
         self._index: SnapshotIndex | None = None
         self.kept = Kept()
         self._attempt = ""
@@ -109,6 +112,7 @@ class MemoryStorage(Storage):
         self._index = SnapshotIndex(self._memory, outlives=self.outlives)
         version, found = self._index.restore(self._shards, template)
         self.kept = self._index.go_on_from(version)
+        self._notes.good(self.kept.versions())
         return found
 
     def write(self, step: int, state: PackedState) -> str:
@@ -166,6 +170,11 @@ class MemoryStorage(Storage):
     def is_large(self) -> bool:
         """Whether the last state was so large that threads have work with it."""
         return self._arrangement is not None and self._arrangement.is_large
+
+    @property
+    def share(self) -> int:
+        """The bytes of this rank in the last save of the job."""
+        return self._arrangement.share if self._arrangement else 0
 
     def footprint(self) -> tuple[int, int]:
         """After a copy: the bytes of the whole state, and those that snapshots take on the fullest host."""
@@ -244,7 +253,9 @@ class MemoryStorage(Storage):
         rank, entries = self._rank, packed.entries(result.contents, places.offsets)
         try:
             slot.publish(
-                Description(self._version(step), rank, self._shards[rank], entries, places.size, places.mirrored)
+                Description(
+                    self._version(step), rank, self._shards[rank], entries, places.size, places.mirrored, places.share
+                )
             )
         except OSError:
             self._most_slots, self._is_short_of_memory = 0, True
@@ -360,6 +371,7 @@ class MemoryStorage(Storage):
         if self._is_over():
             return None
         if kept.confirmed == version and self.outlives:
+            self._notes.good(kept.versions())
             self._call.saved(step)
         if kept.sending == version and not vote.sending:
             self._begin_mirror(self.slots.having(version), kept.versions() - {version})

@@ -10,9 +10,10 @@ from typing import Any
 import msgspec
 import torch
 
+from seamark._storage.memory.description import decode
 from seamark._storage.memory.limits import MOST_SLOTS
 from seamark._storage.memory.retention import Version
-from seamark._storage.memory.slots import Slots, SnapshotSlot, decode
+from seamark._storage.memory.slots import Slots, SnapshotSlot
 from seamark._torch.group import group_for, on_all_ranks
 from seamark._worker.state_settings import StateSettings
 
@@ -72,7 +73,7 @@ class Mirror:
         """
         assert own.description is not None
         group = self._group
-        copy = msgspec.structs.replace(own.description, size=own.description.mirrored)
+        copy = msgspec.structs.replace(own.description, size=own.description.mirrored, share=None)
         header = torch.frombuffer(bytearray(copy.encode()), dtype=torch.uint8)
         under_way = [group.send([message], receiver, SNAPSHOT) for message in (_number(len(header)), header)]
         arriving = {}

@@ -10,12 +10,13 @@ from typing import Any, NamedTuple
 
 import torch
 
-from seamark._state.checksums import ROW_BYTES, Content, content_of
+from seamark._state.checksums import ROW_BYTES, content_of
 from seamark._state.encoding import pack
 from seamark._state.finite import FLOATS
 from seamark._state.layout import Fingerprint
+from seamark._state.schema import Content
+from seamark._storage.memory.description import ELSEWHERE, Entry
 from seamark._storage.memory.sharing import SMALLEST_SHARED, Role, TensorKey
-from seamark._storage.memory.slots import ELSEWHERE, Entry
 
 ALIGNMENT = 64
 LARGE_STATE = 16 << 20
@@ -85,8 +86,16 @@ class Keeping(IntEnum):
     """What a rank does with a tensor, in the order of its slot."""
 
     MIRRORED = 0
-    STORED = 1
-    COMPARED = 2
+    SAVED = 1
+    STORED = 2
+    COMPARED = 3
+
+    @classmethod
+    def of(cls, role: Role) -> Keeping:
+        """The first that holds. Each includes the later ones."""
+        if not role.stores:
+            return cls.COMPARED
+        return cls.MIRRORED if role.mirrors else cls.SAVED if role.saves else cls.STORED
 
 
 class Treatment(NamedTuple):
@@ -126,6 +135,7 @@ class Arrangement:
         offsets: by number.
         size: the bytes in the slot.
         mirrored: the first of these, which go to another host.
+        share: as in `Description`.
     """
 
     def __init__(
@@ -144,7 +154,7 @@ class Arrangement:
             role, device = by_number.get(number, own), tensor.get_device() if tensor.is_cuda and size else HOST
             is_bulk = device != HOST or (self.is_large and size >= LARGE_TENSOR)
             treatment = Treatment(
-                Keeping.MIRRORED if role.mirrors else Keeping.STORED if role.stores else Keeping.COMPARED,
+                Keeping.of(role),
                 device,
                 is_bulk,
                 is_stable=is_bulk and size > SCALAR and self.entries[number] in stable,
@@ -158,7 +168,7 @@ class Arrangement:
         self._place()
 
     def _place(self) -> None:
-        self.offsets, self.size, self.mirrored = [ELSEWHERE] * len(self.sizes), 0, 0
+        self.offsets, self.size, self.mirrored, self.share = [ELSEWHERE] * len(self.sizes), 0, 0, 0
         for treatment, numbers in self.runs:
             if treatment.keeping is not Keeping.COMPARED:
                 for number in numbers:
@@ -167,6 +177,8 @@ class Arrangement:
                 self.size += -self.size % ALIGNMENT
             if treatment.keeping is Keeping.MIRRORED:
                 self.mirrored = self.size
+            if treatment.keeping <= Keeping.SAVED:
+                self.share = self.size
 
     def fits(
         self, packed: Packed, roles: Mapping[TensorKey, Role], stable: frozenset[str], searched: Sequence[int]

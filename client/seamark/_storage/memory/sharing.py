@@ -38,12 +38,14 @@ class Role(NamedTuple):
         mirrors: it also sends the tensor to another host, because no rank there has it.
         first: the first rank that has an equal tensor.
         equal: how many ranks have it.
+        saves: of the ranks that store it, this one writes it in the last save of a job.
     """
 
     stores: bool = True
     mirrors: bool = True
     first: int = 0
     equal: int = 1
+    saves: bool = True
 
 
 def roles_of(
@@ -57,7 +59,9 @@ def roles_of(
         # The ranks take turns, so that all GPUs copy at the same time. Not in strict order: tensors repeat their sizes.
         stores = near[_number_of(key) % len(near)] == rank
         is_elsewhere = any(places[other].host != places[rank].host for other in equal)
-        roles[key] = Role(stores, stores and not is_elsewhere, equal[0], len(equal))
+        memories = list(dict.fromkeys(places[other].memory for other in equal))
+        saves = stores and memories[(_number_of(key) >> 32) % len(memories)] == places[rank].memory
+        roles[key] = Role(stores, stores and not is_elsewhere, equal[0], len(equal), saves)
     return roles
 
 

@@ -15,13 +15,9 @@ import threading
 import weakref
 from collections.abc import Callable, Collection
 
-import msgspec
 import torch
-import xxhash
 
-from seamark._state.checksums import Content
-from seamark._state.layout import Fingerprint
-from seamark._state.schema import Shard
+from seamark._storage.memory.description import PREFIX, Description, decode
 from seamark._storage.memory.limits import free_bytes
 from seamark._storage.memory.retention import Version
 from seamark._torch.background import Background
@@ -29,9 +25,6 @@ from seamark._torch.gpu import allow_calls_during_capture
 from seamark._worker.host_memory import Area, HostMemory
 from seamark._worker.notices import tell_user
 
-PREFIX = "snapshot "
-ELSEWHERE = -1
-"""The offset of a tensor that another rank has stored."""
 SPARE = 1 / 64
 """A slot has so much more room than it needs, because a history grows in each step."""
 ALLOCATED_AT_ONCE = 2 << 20
@@ -39,49 +32,6 @@ ALLOCATED_AT_ONCE = 2 << 20
 PINNED_AT_ONCE = 256 << 20
 """Bytes. Meanwhile the training can't launch kernels."""
 _FOR_ALL_GPUS = 1  # cudaHostRegisterPortable
-
-
-class Entry(msgspec.Struct, array_like=True):
-    """One object of a state: its skeleton (``_state/encoding.py``), and its tensors with their offsets."""
-
-    skeleton: bytes
-    contents: list[Content]
-    offsets: list[int]
-
-    def fingerprint(self) -> Fingerprint:
-        """Equal for equal objects."""
-        size = len(self.skeleton) + sum(content.size for content in self.contents)
-        return Fingerprint(size, xxhash.xxh3_64_intdigest(msgspec.msgpack.encode((self.skeleton, self.contents))))
-
-
-class Description(msgspec.Struct, array_like=True):
-    """The snapshot of one rank.
-
-    Attributes:
-        shard: the rank's part of the model.
-        entries: by the keys of the packed state.
-        size: the bytes of data in the slot.
-        mirrored: the first bytes of these, which a copy on another host has.
-    """
-
-    version: Version
-    rank: int
-    shard: Shard
-    entries: dict[str, Entry]
-    size: int
-    mirrored: int
-
-    def encode(self) -> bytes:
-        """As the header of a slot."""
-        return msgspec.msgpack.encode(self)
-
-
-def decode(header: bytes) -> Description | None:
-    """The description in a header; None if it has none."""
-    try:
-        return msgspec.msgpack.decode(header, type=Description)
-    except msgspec.DecodeError:
-        return None
 
 
 class SnapshotSlot:
@@ -108,6 +58,11 @@ class SnapshotSlot:
     def capacity(self) -> int:
         """The bytes that it has for data."""
         return self._area.allocated()
+
+    @property
+    def is_being_saved(self) -> bool:
+        """Whether the writer of the last save reads it."""
+        return self._area.is_held()
 
     def clear(self) -> None:
         """Drops the snapshot. The memory stays, because filling new pages takes several times as long."""
@@ -162,10 +117,10 @@ class SnapshotSlot:
             self._mapping = self._area.map(self.description.size)
         return torch.frombuffer(self._mapping, dtype=torch.uint8, count=size, offset=offset)
 
-    def for_reading(self) -> mmap.mmap:
+    def for_reading(self) -> memoryview:
         """The data of its snapshot. It is not copied, and yet a write to it can't damage the slot."""
         assert self.description is not None
-        return self._area.map(self.description.size, is_private=True)
+        return memoryview(self._area.map(self.description.size, is_private=True))
 
     def copy_from_gpu(self, offset: int, data: torch.Tensor) -> None:
         """Puts the copy of these bytes into the current stream."""
@@ -276,10 +231,12 @@ class Slots:
                 return None
             self._wait()
             self._add_up_to(self.count(kept) + 1)
-            slot = self._free(kept)[0]
+            if not (slot := next(iter(self._free(kept)), None)):
+                return None
             slot.grow(size, self.gpu)
         slot.clear()
-        return slot
+        # The writer holds a slot before it reads the header. So it finds no snapshot there, or is seen here.
+        return None if slot.is_being_saved else slot
 
     def largest(self) -> int:
         """The bytes of the largest snapshot in them."""
@@ -311,7 +268,8 @@ class Slots:
 
     def _free(self, kept: Collection[Version]) -> list[SnapshotSlot]:
         """The largest first."""
-        return sorted((slot for slot in self._slots if slot.version not in kept), key=lambda slot: -slot.capacity)
+        free = (slot for slot in self._slots if slot.version not in kept and not slot.is_being_saved)
+        return sorted(free, key=lambda slot: -slot.capacity)
 
     def _add_up_to(self, count: int) -> None:
         for number in range(len(self._slots), count):

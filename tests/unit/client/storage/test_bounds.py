@@ -20,8 +20,9 @@ import seamark
 from seamark._storage.disk.directory import Directory, steps_to_keep
 from seamark._storage.disk.disk_storage import DiskStorage, wait_for_writes
 from seamark._storage.memory import mirror
+from seamark._storage.memory.description import Description
 from seamark._storage.memory.retention import Version
-from seamark._storage.memory.slots import Description, Slots
+from seamark._storage.memory.slots import Slots
 from seamark._worker.host_memory import HostMemory
 from seamark._worker.state_settings import StateSettings
 from seamark.checkpointing import files, saving

@@ -1,0 +1,147 @@
+"""Writes the newest good snapshot of a job that ends. The keeper of each host runs this module as a program.
+
+It needs only the host's memory, so the ranks may be dead, hang or evaluate. It begins at once, and looks again when its
+stdin ends, which says that the ranks have ended. It does not import torch, which would take seconds.
+
+The hosts don't talk to each other. Each writes its share of the newest step, and sees in the directory whether the
+others do. If not, a host may be lost, so it writes all that it has, with its copies from other hosts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import signal
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from seamark._storage.disk import snapshot_files
+from seamark._storage.memory.description import PREFIX, Description, decode, is_complete
+from seamark._storage.memory.retention import Version
+from seamark._storage.save_order import ORDER, SaveOrder
+from seamark._worker.host_memory import Area, HostMemory, host_memory
+from seamark._worker.notices import report_last_save, report_save
+from seamark.checkpointing.job_lock import last_job
+
+PATIENCE = 2.0
+"""Seconds in which no other host writes anything, after which this one stops waiting for them."""
+LOOK_EVERY = 0.05
+
+
+class LastSave:
+    """That of one training on this host."""
+
+    def __init__(self, memory: HostMemory, order: SaveOrder) -> None:
+        self._memory, self._order, self._directory = memory, order, Path(order.directory)
+        self._description_in = functools.cache(snapshot_files.description_in)
+        self._step = order.finished
+
+    def run(self, *, ranks_have_ended: bool) -> bool:
+        """Returns False after an error, which is reported if there will be no further try."""
+        try:
+            self._save(ranks_have_ended=ranks_have_ended)
+        except OSError as error:
+            if ranks_have_ended:
+                report_save(self._directory, self._step, f"can't write to {self._directory}: {error.strerror or error}")
+            return False
+        return True
+
+    def _save(self, *, ranks_have_ended: bool) -> None:
+        newer = {found.version for found in self._slots().values() if found.version.step > self._order.on_disk}
+        if (owner := last_job(self._directory)) not in (None, self._order.job):
+            if newer:
+                raise OSError(f"the job {owner} has used it since")
+            return
+        if not newer and self._order.on_disk:
+            # The ranks have saved a later step themselves, perhaps while this one was written.
+            snapshot_files.remove_until(self._directory, self._order.on_disk - 1)
+        # A host may have missed the last vote. But no other one would write a step that is not good.
+        while good := [version for version in newer if version in self._order.good or self._folder(version).exists()]:
+            version = max(good)
+            newer.remove(version)
+            self._write(version, is_whole=False)
+            if self._is_saved(version, waits=ranks_have_ended) or not ranks_have_ended:
+                return
+            self._write(version, is_whole=True)
+            if self._is_saved(version, waits=len(good) == 1):
+                return
+
+    def _folder(self, version: Version) -> Path:
+        return snapshot_files.folder_of(self._directory, version)
+
+    def _slots(self) -> dict[Area, Description]:
+        areas = self._memory.areas(PREFIX).values()
+        return {area: description for area in areas if (description := decode(area.read_header()))}
+
+    def _write(self, version: Version, *, is_whole: bool) -> None:
+        self._step = version.step
+        with contextlib.ExitStack() as held, ThreadPoolExecutor(8) as threads:
+            writes = []
+            for area, found in self._slots().items():
+                if found.version == version and (size := found.size if is_whole else found.share) is not None:
+                    held.enter_context(area.held())
+                    # A rank may have taken the slot for its next snapshot just before.
+                    if decode(area.read_header()) == found:
+                        writes.append((area, replace(found, size=size)))
+            report_last_save(self._directory, version.step, self._order.finished)
+            list(threads.map(lambda write: self._write_slot(*write), writes))
+
+    def _write_slot(self, area: Area, description: Description) -> None:
+        snapshot_files.write(self._directory, description, memoryview(area.map(description.size or 1)))
+        if description.share is not None:
+            # Only the coordinator can count the parts on hosts with disks of their own.
+            step, attempt, ranks = description.version
+            report_save(self._directory, step, part=description.rank, parts=ranks, attempt=attempt)
+
+    def _is_saved(self, version: Version, *, waits: bool) -> bool:
+        folder, size, changed_at = self._folder(version), -1, time.monotonic()
+        while not self._is_complete(folder):
+            if size != (size := _bytes_in(folder)):
+                changed_at = time.monotonic()
+            if not waits or time.monotonic() > changed_at + PATIENCE:
+                return False
+            time.sleep(LOOK_EVERY)
+        report_save(self._directory, version.step)
+        # The step from which this run began stays, because nobody has verified the new one yet.
+        snapshot_files.remove_until(self._directory, self._order.on_disk - 1)
+        return True
+
+    def _is_complete(self, folder: Path) -> bool:
+        return is_complete([*filter(None, map(self._description_in, snapshot_files.files_in(folder)))])
+
+
+def _bytes_in(folder: Path) -> int:
+    """-1 if a file was renamed just now, or the folder is missing."""
+    with contextlib.suppress(FileNotFoundError):
+        return sum(os.path.getsize(path) for path in folder.iterdir())
+    return -1
+
+
+def save_all(memory: HostMemory, *, ranks_have_ended: bool) -> bool:
+    """Saves each training of the job, the latest first. Returns whether there was no error."""
+    names = dict.fromkeys(name.partition("/")[0] for name in memory.areas() if f"/{ORDER}" in name)
+    trainings = (memory.within(name) for name in reversed(names))
+    saves = (LastSave(training, order) for training in trainings if (order := SaveOrder.read(training)))
+    results = [save.run(ranks_have_ended=ranks_have_ended) for save in saves]
+    return all(results)
+
+
+def main() -> int:
+    """Slurm and systemd send their signals to each process of a job, and mean the ranks."""
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(number, signal.SIG_IGN)
+    if (memory := host_memory()) is None:
+        print("seamark: this program is started by a keeper, which gives it the memory of a job", file=sys.stderr)
+        return 2
+    save_all(memory, ranks_have_ended=False)
+    sys.stdin.buffer.read()
+    return 0 if save_all(memory, ranks_have_ended=True) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,80 @@
+"""What the ranks leave in the memory of a training, so that ``last_save`` can do without them."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Collection
+from typing import NamedTuple
+
+import msgspec
+
+from seamark._storage.memory.description import PREFIX
+from seamark._storage.memory.retention import Version
+from seamark._worker.host_memory import Area, HostMemory
+
+ORDER = "save order "
+"""The keeper looks for this name. It and the others have the rank behind them."""
+GOOD, ON_DISK, FINISHED = "good snapshots ", "step on the disk ", "finished steps "
+
+
+class SaveOrder(NamedTuple):
+    """All that the ranks of this host have noted.
+
+    Attributes:
+        directory: an absolute path.
+        job: the label in that directory's lock.
+        good: the snapshots that all ranks have taken and checked.
+        on_disk: the newest step that is known to be complete there.
+        finished: the steps that are done.
+    """
+
+    directory: str
+    job: str
+    good: set[Version]
+    on_disk: int
+    finished: int
+
+    @classmethod
+    def read(cls, memory: HostMemory) -> SaveOrder | None:
+        """None if the training has no directory, or its memory was freed."""
+        if not (orders := memory.headers(ORDER)):
+            return None
+        directory, job = os.fsdecode(orders[0]).split("\0")
+        good = set().union(*(msgspec.msgpack.decode(header, type=set[Version]) for header in memory.headers(GOOD)))
+        on_disk, finished = (max(map(int, memory.headers(name)), default=0) for name in (ON_DISK, FINISHED))
+        return cls(directory, job, good, on_disk, finished)
+
+
+class SaveNotes:
+    """The side of a rank. Without a memory, it does nothing."""
+
+    def __init__(self, memory: HostMemory | None, rank: int) -> None:
+        self._memory, self._rank = memory, rank
+        self._areas: dict[str, Area] = {}
+
+    def order(self, directory: str, job: str) -> None:
+        """Says where the last save belongs."""
+        self._write(ORDER, os.fsencode(f"{directory}\0{job}"))
+
+    def good(self, versions: Collection[Version]) -> None:
+        """Says which snapshots it may use."""
+        self._write(GOOD, msgspec.msgpack.encode(versions))
+
+    def on_disk(self, step: int) -> None:
+        """Says up to which step it is not needed."""
+        self._write(ON_DISK, b"%d" % step)
+
+    def wait_for_writer(self) -> None:
+        """Waits while it writes a snapshot of this host."""
+        for area in self._memory.areas(PREFIX).values() if self._memory else ():
+            if area.is_held():
+                with area.held():
+                    pass
+
+    def _write(self, name: str, header: bytes) -> None:
+        # If the memory is full, no snapshot is taken either, and that is reported.
+        with contextlib.suppress(OSError):
+            if self._memory:
+                self._areas[name] = area = self._areas.get(name) or self._memory.area(f"{name}{self._rank}")
+                area.write_header(header)
