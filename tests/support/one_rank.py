@@ -85,6 +85,18 @@ def new_process() -> None:
     wait_for_writes()
 
 
+def end_job() -> bool:
+    """Makes the last save, and returns whether it had no error. The next run has an empty memory."""
+    from seamark._storage.last_save import save_all
+    from seamark._worker.host_memory import host_memory
+
+    new_process()
+    saved = save_all(host_memory(), ranks_have_ended=True)
+    os.dup2(empty := memfd_create(MEMFD_NAME), int(os.environ[MEMORY_FD]))
+    os.close(empty)
+    return saved
+
+
 @pytest.fixture(autouse=True)
 def _no_training_is_left() -> Iterator[None]:
     """A process numbers its trainings, so those of one test would change the numbers in the next."""

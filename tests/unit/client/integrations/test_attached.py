@@ -13,7 +13,7 @@ import torch
 from seamark._storage.disk.directory import Directory
 from seamark._worker import preemption
 from seamark.integrations import attached
-from support.one_rank import new_process
+from support.one_rank import end_job, new_process
 
 
 def test_the_loop_in_the_docstring_takes_each_batch_once_whenever_a_fault_comes(memory, tmp_path, monkeypatch):
@@ -69,12 +69,11 @@ def saved(output="out"):
     return Directory(f"{output}/_seamark").steps(())
 
 
-def test_the_final_state_is_written_only_when_the_rest_of_the_script_has_failed(train, monkeypatch):
+def test_the_final_state_is_written_only_when_the_job_fails(train):
     assert (train(), saved()) == (3, set())
     new_process()
-    assert (train(), saved()) == (0, {3})
-    new_process()
-    monkeypatch.delenv("SEAMARK_MEMORY_FD")
+    assert (train(), saved()) == (0, set())
+    assert end_job()
     assert train() == 0
 
 

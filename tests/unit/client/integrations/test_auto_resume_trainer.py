@@ -22,7 +22,7 @@ from seamark._worker import preemption
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.integrations import attached
 from seamark.integrations.transformers import AutoResume
-from support.one_rank import new_process
+from support.one_rank import end_job, new_process
 
 
 class Fault(Exception):
@@ -247,9 +247,9 @@ def test_a_training_that_has_ended_returns_the_same_loss_again(has_memory, monke
     assert outcome(again, again.train(resume_from_checkpoint=True)) == expected
 
 
-@pytest.mark.parametrize(("restarts", "from_checkpoint"), [(1, True), (0, False), (0, True)])
+@pytest.mark.parametrize(("has_saved", "from_checkpoint"), [(True, True), (False, False), (False, True)])
 def test_a_job_after_one_that_was_lost_behind_its_training_has_its_result_or_says_what_differs(
-    restarts, from_checkpoint, monkeypatch, caplog
+    has_saved, from_checkpoint, monkeypatch, caplog
 ):
     def script(**options):
         new_process()
@@ -259,10 +259,10 @@ def test_a_job_after_one_that_was_lost_behind_its_training_has_its_result_or_say
 
     monkeypatch.setenv("SEAMARK_SAVE_EVERY", "never" if from_checkpoint else "0")
     expected = script()
-    for _ in range(restarts):
-        script()
+    if has_saved:
+        end_job()
     monkeypatch.delenv(MEMORY_FD)
-    found, differs = script(resume_from_checkpoint=from_checkpoint), from_checkpoint and not restarts
+    found, differs = script(resume_from_checkpoint=from_checkpoint), from_checkpoint and not has_saved
     assert found[0] == expected[0]
     assert (found != expected) == ("the mean loss, may differ" in caplog.text) == differs
 
