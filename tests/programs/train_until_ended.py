@@ -1,4 +1,4 @@
-"""A training of replicas that comes to a bad end: ``train_until_ended.py OUT plain|track|live|trainer STEPS [DIRECTORY]``.
+"""Replicas that come to a bad end: ``train_until_ended.py OUT plain|track|live|trainer STEPS [DIRECTORY]``.
 
 ``OUT/plan`` names an ending, its moment and its step. Where a test has to end the job, ``OUT/reached`` appears.
 """
