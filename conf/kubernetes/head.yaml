@@ -29,7 +29,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 60 # the ranks of all jobs have 30 s to save
+      terminationGracePeriodSeconds: 90 # the ranks of all jobs have 30 s to save, and the last save 30 s more
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001 # any number except 0

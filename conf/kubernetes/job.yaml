@@ -17,7 +17,7 @@ spec:
       restartPolicy: Never
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 60 # the ranks have 30 s to save
+      terminationGracePeriodSeconds: 90 # the ranks have 30 s to save, and the last save 30 s more
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001

@@ -15,7 +15,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 60 # the ranks have 30 s to save
+      terminationGracePeriodSeconds: 90 # the ranks have 30 s to save, and the last save 30 s more
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001 # the same as for the head

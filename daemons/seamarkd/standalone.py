@@ -19,8 +19,11 @@ from typing import Any, Self
 
 import zmq
 
+from seamark._base.environment import save_timeout
 from seamark._base.system_calls import why_unsupported
+from seamark.protocol.messages import JobSpec
 from seamark.protocol.sockets import IPC_PATH_LIMIT
+from seamarkd.agent.health import HealthChecks
 from seamarkd.agent.host.leftovers import Leftovers, keepers
 from seamarkd.agent.host.log_limits import LogLimits
 from seamarkd.agent.host.state_directory import JobRecords
@@ -28,6 +31,7 @@ from seamarkd.agent.shell import AgentShell
 from seamarkd.common.host_clock import this_clock
 from seamarkd.common.jobs import ENDED
 from seamarkd.config.directories import keep_from_cleaners, private, run_directory
+from seamarkd.config.settings import AgentSettings
 from seamarkd.coordinator.model.effects import Persist
 from seamarkd.coordinator.model.job import on_clock, over
 from seamarkd.coordinator.shell import CoordinatorShell
@@ -48,8 +52,8 @@ BEAT_INTERVAL = 1.0
 training."""
 LONGEST_SOCKET = "12345678/keeper-123456"
 """The longest path of a socket in the run directory."""
-KEEPERS_TIMEOUT = 30.0
-"""Seconds to wait for the keepers of a killed run. They need at most 15 to end their workers."""
+KEEPERS_TIMEOUT = 5.0
+"""Seconds to wait for the keepers of a killed run, beyond the time that they need after SIGTERM."""
 POLL = 0.1
 
 
@@ -58,7 +62,8 @@ class Standalone:
 
     Args:
         state: the job's directory, created if missing.
-        slots: the slots of its only node.
+        spec: the job.
+        agent: has the health checks.
 
     Raises:
         DatabaseFileError: another run uses the directory.
@@ -66,11 +71,12 @@ class Standalone:
             system call.
     """
 
-    def __init__(self, state: Path, slots: int) -> None:
+    def __init__(self, state: Path, spec: JobSpec, agent: AgentSettings) -> None:
         if why := why_unsupported():
             raise StateError(why)
         self._state = private(state)
-        self._slots = slots
+        self._spec = spec
+        self._agent = agent
         base = run_directory()
         keep_from_cleaners(base)
         if len(os.fsencode(base / LONGEST_SOCKET)) > IPC_PATH_LIMIT:
@@ -97,7 +103,7 @@ class Standalone:
     def __exit__(self, *exception: object) -> None:
         if self._stopping is not None:
             self._loop.call_soon_threadsafe(self._stopping.set)
-        self._thread.join(STOP_TIMEOUT)
+        self._thread.join(STOP_TIMEOUT + save_timeout(self._spec.env))
 
     def _main(self) -> None:
         try:
@@ -121,12 +127,13 @@ class Standalone:
                 context, lighthouse_address, events_address, EPOCH, beat_interval=BEAT_INTERVAL
             )
             coordinator = CoordinatorShell(context, self.coordinator, lighthouse_address, events_address, database)
+            coordinator.core.cluster.standalone = True
             # The daemons share the loop, and whatever they do concerns the only job.
             report_unexpected("a daemon", lambda _, why: coordinator.failed(self._state.name, why))
             agent = AgentShell(
                 context,
                 node=socket.gethostname(),
-                slots=self._slots,
+                slots=self._spec.nproc_per_node,
                 run_directory=self._run,
                 lighthouse=lighthouse_address,
                 events=events_address,
@@ -135,6 +142,7 @@ class Standalone:
                 epoch=EPOCH,
                 linger=0.0,
                 stdin=True,
+                health=HealthChecks.of(self._agent, self._state, self._run),
                 logs=LogLimits(jobs_directory=str(self._state.parent)),
             )
             await agent.start()
@@ -167,7 +175,8 @@ class Standalone:
         database.commit([Persist(over(record, now), ()) for record in left])
 
     async def _wait_for_keepers(self, old_run: Path) -> None:
-        deadline = time.monotonic() + KEEPERS_TIMEOUT
+        leftovers = Leftovers(f"ipc://{old_run}/agent", old_run, ())
+        deadline = time.monotonic() + KEEPERS_TIMEOUT + leftovers.time_to_stop()
         while running := keepers(old_run):
             if time.monotonic() > deadline:
                 raise StateError(
@@ -176,4 +185,4 @@ class Standalone:
                 )
             await asyncio.sleep(POLL)
         # Workers whose keeper was killed, too.
-        await asyncio.to_thread(Leftovers(f"ipc://{old_run}/agent", old_run, ()).stop, 0.0)
+        await asyncio.to_thread(leftovers.stop, 0.0)

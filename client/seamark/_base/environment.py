@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -59,6 +60,10 @@ KEPT_SAVES = "SEAMARK_KEPT_SAVES"
 MIRROR_EVERY = "SEAMARK_MIRROR_EVERY"
 MIRROR_INTERFACE = "SEAMARK_MIRROR_INTERFACE"
 """The user sets these four (``seamark._worker.state_settings``)."""
+SAVE_TIMEOUT = "SEAMARK_SAVE_TIMEOUT"
+"""The user sets it: the seconds that ranks have to save at SIGTERM, and that the last save may take after their end."""
+DEFAULT_SAVE_TIMEOUT = 30.0
+LONGEST_SAVE_TIMEOUT = 86_400.0
 PLAIN_LOOP_ROUTE = "#loops"
 """Follows the incarnation in the identity of the socket that a worker has for such loops."""
 RESTART_ALL_EXIT_CODE = 119
@@ -67,6 +72,21 @@ STORE_OFFSET = 2
 """The job's TCPStore listens on MASTER_PORT+2, because scripts without the wrapper use MASTER_PORT themselves."""
 STORE = "SEAMARK_STORE"
 """``HOST:PORT`` of the job's TCPStore. HOST is the MASTER_ADDR with which the script starts; it may change that."""
+
+
+def parse_save_timeout(text: str) -> float:
+    """Raises a ValueError, whose message follows the variable and its value, if the text is not valid."""
+    with contextlib.suppress(ValueError):
+        if 0 < (seconds := float(text)) <= LONGEST_SAVE_TIMEOUT:
+            return seconds
+    raise ValueError(f"is no time to save: set it to seconds above 0, such as 120, at most {LONGEST_SAVE_TIMEOUT:g}")
+
+
+def save_timeout(environ: Mapping[str, str]) -> float:
+    """The time to save of a job with these variables. The default also stands for a value that is not valid."""
+    with contextlib.suppress(ValueError):
+        return parse_save_timeout(environ.get(SAVE_TIMEOUT, ""))
+    return DEFAULT_SAVE_TIMEOUT
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,16 @@ import os
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from seamark._base.environment import KEPT_SAVES, MAX_OVERHEAD, MIRROR_EVERY, MIRROR_INTERFACE, SAVE_EVERY
+from seamark._base.environment import (
+    DEFAULT_SAVE_TIMEOUT,
+    KEPT_SAVES,
+    MAX_OVERHEAD,
+    MIRROR_EVERY,
+    MIRROR_INTERFACE,
+    SAVE_EVERY,
+    SAVE_TIMEOUT,
+    parse_save_timeout,
+)
 from seamark.protocol.interfaces import interface_addresses
 
 
@@ -21,6 +30,7 @@ class StateSettings(NamedTuple):
         kept_saves: how many stay on the disk.
         mirror_every: the least seconds between two copies to another host; None to go by how long they take.
         mirror_interface: the network interface for these copies; empty for that of all Gloo groups.
+        save_timeout: seconds that a save may take when the job is stopped.
     """
 
     max_overhead: float | None = 0.02
@@ -28,6 +38,7 @@ class StateSettings(NamedTuple):
     kept_saves: int = 3
     mirror_every: float | None = None
     mirror_interface: str = ""
+    save_timeout: float = DEFAULT_SAVE_TIMEOUT
 
     @classmethod
     def read(cls, environ: Mapping[str, str] = os.environ) -> StateSettings:
@@ -77,4 +88,5 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     KEPT_SAVES: _count,
     MIRROR_EVERY: _seconds,
     MIRROR_INTERFACE: _interface,
+    SAVE_TIMEOUT: parse_save_timeout,
 }

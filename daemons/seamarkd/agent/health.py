@@ -28,7 +28,7 @@ from seamark._base.scheduling import unhurried
 from seamark._base.system_calls import pidfd_open
 from seamarkd.agent.host.processes import ends_within
 from seamarkd.agent.host.xids import is_selected
-from seamarkd.config.settings import HEALTH_CHECKS
+from seamarkd.config.settings import HEALTH_CHECKS, AgentSettings
 from seamarkd.config.slots import NVIDIA_VARIABLES, named_gpus
 
 LEAST_DISK = 256 << 20
@@ -63,6 +63,11 @@ class HealthChecks(Struct, frozen=True):
     interval: float = 60.0
     timeout: float = 30.0
     directories: tuple[Path, ...] = ()
+
+    @classmethod
+    def of(cls, agent: AgentSettings, *directories: Path) -> HealthChecks:
+        """The checks that these settings ask for on this host."""
+        return cls(needed(agent.health_checks), agent.health_interval, agent.health_timeout, directories)
 
 
 class Finding(Struct, frozen=True):

@@ -18,7 +18,7 @@ from seamark._base.system_calls import why_unsupported
 from seamark.protocol.interfaces import own_address
 from seamark.protocol.keys import Key
 from seamarkd.agent.actions.sockets import NotThisHostError
-from seamarkd.agent.health import HealthChecks, needed
+from seamarkd.agent.health import HealthChecks
 from seamarkd.agent.host.log_limits import LogLimits
 from seamarkd.agent.host.state_directory import StateDirectory, state_directory_of
 from seamarkd.agent.measures import measure
@@ -71,10 +71,10 @@ class _Served:
 
     def _watch_for(self, notice: str) -> NoticeWatch:
         # It imports an HTTP client, which takes a tenth of the time of an agent's start.
-        from seamarkd.agent.host.preemption_notice import NoticeWatch
+        from seamarkd.agent.host.preemption_notice import watch_this_host
 
         on_problem = partial(self._shell.core.node.set_problem, "preemption notice")
-        return NoticeWatch(notice, self._on_notice, on_problem, has_gpus=bool(agent_gpus(os.environ).names))
+        return watch_this_host(notice, self._on_notice, on_problem)
 
     def _on_notice(self, notice: Notice) -> None:
         log.warning("%s: this agent ends its workers and itself; they have %.0f s to save", notice.why, notice.grace)
@@ -172,12 +172,7 @@ def command(
             logs=LogLimits(
                 chosen.log.worker_max_bytes, chosen.log.worker_generations, str(chosen.state_directory / "jobs")
             ),
-            health=HealthChecks(
-                needed(chosen.agent.health_checks),
-                chosen.agent.health_interval,
-                chosen.agent.health_timeout,
-                (chosen.state_directory, directory),
-            ),
+            health=HealthChecks.of(chosen.agent, chosen.state_directory, directory),
         )
         report_unexpected("the agent", shell.failed)
         try:

@@ -46,6 +46,7 @@ from seamarkd.agent.rules.effects import (
     Probe,
     Remember,
     SignalWorker,
+    SkipSave,
     StartKeeper,
     StartStore,
     StartWorker,
@@ -168,6 +169,7 @@ class AgentShell:
             overrides={SECURITY_KEYS: str(keys)} if keys is not None else {},
             gpus=gpus,
         )
+        keepers.worker_environment = self._workers.any_environment
         self._spares = WarmSpares(parts, keepers, self._workers)
         self._stores = StoreStarter(parts, keepers, exits, host, sockets.address)
         self._stopper = Stopper(parts, exits, news)
@@ -195,8 +197,12 @@ class AgentShell:
     async def leave(self, why: str, grace: float = PREEMPTION_GRACE) -> None:
         """This host goes away: asks the workers to end within ``grace`` seconds, and stops serving when they have."""
         self._perform(self.core.spares.notice(time.monotonic(), why, grace))
+        node = self.core.node
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(_until(lambda: not self.core.node.busy), self.core.node.grace)
+            await asyncio.wait_for(_until(lambda: not node.busy), max(map(node.grace_of, node.jobs), default=grace))
+        # The coordinator has to hear of the last saves before this node takes its leave.
+        saving = [job for job in self._jobs.items() if self._stopper.must_save(*job)]
+        await asyncio.gather(*(self._stopper.end_job(*job, REPORT_TIMEOUT) for job in saving))
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._until_reported(), REPORT_TIMEOUT)
         self._availability.forget()
@@ -285,6 +291,8 @@ class AgentShell:
                     self._log_answers.ask(question)
                 case StopJobHere():
                     self._tasks.spawn(self._stopper.stop(effect))
+                case SkipSave(job):
+                    self._tasks.spawn(self._stopper.skip_save(job))
                 case ForgetExit(job, member, incarnation):
                     self._tasks.spawn(self._exits.acknowledge(job, member, incarnation))
 

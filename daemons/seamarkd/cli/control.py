@@ -34,16 +34,19 @@ from seamarkd.remote.errors import CommandError, RefusedError, UnreachableError
 @click.command()
 @click.argument("job")
 @click.option("--reason", default="by seamark cancel", show_default=True, help="Shown as the job's result.")
+@click.option("--no-save", is_flag=True, help="Skip the last save, also if the job is ending already.")
 @config_option
-def cancel(job: str, reason: str, config: Path | None) -> int:
+def cancel(job: str, reason: str, no_save: bool, config: Path | None) -> int:
     """Ends JOB. Its workers get SIGTERM, and SIGKILL a moment later. seamark status lists the jobs.
+
+    If the job has snapshots in memory, the newest good one is written to the disk before the job ends.
 
     \b
     Examples:
       seamark cancel train-3f2a
       seamark run --attach train-3f2a     follow the job; Ctrl-C there ends it, too
     """
-    status = ask_coordinator(config, lambda number: StopJob(number, job, reason), JobStatus)
+    status = ask_coordinator(config, lambda number: StopJob(number, job, reason, no_save=no_save), JobStatus)
     click.echo(f"job {job}: {status.state.lower()}")
     return 0
 
@@ -101,7 +104,7 @@ def drain(node: str, reason: str, config: Path | None) -> int:
 
     Their ranks continue on nodes that have free slots and run no other worker of the job. The command says on which,
     or what happens if there is none. The job trains until such a node has imported its modules, for two minutes at
-    most. Then the workers get SIGTERM and 30 seconds for a checkpoint (seamark.on_preemption). The agent keeps
+    most. Then the workers get SIGTERM and time for a checkpoint (seamark.on_preemption). The agent keeps
     running; seamark undrain makes the node available again.
 
     \b

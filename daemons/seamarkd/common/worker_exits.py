@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 import signal
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
+from seamark._base.environment import DEFAULT_SAVE_TIMEOUT, save_timeout
 from seamark._base.shortening import shortened, without_full_stop
 from seamark.protocol.messages import Cause
 
@@ -13,10 +14,12 @@ ABORT_EXIT_CODE = 130
 """The worker raised RestartAbort: the job ends without a restart."""
 TERMINATED = frozenset({128 + signal.SIGTERM, -signal.SIGTERM})
 """The statuses of a worker that was asked to end."""
-PREEMPTION_GRACE = 30.0
-"""Seconds that workers have for an emergency checkpoint when their host is taken away."""
+PREEMPTION_GRACE = DEFAULT_SAVE_TIMEOUT
+"""Seconds that workers have for an emergency checkpoint when their host is taken away, unless the job sets them."""
 LONGEST_GRACE = 300.0
 """The most seconds that they get when a cloud announces this earlier. Until then they go on with their work."""
+STOP_MARGIN = 15.0
+"""Seconds that a stop may need for processes that can't be killed."""
 
 UNKNOWN_STATUS = -1_000
 """The worker ended without a keeper or agent that could read its status. No signal has this number."""
@@ -37,6 +40,16 @@ LONGEST_EXCEPTION = 200
 TORCH_PREFIX = re.compile(r"\[rank\d+\]: ?")
 """torch writes it before each line of a traceback if there is a process group."""
 EXCEPTION = re.compile(r"[^\W\d][\w.<>]*(: .*)?")
+
+
+def preemption_grace(env: Mapping[str, str], announced: float) -> float:
+    """The seconds for the workers of a job with these variables: its time to save, or more if a notice leaves more."""
+    return max(announced, save_timeout(env)) if announced > PREEMPTION_GRACE else save_timeout(env)
+
+
+def longest_stop(env: Mapping[str, str]) -> float:
+    """The most seconds from SIGTERM to the end of a job: first its workers have the time to save, then its writer."""
+    return 2 * save_timeout(env) + STOP_MARGIN
 
 
 def discarded_cause(status: int) -> Cause:

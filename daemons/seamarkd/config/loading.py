@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -30,6 +31,7 @@ from seamarkd.config.settings import (
     KEYS,
     METRICS,
     SECTIONS,
+    AgentSettings,
     Settings,
     SettingsError,
 )
@@ -40,6 +42,7 @@ from seamarkd.errors import StateError
 SYSTEM_FILE = Path("/etc/seamark/seamark.toml")
 SECONDS = re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?", re.ASCII)
 BOOLEANS = {"true": True, "1": True, "yes": True, "on": True, "false": False, "0": False, "no": False, "off": False}
+HOST_WATCH = ("agent.health_checks", "agent.health_interval", "agent.health_timeout", "agent.preemption_notice")
 
 Found = dict[str, tuple[str, object]]
 """By key: the name of the source, and the value."""
@@ -97,6 +100,28 @@ def load(config: Path | None, environ: Mapping[str, str], flags: Mapping[str, ob
             for section, kind in SECTIONS.items()
         }
     )
+
+
+def host_watch_settings(config: Path | None, environ: Mapping[str, str], warn: Callable[[str], None]) -> AgentSettings:
+    """The health checks and the preemption notice, for a standalone job. Other mistakes in the files go to ``warn``.
+
+    Raises:
+        SettingsError: one of these settings is not valid.
+    """
+    of_files: list[str] = []
+    found: Found = {}
+    for path in reversed(config_files(config, environ)):
+        found |= _from_file(path, of_files)
+    problems = of_files.copy()
+    found |= _from_caller(environ, {}, problems)
+    own: dict[str, Any] = {key: found[key][1] for key in HOST_WATCH if key in found}
+    values = {key: _default(field) for key, field in KEYS.items()} | own
+    problems += [f"{found[key][0]}: {key}: {text}" for key, text in find_problems(values) if key in own]
+    if mistakes := [problem for problem in problems if any(key in problem for key in HOST_WATCH)]:
+        raise SettingsError(mistakes)
+    for problem in of_files:
+        warn(problem)
+    return AgentSettings(**{key.removeprefix("agent."): value for key, value in own.items()})
 
 
 def chosen_values(config: Path | None, environ: Mapping[str, str], flags: Mapping[str, object]) -> dict[str, object]:

@@ -12,7 +12,7 @@ from typing import Any
 import click
 import zmq
 
-from seamarkd.common.worker_exits import PREEMPTION_GRACE
+from seamarkd.common.worker_exits import longest_stop
 from seamarkd.config.addresses import check_database, heads_of
 from seamarkd.coordinator.shell import CoordinatorShell
 from seamarkd.coordinator.storage.former_head import refuse_if_restored
@@ -30,8 +30,6 @@ from seamarkd.runtime.unexpected import report_unexpected
 
 log = logging.getLogger(__name__)
 
-SUSPEND_TIMEOUT = PREEMPTION_GRACE + 4.0
-"""Seconds until the nodes have stopped their workers: the time to save a checkpoint, and the time for the messages."""
 DISK_RETRY = 1.0
 """If the disk is full or read-only: seconds until this process ends, so that it is started again."""
 
@@ -52,7 +50,8 @@ class _Served:
             log.info("another head takes over: the jobs continue")
             await self._shell.close()
         else:
-            await self._shell.leave(SUSPEND_TIMEOUT)
+            jobs = self._shell.core.jobs.values()
+            await self._shell.leave(max((longest_stop(job.spec.env) for job in jobs), default=0.0))
         self._close_authenticator()
         if self._leadership is not None:
             self._leadership.release()

@@ -22,7 +22,7 @@ from seamarkd.agent.host.oom import OomKills
 from seamarkd.agent.host.state_directory import JobRecords
 from seamarkd.agent.keeper.base.processes import start_time
 from seamarkd.agent.rules.core import Agent
-from seamarkd.agent.rules.effects import Effect, StopJobHere, ToCoordinator
+from seamarkd.agent.rules.effects import Effect, SkipSave, StopJobHere, ToCoordinator
 from seamarkd.agent.rules.state import ProcessId
 from support.job_specs import job_spec
 
@@ -71,3 +71,21 @@ def test_a_stop_that_fails_is_logged_and_reported_as_complete(
     assert told == [WorkersStopped(7, "job", 0)]
     assert "can't stop the workers: [Errno 24] Too many open files" in caplog.text
     assert "Operation not permitted" in caplog.text
+
+
+def test_a_later_order_skips_the_last_save_for_good() -> None:
+    core, order = Agent("here", lambda: "i0"), StopWorkers(7, "job", 0, 0.0, final=True)
+    core.from_coordinator(0.0, PrepareJob(3, SPEC, store=False))
+    core.from_coordinator(0.0, order)
+    assert core.stops.wants_save("job")
+    assert SkipSave("job") in core.from_coordinator(0.0, StopWorkers(7, "job", 0, 0.0, final=True, no_save=True))
+    core.from_coordinator(0.0, order)
+    assert not core.stops.wants_save("job")
+
+
+@pytest.mark.parametrize(("own", "notice", "grace"), [("", 30, 30), ("5", 30, 5), ("90", 60, 90), ("90", 115, 115)])
+def test_workers_of_a_node_that_drains_have_their_jobs_time_to_save(own: str, notice: float, grace: float) -> None:
+    core = Agent("here", lambda: "i0")
+    core.from_coordinator(0.0, PrepareJob(3, job_spec(env={"SEAMARK_SAVE_TIMEOUT": own}), store=False))
+    core.node.drain("spot", notice)
+    assert core.node.grace_of("job") == grace

@@ -25,7 +25,7 @@ def test_sigterm_leaves_time_to_save_and_a_second_one_changes_nothing() -> None:
     assert asked(signals, 1.0) == []
     assert "30 s to save" in signals.received(1.0, signal.SIGTERM)
     (stop,) = asked(signals, 1.0)
-    assert stop == StopJob(1, "job", "seamark run was told to end (SIGTERM)", PREEMPTION_GRACE)
+    assert stop == StopJob(1, "job", "seamark run was told to end (SIGTERM)", PREEMPTION_GRACE, preempted=True)
     assert signals.received(1.1, signal.SIGTERM) == ""
     assert asked(signals, 1.1) == []
     assert signals.terminated
@@ -161,3 +161,14 @@ def test_sigterm_promises_no_time_to_a_job_that_is_being_stopped() -> None:
     signals.received(1.0, signal.SIGINT)
     assert asked(signals, 1.0)
     assert signals.received(2.0, signal.SIGTERM) == ""
+
+
+@pytest.mark.parametrize("terminal", [False, True])
+def test_one_more_ctrl_c_skips_the_last_save_but_one_that_comes_twice_does_not(terminal: bool) -> None:
+    signals = JobSignals("job", terminal=terminal)
+    for at in [0.0] * terminal + [1.0, 1.001]:
+        signals.received(at, signal.SIGINT)
+    assert asked(signals, 1.01) == [StopJob(1, "job", "Ctrl-C")]
+    signals.received(1.5, signal.SIGINT)
+    assert asked(signals, 1.5) == [StopJob(1, "job", "Ctrl-C", no_save=True)]
+    assert asked(signals, 1.6) == []

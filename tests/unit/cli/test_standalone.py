@@ -1,4 +1,4 @@
-"""What is true of a standalone job whose command was killed."""
+"""The settings of a standalone job, and what is true of it if its command was killed."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from msgspec.structs import replace
 
 from seamark.protocol.messages import StoreAddress
 from seamarkd.common.jobs import ENDED
+from seamarkd.config.loading import host_watch_settings
+from seamarkd.config.settings import SettingsError
 from seamarkd.coordinator.model.job import KILLED, JobRecord, over
 from seamarkd.standalone_jobs import run_directory_of
 from support.job_specs import job_spec
@@ -45,3 +47,12 @@ def test_the_run_directory_is_read_from_a_complete_address_file(
     if text is not None:
         address.write_text(text)
     assert run_directory_of(address) == directory
+
+
+def test_only_mistakes_in_its_own_settings_prevent_a_standalone_job(tmp_path: Path) -> None:
+    file, warnings = tmp_path / "seamark.toml", []
+    file.write_text('[agent]\nhealth_checks = ["shm"]\nslots = -1\n[wab]\n')
+    agent = host_watch_settings(file, {}, warnings.append)
+    assert (agent.health_checks, agent.preemption_notice, len(warnings)) == (["shm"], "", 1)
+    with pytest.raises(SettingsError, match="health_timeout"):
+        host_watch_settings(file, {"SEAMARK_AGENT_HEALTH_TIMEOUT": "soon"}, warnings.append)

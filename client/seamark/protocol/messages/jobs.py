@@ -246,6 +246,8 @@ class StopWorkers(Message, frozen=True):
 
     ``abort``: why a worker ended the job. Workers that listen then have a moment to end by themselves.
     ``hangs``: the job hangs. Workers in loops of ``seamark.track`` first say where they are.
+    ``succeeded``: the job has succeeded, and needs no last save from the memory of its hosts.
+    ``no_save``: the user does not wait for that save. This also ends one that an earlier order has begun.
     """
 
     type_id = 58
@@ -258,9 +260,11 @@ class StopWorkers(Message, frozen=True):
     final: bool
     abort: Text = ""
     hangs: bool = False
+    succeeded: bool = False
+    no_save: bool = False
 
     def for_first_release(self) -> Self:
-        return replace(self, hangs=False)
+        return replace(self, hangs=False, succeeded=False, no_save=False)
 
 
 class WorkersStopped(Message, frozen=True):

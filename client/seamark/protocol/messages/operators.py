@@ -104,7 +104,11 @@ class JobStatus(Message, frozen=True):
 
 
 class StopJob(Message, frozen=True):
-    """An operator ends a job. ``grace``: seconds between SIGTERM and SIGKILL for its workers; 0: the default."""
+    """An operator ends a job. ``grace``: seconds between SIGTERM and SIGKILL for its workers; 0: the default.
+
+    ``preempted``: the job's own time to save replaces the usual 30 s of ``grace``, and a shorter time of a notice.
+    ``no_save``: the newest snapshot is not written to the disk. This also applies to a job that is ending already.
+    """
 
     type_id = 43
     direction = "operator -> coordinator"
@@ -113,6 +117,8 @@ class StopJob(Message, frozen=True):
     job: Name
     reason: Given
     grace: Duration = 0.0
+    preempted: bool = False
+    no_save: bool = False
 
 
 class SignalJob(Message, frozen=True):

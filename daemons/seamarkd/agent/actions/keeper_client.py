@@ -37,6 +37,8 @@ class KeeperClient:
     def __init__(self, connection: KeeperConnection, ready: Ready) -> None:
         self.connection = connection
         self.ready = ready
+        self.unsaved = ""
+        """After a final stop: why the last save may be missing."""
 
     async def start_worker(
         self,
@@ -160,18 +162,26 @@ class KeeperClient:
         """Tells the keeper to forget a process that has ended. Its process group can't be signalled any more."""
         await self._ask({"type": "acknowledge", "slot": slot, "incarnation": incarnation})
 
-    async def stop(self, grace: float, *, final: bool = True, hasty: bool = False) -> list[int]:
+    async def tell_writer(self, **fields: object) -> None:
+        """Sends the request ``writer``. Raises nothing: earlier releases refuse it, and ``stop`` reports the rest."""
+        with contextlib.suppress(KeeperError):
+            await self._ask({"type": "writer", **fields})
+
+    async def stop(
+        self, grace: float, *, final: bool = True, hasty: bool = False, save: bool = True, save_timeout: float = 0.0
+    ) -> list[int]:
         """Ends all workers and the processes that they left: SIGTERM, and SIGKILL ``grace`` seconds later.
 
         With ``final`` the store and the keeper end too. If the keeper does not answer then, it is killed, and its
         workers live on. ``hasty``: it does not wait for the destructors of a worker whose script has failed or left,
-        unless that has children or a file open for writing.
+        unless that has children or a file open for writing. ``save``: a final stop writes the newest snapshot to the
+        disk, which may take ``save_timeout`` seconds longer.
 
         Returns:
             the ids of processes that even SIGKILL did not end.
         """
-        timeout = grace + STOP_TIMEOUT
-        request = {"type": "stop", "grace": grace, "final": final, "hasty": hasty}
+        timeout = grace + save_timeout + STOP_TIMEOUT
+        request = {"type": "stop", "grace": grace, "final": final, "hasty": hasty, "save": save}
         if not final:
             return list((await self.connection.ask(request, timeout)).message["left"])
         self.connection.expect_close()
@@ -184,7 +194,8 @@ class KeeperClient:
             # There is no free file descriptor. The end of the connection is almost as good a sign.
             pidfd = None
         try:
-            left = list((await self.connection.ask(request, timeout)).message["left"])
+            answer = (await self.connection.ask(request, timeout)).message
+            left, self.unsaved = list(answer["left"]), answer.get("unsaved", "")
             if not await self._ended(pidfd, timeout):
                 raise KeeperError("timeout", f"the keeper did not end within {timeout:g} s")
         except KeeperError as error:

@@ -17,6 +17,7 @@ from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob, other_
 from seamarkd.agent.host.gpus import job_environment
 from seamarkd.agent.host.leftovers import Leftovers
 from seamarkd.agent.host.state_directory import JobRecord
+from seamarkd.agent.keeper.base.memory import has_save_order
 from seamarkd.agent.rules.effects import StartKeeper
 from seamarkd.agent.rules.state import ProcessId
 from seamarkd.config.slots import AgentGpus, first_set
@@ -55,7 +56,7 @@ class Keepers:
         code_directory: Callable[[str], Path],
         stdin: bool = False,
     ) -> None:
-        self._core, self._jobs, _, self._perform = context
+        self._core, self._jobs, self._tasks, self._perform = context
         self._exits = exits
         self._directory = directory
         self._epoch = epoch
@@ -65,6 +66,8 @@ class Keepers:
         self._gpus = gpus
         self._code_directory = code_directory
         self._loop = asyncio.get_running_loop()
+        self.worker_environment: Callable[[str], dict[str, str]] = lambda job: {}
+        """That of one of a job's workers."""
 
     def of(self, job: str) -> RunningJob:
         """The job with its keeper. Starts the keeper if there is none."""
@@ -143,6 +146,9 @@ class Keepers:
             running.keeper_process = ProcessId(keeper.ready.pid, keeper.ready.start_time)
             running.hold_memory(keeper.ready.pid)
             self._jobs.write_record(job)
+            if has_save_order(running.memory) and (env := self.worker_environment(job)):
+                # This keeper replaces another one, and the job may end before it has started a worker.
+                self._tasks.spawn(keeper.tell_writer(env=env))
         return keeper
 
     def _callbacks(self, job: str) -> dict[str, Any]:

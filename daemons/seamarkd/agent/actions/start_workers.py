@@ -172,6 +172,15 @@ class WorkerStarter:
         )
         return [self._task(roster, slot, "") for slot in slots]
 
+    def any_environment(self, job_name: str) -> dict[str, str]:
+        """The variables of one of the job's workers, if possible of this node; empty if it has none."""
+        node = self._core.node
+        job = node.jobs.get(job_name)
+        if job is None or job.roster is None or not job.roster.slots:
+            return {}
+        slot = max(job.roster.slots, key=lambda slot: slot.node == node.name)
+        return dict(self._task(job.roster, slot, node.new_incarnation())["env"])
+
     def _task(self, roster: Roster, slot: Slot, incarnation: str) -> dict[str, Any]:
         """What a worker runs, and under which conditions, as arguments of ``KeeperClient.start_worker``."""
         spec = roster.spec

@@ -8,15 +8,21 @@ import logging
 import signal
 import time
 
+from seamark._base.environment import save_timeout
+from seamark.protocol.legacy import worker_report
 from seamarkd.agent.actions.checkpoints import CheckpointNews
 from seamarkd.agent.actions.exits import Exits
 from seamarkd.agent.actions.hang_stacks import NO_ANSWER, HangFinder
 from seamarkd.agent.actions.keeper_answers import KeeperError
 from seamarkd.agent.actions.orphans import Orphan
 from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob
-from seamarkd.agent.rules.effects import StopJobHere
+from seamarkd.agent.keeper.base.memory import has_save_order
+from seamarkd.agent.rules.effects import StopJobHere, ToCoordinator
+from seamarkd.common.worker_exits import STOP_MARGIN
 
 log = logging.getLogger(__name__)
+
+SKIPPED = "the last save was skipped, as requested"
 
 
 class Stopper:
@@ -29,7 +35,7 @@ class Stopper:
     """
 
     def __init__(self, context: AgentContext, exits: Exits, news: CheckpointNews) -> None:
-        self._core, self._jobs, _, self._perform = context
+        self._core, self._jobs, self._tasks, self._perform = context
         self._hangs = HangFinder(context.core, context.perform, context.tasks.spawn)
         self._exits = exits
         self._news = news
@@ -53,6 +59,8 @@ class Stopper:
     async def end_worker(self, job: str, incarnation: str, grace: float) -> None:
         """Sends SIGTERM, and SIGKILL ``grace`` seconds later if the worker must still end. Grace 0: only SIGKILL."""
         if grace:
+            if self._core.node.is_leaving(job):
+                self._tasks.spawn(self._tell_writer(job, grace=grace))
             # Not to the whole group: if the workers of a DataLoader end, the training fails before it has saved.
             await self.signal(job, incarnation, signal.SIGTERM, group=False)
             await asyncio.sleep(grace)
@@ -80,6 +88,25 @@ class Stopper:
                 await self._news.look(order.job)
         self._perform(self._core.stopped(time.monotonic(), order.job, final=order.final))
 
+    async def skip_save(self, job: str) -> None:
+        """Ends the last save of a job that is being stopped."""
+        await self._tell_writer(job, skip=True)
+
+    def must_save(self, job: str, running: RunningJob) -> bool:
+        """Whether the job's memory has to be written to the disk before it is freed."""
+        return self._core.stops.wants_save(job) and has_save_order(running.memory)
+
+    async def _tell_writer(self, job: str, **fields: object) -> None:
+        running = self._jobs.get(job)
+        if running is not None and has_save_order(running.memory):
+            await (await asyncio.shield(running.keeper)).tell_writer(**fields)
+
+    def _note(self, job: str, text: str) -> None:
+        self._perform([ToCoordinator(worker_report(job, f"{job}/0", "agent", notice=text))])
+
+    def _note_unsaved(self, job: str, why: str) -> None:
+        self._note(job, f"the last save of node {self._core.node.name} may be missing: {why}")
+
     async def _ask_where(self, job: str, running: RunningJob) -> None:
         await asyncio.gather(
             *(
@@ -92,6 +119,12 @@ class Stopper:
     async def end_job(self, job: str, running: RunningJob, grace: float, *, final: bool = True) -> None:
         """Ends all workers by SIGTERM, and SIGKILL ``grace`` seconds later; with ``final`` also the store and
         keeper."""
+        if final and running.orphans and self.must_save(job, running):
+            # The keeper does not know these workers, and would tell the writer too early that all have ended.
+            self._tasks.spawn(self._tell_writer(job, grace=grace))
+            own = running.workers.keys() - running.orphans.keys()
+            stops = [self._stop_keeper(job, running, grace, final=False)] if own else []
+            await asyncio.gather(*stops, self._stop_orphans(job, running, grace))
         await asyncio.gather(
             self._stop_keeper(job, running, grace, final=final), self._stop_orphans(job, running, grace)
         )
@@ -100,6 +133,8 @@ class Stopper:
         # The store has nothing to save, and ends by SIGKILL alone.
         await self._stop_orphans(job, running, 0.0, store=final)
         if final:
+            if self._core.stops.skips_save(job) and has_save_order(running.memory):
+                self._note(job, SKIPPED)
             running.let_go()
         else:
             running.close_workers()
@@ -118,26 +153,42 @@ class Stopper:
     async def _stop_keeper(self, job: str, running: RunningJob, grace: float, *, final: bool) -> None:
         await running.recovered.wait()
         connecting = running.keeper
+        known = self._core.node.jobs.get(job)
+        seconds = save_timeout(known.spec.env) if final and known else 0.0
+        if final and self.must_save(job, running):
+            # A keeper that replaces a killed one may still be starting.
+            await asyncio.wait([connecting], timeout=seconds + STOP_MARGIN)
+        # If two stops come together, the first one tells the user.
+        tells = final and not running.ending and self.must_save(job, running)
         if final and not connecting.done() and not running.adopted:
             # The keeper still imports torch, which takes seconds, and has started no process.
             running.ending = True
             connecting.cancel()
             await asyncio.wait([connecting])
+            if tells:
+                self._note_unsaved(job, "its keeper was killed, and the next one was not ready in time")
+            return
+        if connecting.cancelled():
             return
         try:
             keeper = await connecting
             running.ending = final
             # A tracked job has its state in the hosts' memory, and stands still until its old ranks have ended.
             hasty = (running.tracked or running.was_tracked) and (not final or self._core.node.draining != "")
-            left = await keeper.stop(grace, final=final, hasty=hasty)
+            save = self._core.stops.wants_save(job)
+            left = await keeper.stop(grace, final=final, hasty=hasty, save=save, save_timeout=seconds)
         except (KeeperError, OSError) as error:
             if running.keeper_ended:
                 # The job's end and the agent's own end came together, and the other one was first.
                 return
             log.error("job %s: can't stop the workers: %s", job, error)
+            if tells:
+                self._note_unsaved(job, str(error))
             running.ending = final
             self._exits.watch_orphans(job, running)
             return
         running.keeper_ended = final
+        if keeper.unsaved:
+            self._note_unsaved(job, keeper.unsaved)
         if left:
             log.error("job %s: processes that not even SIGKILL ended: %s", job, left)

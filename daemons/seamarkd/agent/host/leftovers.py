@@ -18,6 +18,7 @@ import signal
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 
+import psutil
 from msgspec import Struct
 
 from seamark._worker.progress import MEMFD_NAME, Identity, ProgressPage
@@ -25,6 +26,7 @@ from seamarkd.agent.host.processes import end_processes, lives
 from seamarkd.agent.keeper.base import marks
 from seamarkd.agent.keeper.base.processes import descendants, start_time, stat_fields
 from seamarkd.agent.rules.state import ProcessId
+from seamarkd.common.worker_exits import longest_stop
 from seamarkd.config.directories import has_directory
 
 log = logging.getLogger(__name__)
@@ -99,6 +101,10 @@ class Leftovers:
         left = await asyncio.to_thread(self._kill, job)
         if left:
             log.error("job %s: processes that not even SIGKILL ended: %s", job, [process.pid for process in left])
+
+    def time_to_stop(self) -> float:
+        """The most seconds that the keepers need after SIGTERM, with the last saves of their jobs."""
+        return max((longest_stop(_environment(keeper.process.pid)) for keeper in self._keepers), default=0.0)
 
     def stop(self, grace: float) -> set[str]:
         """Ends all processes: SIGTERM, and SIGKILL ``grace`` seconds later. Returns their jobs."""
@@ -193,6 +199,14 @@ def _command(pid: int) -> list[str]:
         return Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="surrogateescape").split("\0")
     except OSError:
         return []
+
+
+def _environment(pid: int) -> dict[str, str]:
+    """The variables with which the process was started; empty if it has ended."""
+    try:
+        return psutil.Process(pid).environ()
+    except psutil.Error:
+        return {}
 
 
 def _options(pid: int) -> dict[str, str]:

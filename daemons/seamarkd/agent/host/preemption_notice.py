@@ -6,6 +6,7 @@ The watch has its own thread, because a network file system or a metadata servic
 from __future__ import annotations
 
 import logging
+import os
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -18,6 +19,7 @@ from seamark._base.shortening import shortened
 from seamarkd.agent.host.metadata_services import AnswerError, Aws, Azure, Event, Google, fetch
 from seamarkd.common.worker_exits import LONGEST_GRACE, PREEMPTION_GRACE
 from seamarkd.config.notice_source import cloud_of
+from seamarkd.config.slots import agent_gpus
 from seamarkd.config.validation import is_url
 
 log = logging.getLogger(__name__)
@@ -117,6 +119,13 @@ class NoticeWatch:
         if self._failures >= FAILURES:
             self._on_problem("")
         self._failures = 0
+
+
+def watch_this_host(
+    source: str, on_notice: Callable[[Notice], None], on_problem: Callable[[str], None] = lambda problem: None
+) -> NoticeWatch:
+    """A watch that knows whether this host has GPUs."""
+    return NoticeWatch(source, on_notice, on_problem, has_gpus=bool(agent_gpus(os.environ).names))
 
 
 def time_to_save(at: float | None, *, now: float, since: float) -> float | None:

@@ -18,7 +18,9 @@ descriptor comes with a short packet.
     signal {slot, incarnation, signum, group}       signalled {reached}
     list                                            known {...} + pidfd, progress page; ...; listed {count}
     acknowledge {slot, incarnation}                 acknowledged
-    stop {grace, final, hasty}                      stopped {left}; after a final stop the keeper ends
+    stop {grace, final, hasty, save}                stopped {left, unsaved}; a final stop waits for the `writer`, and
+                                                    then the keeper ends
+    writer {env | grace | skip}                     writer; sets its environment, starts it before a stop, or ends it
     imports                                         imports + a file with a worker's imports, unless it is importing
     warm {workers, imports}                         warming; standby processes for expected workers make these imports
     spares                                          spares {ready}

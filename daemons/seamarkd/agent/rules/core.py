@@ -282,7 +282,7 @@ class Agent:
             elif worker.incarnation not in known:
                 effects += self._start_again(now, job, worker)
             elif self.node.is_leaving(job.name):
-                effects.append(EndWorker(job.name, worker.incarnation, self.node.grace))
+                effects.append(EndWorker(job.name, worker.incarnation, self.node.grace_of(job.name)))
         if job.store_incarnation and not job.store.port and job.store_incarnation not in known:
             effects.append(StartStore(job.name, job.store_incarnation, job.spec.master_port))
         if job.stopping is not None and not stopping:

@@ -142,6 +142,12 @@ class StopJobHere(Struct, frozen=True):
     hangs: bool = False
 
 
+class SkipSave(Struct, frozen=True):
+    """End the last save of a job that is being stopped."""
+
+    job: str
+
+
 Effect: TypeAlias = (
     ToLighthouse
     | ToCoordinator
@@ -161,4 +167,5 @@ Effect: TypeAlias = (
     | Probe
     | AnswerLogs
     | StopJobHere
+    | SkipSave
 )

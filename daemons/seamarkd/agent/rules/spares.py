@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 
+from seamark._base.environment import save_timeout
 from seamark.protocol.messages import JobSpec, KeepWarm, StopWorkers, WarmOrder, WarmReport, WarmState
 from seamarkd.agent.rules.effects import Effect, Remember, TellImports, ToCoordinator, WarmUp
 from seamarkd.agent.rules.state import Job, Node
@@ -20,12 +21,12 @@ ANSWER_TIMEOUT = 5.0
 """Seconds that they go on if no coordinator answers."""
 
 
-def time_to_stay(grace: float) -> float:
+def time_to_stay(grace: float, time_to_save: float = PREEMPTION_GRACE) -> float:
     """How much of a notice's time may go to preparing another node.
 
     Workers keep two thirds of it to save, and never less than they get after SIGTERM.
     """
-    return max(0.0, min(grace / 3, grace - PREEMPTION_GRACE))
+    return max(0.0, min(grace / 3, grace - time_to_save))
 
 
 class Spares:
@@ -123,7 +124,8 @@ class Spares:
         self._gone_at = now + grace
         if self._node.staying:
             self._node.grace = grace
-        return self._drain(now, reason, grace, time_to_stay(grace))
+        times = [save_timeout(job.spec.env) for job in self._node.jobs.values() if job.workers]
+        return self._drain(now, reason, grace, time_to_stay(grace, max([PREEMPTION_GRACE, *times])))
 
     def undrain(self) -> list[Effect]:
         """The node takes workers again. Ranks that have stayed go on, unless the host goes away all the same."""

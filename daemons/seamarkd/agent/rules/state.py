@@ -11,7 +11,7 @@ from seamark._base.shortening import shortened
 from seamark.protocol.messages import JobSpec, LastQuorum, MemberLost, Roster, StopWorkers, StoreAddress, StoreLost
 from seamarkd.agent.rules.effects import Effect, EndWorker, Introduce
 from seamarkd.common.hardware_signs import UNCHECKED
-from seamarkd.common.worker_exits import PREEMPTION_GRACE
+from seamarkd.common.worker_exits import PREEMPTION_GRACE, preemption_grace
 
 MOST_PROBLEMS = 4
 LONGEST_PROBLEM = 400
@@ -108,7 +108,7 @@ class Node:
         self.draining = ""
         """Why the node drains; empty while it takes workers."""
         self.grace = PREEMPTION_GRACE
-        """While the node drains: the seconds that its workers have between SIGTERM and SIGKILL."""
+        """While the node drains: the seconds that a notice leaves its workers, or the default."""
         self.staying: set[str] = set()
         """While the node drains: the jobs whose workers have not been asked to end yet."""
         self.unhealthy = ""
@@ -170,6 +170,10 @@ class Node:
         """Whether the job's workers have to end because the node drains."""
         return self.draining != "" and job not in self.staying
 
+    def grace_of(self, job: str) -> float:
+        """While the node drains: the seconds that the job's workers have between SIGTERM and SIGKILL."""
+        return preemption_grace(self.spec(job).env, self.grace)
+
     def drain(self, reason: str, grace: float = PREEMPTION_GRACE, staying: Collection[str] = ()) -> list[Effect]:
         """Asks all workers but those of the ``staying`` jobs to end within ``grace`` seconds.
 
@@ -193,7 +197,7 @@ class Node:
             if job.ended
             else [worker for worker in job.workers.values() if not worker.lost and not worker.end_ordered]
         )
-        return [EndWorker(job_name, worker.incarnation, self.grace) for worker in workers]
+        return [EndWorker(job_name, worker.incarnation, self.grace_of(job_name)) for worker in workers]
 
     def undrain(self) -> list[Effect]:
         """Takes workers again; a node with health checks does once they have passed."""

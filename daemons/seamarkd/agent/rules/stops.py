@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from seamark.protocol.messages import JobAborted, KeepWarm, Message, PrepareJob, Roster, StopWorkers, WorkersStopped
-from seamarkd.agent.rules.effects import Effect, Remember, StopJobHere, TellWorkers, ToCoordinator
+from seamarkd.agent.rules.effects import Effect, Remember, SkipSave, StopJobHere, TellWorkers, ToCoordinator
 from seamarkd.agent.rules.state import Job, Node
 
 ABORT_PATIENCE = 3.0
@@ -31,6 +31,19 @@ class Stops:
         if isinstance(self._deferred.get(job_name), kinds):
             del self._deferred[job_name]
 
+    def wants_save(self, job_name: str) -> bool:
+        """Whether the end of a job here writes its newest snapshot to the disk."""
+        order = self._order(job_name)
+        return order is None or not (order.succeeded or order.no_save)
+
+    def skips_save(self, job_name: str) -> bool:
+        """Whether only the user's wish prevents that."""
+        order = self._order(job_name)
+        return order is not None and order.no_save and not order.succeeded
+
+    def _order(self, job_name: str) -> StopWorkers | None:
+        return self._node.jobs[job_name].stopping if job_name in self._node.jobs else None
+
     def ordered(self, order: StopWorkers) -> list[Effect]:
         """The coordinator's order to stop. It is about workers, so a warm keeper stays."""
         job = self._node.jobs.get(order.job)
@@ -50,15 +63,16 @@ class Stops:
         job.ended = job.ended or order.final
         # An order without a number, such as the agent's own, must not replace one whose answer the coordinator awaits.
         request = order.request or (job.stopping.request if job.stopping else 0)
+        no_save = order.no_save or self.skips_save(job.name)
         # An order to stop for good stays one, even if a weaker order follows.
-        job.stopping = order = replace(order, request=request, final=job.ended)
+        job.stopping = order = replace(order, request=request, final=job.ended, no_save=no_save)
         for worker in job.workers.values():
             worker.end_ordered = True
         if under_way:
             # The coordinator repeats an order after a restart. It gets its answer when the job has stopped.
-            return [Remember(job.name)]
+            return [Remember(job.name), *([] if self.wants_save(job.name) else [SkipSave(job.name)])]
         # Workers of a node that drains were asked before, and keep the time that they were given.
-        grace = self._node.grace if was_asked and job.workers else order.grace
+        grace = self._node.grace_of(job.name) if was_asked and job.workers else order.grace
         if order.abort and self._node.listening(job.name):
             told = TellWorkers(job.name, JobAborted(job.name, order.abort))
             stop = StopJobHere(job.name, order.generation, grace, order.final, ABORT_PATIENCE)

@@ -167,7 +167,7 @@ class Workers:
             effects.append(_kill(job, worker))
         elif self._node.is_leaving(job_name) and not worker.lost:
             # The node began to drain while it was being started.
-            effects.append(EndWorker(job_name, incarnation, self._node.grace))
+            effects.append(EndWorker(job_name, incarnation, self._node.grace_of(job_name)))
         return effects
 
     def announce(self, now: float, job: Job, worker: Worker) -> Effect:

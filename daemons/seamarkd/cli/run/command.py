@@ -41,7 +41,7 @@ from seamarkd.common.failure_patterns import job_patterns
 from seamarkd.config.addresses import connectable
 from seamarkd.config.default_suite import never_had_suite
 from seamarkd.config.directories import MAX_JOB_NAME, job_directory, standalone_directory
-from seamarkd.config.loading import load
+from seamarkd.config.loading import host_watch_settings, load
 from seamarkd.config.settings import Settings, SettingsError
 from seamarkd.config.text_files import read_text
 from seamarkd.config.toml_files import read_toml
@@ -290,8 +290,9 @@ def run(
 
     \b
     Signals to this command:
-      SIGTERM           stops the job: each rank gets SIGTERM and 30 s to save (seamark.on_preemption)
+      SIGTERM           stops the job: each rank gets SIGTERM and 30 s to save (SEAMARK_SAVE_TIMEOUT)
       Ctrl-C            stops the job: each rank gets 10 s; on a terminal, press it twice within 5 s
+                        One more skips the last save, which writes the newest snapshot to the disk
       SIGUSR1, SIGUSR2  go to each rank whose script has a handler for them, as in srun
     """
     given = given_options()
@@ -411,8 +412,14 @@ def run(
     # from the background (stty tostop): the daemons would stop, too.
     for signum in (signal.SIGHUP, signal.SIGTTOU):
         signal.signal(signum, signal.SIG_IGN)
-    with Standalone(home, workers) as embedded, DaemonClient(embedded.coordinator) as coordinator:
-        return follow(coordinator)
+    agent = host_watch_settings(config, os.environ, lambda problem: click.echo(f"ignored: {problem}", err=True))
+    with Standalone(home, spec, agent) as embedded, DaemonClient(embedded.coordinator) as coordinator:
+        if not (source := agent.preemption_notice):
+            return follow(coordinator)
+        # Imported only here: it imports an HTTP client.
+        from seamarkd.cli.run.preemption import until_notice
+
+        return until_notice(partial(follow, coordinator), source, embedded.coordinator, job, given.shutdown_timeout)
 
 
 def default_name(stem: str, last_run: str, *, continues: bool, has_copies: bool) -> str:

@@ -5,6 +5,7 @@ Plain rules without sockets and clocks: ``follower.py`` sends the requests that 
 
 from __future__ import annotations
 
+import os
 import secrets
 import signal
 from collections.abc import Callable
@@ -12,12 +13,15 @@ from typing import cast
 
 from msgspec import Struct
 
+from seamark._base.environment import save_timeout
 from seamark.protocol.messages import JobSignalled, Message, SignalJob, StopJob, UserSignal
 from seamarkd.common.worker_exits import PREEMPTION_GRACE
 
 REPEAT_AFTER = 2.0
 """Seconds until a request is repeated if the coordinator has not done it."""
 SECOND_CTRL_C_WITHIN = 5.0
+SAME_CTRL_C_WITHIN = 0.1
+"""Seconds. timeout(1) and other wrappers deliver one SIGINT twice, which must not skip the last save."""
 SHORTEST_GRACE = 0.1
 """Seconds for ``--shutdown-timeout 0``, because 0 stands for the default in the message."""
 MAX_IGNORED = 3
@@ -40,6 +44,8 @@ class PendingSignal(Struct):
 class JobSignals:
     """The signals that one ``seamark run`` has received. On a terminal, only a second Ctrl-C stops the job.
 
+    One more Ctrl-C skips the last save.
+
     ``grace``: seconds that the ranks have to end; None for the defaults.
     """
 
@@ -50,6 +56,10 @@ class JobSignals:
         self._ctrl_c_times: list[float] = []
         self._stop_asked_at: float | None = None
         self._signals: dict[UserSignal, PendingSignal] = {}
+        self._interrupted_at: float | None = None
+        self._no_save = self._no_save_asked = False
+        self.save_timeout = save_timeout(os.environ)
+        """The job's time to save. It is only printed: the coordinator reads it in the job's environment."""
         self.terminated = False
         """Whether SIGTERM was received."""
 
@@ -64,10 +74,13 @@ class JobSignals:
             # Slurm, systemd and timeout(1) may send it twice: the second one does not extend the ranks' time.
             again, self.terminated = self.terminated, True
             return "" if again or self.stopping else f"SIGTERM: the ranks have {self._save_seconds:g} s to save"
-        if signum == signal.SIGINT:
+        if signum == signal.SIGINT and self._interrupted_at is not None:
+            self._no_save |= now - self._interrupted_at >= SAME_CTRL_C_WITHIN
+        elif signum == signal.SIGINT:
             self._ctrl_c_times = [at for at in self._ctrl_c_times if now - at < SECOND_CTRL_C_WITHIN] + [now]
             if len(self._ctrl_c_times) < self._ctrl_c_needed:
                 return f"press Ctrl-C again within {SECOND_CTRL_C_WITHIN:g} s to stop the job"
+            self._interrupted_at = now
         else:
             # It replaces an earlier one that is still pending: like the kernel, a rank may get one signal for both.
             self._signals[cast(UserSignal, signal.Signals(signum).name)] = PendingSignal(secrets.token_hex(8))
@@ -115,21 +128,21 @@ class JobSignals:
 
     @property
     def _save_seconds(self) -> float:
-        return PREEMPTION_GRACE if self._grace is None else self._grace
+        return self.save_timeout if self._grace is None else self._grace
 
     def _signal(self, name: UserSignal, signal_id: str) -> Request:
         return lambda n: SignalJob(n, self._job, signal_id, name)
 
     def _stop(self, now: float, *, older: bool) -> Request | None:
         before = self._stop_asked_at
-        wanted = self.terminated or len(self._ctrl_c_times) >= self._ctrl_c_needed
-        if not wanted or (before is not None and now < before + REPEAT_AFTER):
+        wanted = self.terminated or self._interrupted_at is not None
+        no_save = self._no_save
+        if not wanted or (before is not None and now < before + REPEAT_AFTER and no_save == self._no_save_asked):
             return None
-        self._stop_asked_at = now
-        if self.terminated and not older:
-            return lambda n: StopJob(n, self._job, SIGTERM, self._save_seconds)
+        self._stop_asked_at, self._no_save_asked = now, no_save
         reason = SIGTERM if self.terminated else "Ctrl-C"
-        grace = self._grace
-        if older or grace is None:
+        if older:
             return lambda n: StopJob(n, self._job, reason)
-        return lambda n: StopJob(n, self._job, reason, grace)
+        preempted = self.terminated and self._grace is None
+        grace = PREEMPTION_GRACE if preempted else self._grace or 0.0
+        return lambda n: StopJob(n, self._job, reason, grace, preempted, no_save)

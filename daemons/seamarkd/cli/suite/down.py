@@ -18,7 +18,6 @@ from seamarkd.cli.suite.installation import forget
 from seamarkd.cli.suite.programs import DOWN_TIMEOUT, POLL, locked_run_directory, settings_of_running
 from seamarkd.cli.suite.supervisor import NotRunningError, Program, supervisor_of
 from seamarkd.common.jobs import ENDED
-from seamarkd.common.worker_exits import PREEMPTION_GRACE
 from seamarkd.config.addresses import connectable
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings, SettingsError
@@ -26,15 +25,13 @@ from seamarkd.exit_codes import CONFIGURATION, UNREACHABLE
 from seamarkd.remote.client import ANSWER_TIMEOUT, DaemonClient
 from seamarkd.remote.errors import CommandError, RefusedError, UnreachableError
 
-KEEPER_TIME = 2.0
-"""Seconds that a keeper needs to end after its workers."""
-
 
 @click.command()
 @click.option("--keep-jobs", is_flag=True, help="Do not end the jobs: they save, and continue after seamark up.")
+@click.option("--no-save", is_flag=True, help="End the jobs without writing their newest snapshots to the disk.")
 @click.option("--forget", "forgets", is_flag=True, help="Also remove what seamark up --save and --boot have written.")
 @config_option
-def down(keep_jobs: bool, forgets: bool, config: Path | None) -> int:
+def down(keep_jobs: bool, no_save: bool, forgets: bool, config: Path | None) -> int:
     """Stops the daemons of this host. On the head, it first ends all jobs.
 
     If the coordinator does not answer, or has other keys, nothing is stopped. With --keep-jobs the daemons are stopped
@@ -52,15 +49,17 @@ def down(keep_jobs: bool, forgets: bool, config: Path | None) -> int:
       2    the coordinator runs and does not answer
       78   a setting, file or directory can't be used, or the coordinator has other keys
     """
+    if keep_jobs and no_save:
+        raise click.UsageError("--keep-jobs saves the jobs, so --no-save contradicts it: remove one of them")
     settings = settings_of_running(config)
     with locked_run_directory(settings) as run, supervisor_of(settings) as supervisor:
         try:
             coordinators = [program for program in supervisor.programs() if program.group == "coordinator"]
             if not keep_jobs and coordinators:
-                _end_jobs(settings, coordinators[0])
+                _end_jobs(settings, coordinators[0], no_save=no_save)
             elif not keep_jobs and settings.guest:
                 with contextlib.suppress(UnreachableError):  # the jobs end with the agent
-                    _stop_all(settings)
+                    _stop_all(settings, no_save=no_save)
             pid = supervisor.shut_down_and_wait(DOWN_TIMEOUT)
             result = f"stopped: supervisord, pid {pid}, and its programs"
         except NotRunningError:
@@ -68,7 +67,7 @@ def down(keep_jobs: bool, forgets: bool, config: Path | None) -> int:
         # Ranks without an agent: their daemons were killed, or have lost all their files.
         jobs: set[str] = set()
         for orphans in without_agents(run):
-            jobs |= orphans.stop(PREEMPTION_GRACE + KEEPER_TIME)
+            jobs |= orphans.stop(orphans.time_to_stop())
         if jobs:
             result = result or "no daemon is running"
             result += f"; stopped jobs without a daemon, which the next seamark up continues: {', '.join(sorted(jobs))}"
@@ -78,14 +77,14 @@ def down(keep_jobs: bool, forgets: bool, config: Path | None) -> int:
     return 0
 
 
-def _end_jobs(settings: Settings, coordinator: Program) -> None:
+def _end_jobs(settings: Settings, coordinator: Program, *, no_save: bool) -> None:
     """Ends all running jobs, and waits for them.
 
     Raises:
         CommandError: the coordinator runs but can't be asked. Without it, its jobs would run on.
     """
     try:
-        _stop_all(_settings_of(coordinator) or settings)
+        _stop_all(_settings_of(coordinator) or settings, no_save=no_save)
     except (UnreachableError, RefusedError, SettingsError) as error:
         if coordinator.state != "RUNNING":
             click.echo(f"{error}: its jobs are not stopped")
@@ -110,7 +109,7 @@ def _settings_of(coordinator: Program) -> Settings | None:
         return None
 
 
-def _stop_all(settings: Settings) -> None:
+def _stop_all(settings: Settings, *, no_save: bool) -> None:
     with DaemonClient(connectable(settings.coordinator.address), settings.key("operator")) as coordinator:
 
         def running() -> list[str]:
@@ -122,7 +121,9 @@ def _stop_all(settings: Settings) -> None:
         jobs = running()
         for job in jobs:
             click.echo(f"stopping job {job}")
-            coordinator.ask(partial(StopJob, job=job, reason="seamark down"), JobStatus, ANSWER_TIMEOUT)
+            coordinator.ask(
+                partial(StopJob, job=job, reason="seamark down", no_save=no_save), JobStatus, ANSWER_TIMEOUT
+            )
         deadline = time.monotonic() + DOWN_TIMEOUT
         while jobs and time.monotonic() < deadline:
             time.sleep(POLL)

@@ -20,8 +20,8 @@ from seamarkd.exit_codes import CONFIGURATION, FAILED
 from seamarkd.remote.errors import CommandError
 
 POLL = 0.05
-DOWN_TIMEOUT = 130.0
-"""supervisord stops agents, coordinator and lighthouse one after the other, up to 40 s each (stopwaitsecs)."""
+DOWN_TIMEOUT = 210.0
+"""supervisord stops agents, coordinator and lighthouse one after the other, in up to 80, 80 and 40 s (stopwaitsecs)."""
 LOCK_TIMEOUT = 30.0
 """Seconds that a command waits for another one that starts or stops daemons."""
 LOG_LINES = 10

@@ -15,12 +15,14 @@ from typing import Literal
 
 from msgspec.structs import replace
 
+from seamark._base.environment import save_timeout
 from seamark._base.shortening import listed
 from seamark.failures.backoff import SHORT_LIFE, pause
 from seamark.protocol.messages import JobEnded, PrepareJob, StopWorkers, StoreAddress, StoreReady, WorkersStopped
 from seamarkd.common.detectors import hangs_with_its_job
+from seamarkd.common.hardware_signs import UNCHECKED
 from seamarkd.common.jobs import ENDED
-from seamarkd.common.worker_exits import LONGEST_GRACE, PREEMPTION_GRACE
+from seamarkd.common.worker_exits import LONGEST_GRACE, longest_stop
 from seamarkd.coordinator.handlers.job_details import in_use, out_of_use
 from seamarkd.coordinator.handlers.node_history import NodeHistory
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
@@ -119,6 +121,10 @@ class Lifecycle:
 
     def _start(self, now: float, job: Job) -> list[Effect]:
         cluster = self._cluster
+        for only in cluster.nodes.values() if cluster.standalone else ():
+            if only.unhealthy not in ("", UNCHECKED):
+                cure = "repair the host, or take the check out of agent.health_checks"
+                return self.end(now, job, "FAILED", f"a health check of this host fails ({only.unhealthy}): {cure}")
         free = warm_first(job, cluster.free(now, job))
         slots = place(job.spec, free, cluster.links, slots_by_node(job))
         if slots is not None and job.state == "PENDING":
@@ -320,7 +326,12 @@ class Lifecycle:
         if final:
             effects += [effect for node in list(job.warm) for effect in give_up(cluster, job, node)]
             for node in sorted(job.former_nodes - nodes):
-                effects += cluster.stop_leftovers(job, node)
+                if _may_write(job) and node in cluster.nodes and cluster.beats(now, node):
+                    # The newest snapshot may be there, for instance if the job has waited for nodes.
+                    job.nodes_to_stop.add(node)
+                    effects += cluster.to_node(node, self.stop_order(job))
+                else:
+                    effects += cluster.stop_leftovers(job, node)
             # Nodes that are away get the order when they are back.
             job.former_nodes |= nodes - job.nodes_to_stop
         effects = [persist(job), *cluster.to_nodes(job, self.stop_order(job)), *effects]
@@ -345,6 +356,7 @@ class Lifecycle:
             final=ends or job.new_keepers,
             abort=abort,
             hangs=job.hangs,
+            succeeded=job.outcome == "SUCCEEDED",
         )
 
     def workers_stopped(self, now: float, route: bytes, report: WorkersStopped) -> list[Effect]:
@@ -364,9 +376,10 @@ class Lifecycle:
     def stop_waiting(self, now: float, job: Job, gone: set[str]) -> list[Effect]:
         """Stops waiting for nodes that are ``gone`` or lost, and for all nodes once the deadline is over."""
         late = {node for node in job.nodes_to_stop if node in gone or not self._may_answer(now, node)}
-        if now >= job.stop_deadline:
+        saving = longest_stop(job.spec.env) if job.nodes_to_stop else 0.0
+        if now >= job.stop_deadline + (saving if _may_write(job) else 0.0):
             # The workers of a node that drains keep the time to save that their agent gave them.
-            nodes, may_save = self._cluster.nodes, now < job.stop_deadline + LONGEST_GRACE
+            nodes, may_save = self._cluster.nodes, now < job.stop_deadline + LONGEST_GRACE + saving
             late |= {name for name in job.nodes_to_stop if not (may_save and name in nodes and nodes[name].draining)}
         if not late:
             return []
@@ -445,13 +458,19 @@ def _moved_ranks_run(job: Job) -> bool:
     return all(process is not None and process.node in ("", slot.node) for slot, process in moved)
 
 
+def _may_write(job: Job) -> bool:
+    """Whether the present stop may have to write the job's newest snapshot from the memory of its hosts."""
+    is_final = job.state == "STOPPING" or job.new_keepers
+    return is_final and job.outcome != "SUCCEEDED" and bool(job.tracked or job.disks)
+
+
 def _grace(job: Job) -> float:
     """Seconds between SIGTERM and SIGKILL. A worker that is suspended or upgraded needs time to save a checkpoint."""
     if job.state == "RESTARTING" and job.after_fault and job.tracked and not job.new_keepers:
         # The state is in the memory of the hosts, and a rank may wait for ever in a collective with a dead peer.
         return 0.0
     saves = job.outcome == "PENDING" if job.state == "STOPPING" else job.new_keepers
-    return PREEMPTION_GRACE if saves else STOP_GRACE
+    return save_timeout(job.spec.env) if saves else STOP_GRACE
 
 
 LAST_COPY_TIMEOUT = 20.0

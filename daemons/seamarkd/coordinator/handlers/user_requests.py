@@ -34,6 +34,7 @@ from seamark.protocol.messages import (
 )
 from seamarkd.common.effects import Send
 from seamarkd.common.jobs import ENDED, LATE
+from seamarkd.common.worker_exits import preemption_grace
 from seamarkd.coordinator.handlers.job_details import details_of_all
 from seamarkd.coordinator.handlers.lifecycle import Lifecycle
 from seamarkd.coordinator.handlers.node_history import NodeHistory
@@ -202,12 +203,16 @@ class UserRequests:
         return [Send(route, Incidents(request.request, request.job, found, dates))]
 
     def stop(self, now: float, route: bytes, job: Job, request: StopJob) -> list[Effect]:
-        """Ends a job. A repeated request changes nothing, and gives the nodes no more time."""
+        """Ends a job. A repeated request can only skip the last save, and gives the nodes no more time."""
         ends = job.state in ENDED or (job.state == "STOPPING" and job.outcome != "PENDING")
         effects = [] if ends else self._lifecycle.end(now, job, "CANCELLED", f"stopped: {request.reason}")
-        if effects and request.grace:
-            job.stop_deadline += request.grace - STOP_GRACE
-            effects = [_with_grace(effect, request.grace) for effect in effects]
+        grace = preemption_grace(job.spec.env, request.grace) if request.preempted else request.grace
+        if effects and grace:
+            job.stop_deadline += grace - STOP_GRACE
+            effects = [_with_grace(effect, grace) for effect in effects]
+        if request.no_save and job.state == "STOPPING":
+            order = replace(self._lifecycle.stop_order(job), no_save=True)
+            effects += [effect for node in sorted(job.nodes_to_stop) for effect in self._cluster.to_node(node, order)]
         return [*effects, Send(route, status(job, now, request.request))]
 
 

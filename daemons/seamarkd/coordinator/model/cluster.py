@@ -132,6 +132,8 @@ class Cluster:
         """Why the database can't be written now. New jobs are refused with this reason."""
         self.suspended = False
         """The coordinator's host shuts down: no job is started."""
+        self.standalone = False
+        """There is one node, and no other will come."""
         self.settles_at = 0.0
         """Until then, a node that is silent may not have found this coordinator yet."""
         self.asks_for_jobs = False
@@ -237,7 +239,8 @@ class Cluster:
 
     def stop_leftovers(self, job: Job, node: str) -> list[Effect]:
         """Stops workers of a job that may still run on a node where it has no slot any more."""
-        return self.to_node(node, StopWorkers(0, job.spec.name, max(job.generation, 0), STOP_GRACE, final=True))
+        order = StopWorkers(0, job.spec.name, max(job.generation, 0), STOP_GRACE, final=True)
+        return self.to_node(node, replace(order, succeeded=job.outcome == "SUCCEEDED"))
 
     def roster(self, now: float, job: Job) -> Roster:
         """The present members of the job."""

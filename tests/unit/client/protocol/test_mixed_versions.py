@@ -75,6 +75,7 @@ NEW = {
     *("JobStatus.notes", "JobStatus.unsaved", "JobStatus.saved", "SaveReport"),
     *("JobProgress.tracked", "JobStatus.tracked", "StopWorkers.hangs", "Timeline.plain_loop", "Stamps.state_source"),
     *("NodeStatus.quarantine", "NodeEventsRequest", "NodeEvents", "NodeEvent"),
+    *("StopWorkers.succeeded", "StopWorkers.no_save", "StopJob.preempted", "StopJob.no_save"),
     *("Welcome.tell_code", "JobCode", "CodeAccepted"),
     *("Welcome.tell_warm", "KeepWarm", "WarmReport", "WarmOrder", "JobImports", "Acknowledged.note"),
     *("SharedState.hardware_fault",),

@@ -1,7 +1,7 @@
 """The job's memory on this node: a file in memory in which workers leave their state for the workers after them.
 
 The keeper, its agent and all workers hold it open, and the kernel frees it when the last of them has closed it. So a
-new keeper or agent finds it in /proc, by its name. Only workers read and write it (`seamark._worker.host_memory`).
+new keeper or agent finds it in /proc, by its name. Only workers write it (`seamark._worker.host_memory`).
 """
 
 from __future__ import annotations
@@ -19,6 +19,9 @@ from .marks import marked
 # As in seamark._base.environment and seamark._worker.host_memory.
 MEMORY_FD = "SEAMARK_MEMORY_FD"
 MEMORY_NAME = "seamark-memory"
+SAVE_ORDER = b"/save order "
+NAMES_PAGE = 4096
+"""The file begins with the names of its areas. None of them crosses a page."""
 
 AFTER_EXEC = 5
 """The number of the descriptor in a worker that is started by exec."""
@@ -51,6 +54,16 @@ def find_memory(socket_path: str, pids: Iterable[int]) -> int | None:
                     if os.readlink(path) == wanted:
                         return os.open(path, os.O_RDWR | os.O_CLOEXEC)
     return None
+
+
+def has_save_order(memory: int | None) -> bool:
+    """Whether a worker has said in this memory where its snapshots belong on the disk."""
+    at = 0
+    while memory is not None and (names := os.pread(memory, NAMES_PAGE, at).rstrip(b"\0")):
+        if SAVE_ORDER in names:
+            return True
+        at += NAMES_PAGE
+    return False
 
 
 def _name(socket_path: str) -> str:

@@ -24,6 +24,7 @@ from ..standby.foreign_imports import pack, unpack
 from ..standby.pool import StandbyPool
 from .endings import exit_timeout
 from .job_code import JobCode
+from .writer import Writer
 
 # As in seamark._base.environment.
 ADDRESS, JOB, MEMBER = "SEAMARK_ADDRESS", "SEAMARK_JOB", "SEAMARK_MEMBER"
@@ -42,6 +43,7 @@ class Launcher:
     def __init__(self, environ: Mapping[str, str], preloaded: Preloaded, code: JobCode, memory: int | None) -> None:
         self._memory = memory
         self.code = code
+        self.writer = Writer(environ, code, memory)
         self._environ = environ
         self._preloaded = preloaded
         self._store_sockets: dict[tuple[str, int], socket.socket] = {}
@@ -52,6 +54,8 @@ class Launcher:
         """Returns the new process's record; in a forked child itself, the `ForkedChild`."""
         kind = text(request, "kind")
         if kind == "worker":
+            self.writer.call_off(time.monotonic())
+            self.writer.env = environment(request)
             return self._start(request, worker_task(request), records)
         if kind == "store":
             return self._start(request, self._store_task(request, records), records)
@@ -87,6 +91,7 @@ class Launcher:
 
     def close(self) -> None:
         self.standbys.close()
+        self.writer.close()
         for sock in self._store_sockets.values():
             sock.close()
 

@@ -23,11 +23,22 @@ from ..base.processes import (
     start_time,
 )
 from ..base.records import Record, Records, read_status
-from ..base.requests import Message, Refused, explained, flag, integer, process_key, request_id, seconds, text
+from ..base.requests import (
+    Message,
+    Refused,
+    environment,
+    explained,
+    flag,
+    integer,
+    process_key,
+    request_id,
+    seconds,
+    text,
+)
 from ..children.child_process import ForkedChild
 from ..imports.preload import Preloaded, has_gpu
 from ..linked.system_calls import memfd_create
-from .cleanup import LEFTOVER_CHECK_SECONDS, Alive, Stop, WaitingWorkers
+from .cleanup import LEFTOVER_CHECK_SECONDS, STOP_CHECK_SECONDS, Alive, Stop, WaitingWorkers
 from .connection import Connection, Listener
 from .endings import Ending
 from .launch import Launcher
@@ -35,8 +46,6 @@ from .launch import Launcher
 # With --linger, how long a new keeper waits for its first agent at least.
 FIRST_AGENT_SECONDS = 60.0
 LINGER_GRACE_SECONDS = 5.0
-# Slurm and systemd signal every process of a job, so the keeper gets SIGTERM while its workers save.
-SIGTERM_GRACE_SECONDS = 30.0
 # The time from a start to the fork of the next standby processes. A fork takes a processor for milliseconds, and
 # the workers that were just started need it more.
 STANDBY_DELAY_SECONDS = 0.5
@@ -59,6 +68,7 @@ class Keeper:
         self._job = job
         self._listener = listener
         self._launcher = launcher
+        self._writer = launcher.writer
         self._preloaded = preloaded
         self._linger = linger
         self._stop_without_agent_at = None if linger is None else time.monotonic() + max(linger, FIRST_AGENT_SECONDS)
@@ -87,6 +97,7 @@ class Keeper:
             "list": self._on_list,
             "acknowledge": self._on_acknowledge,
             "stop": self._on_stop,
+            "writer": self._on_writer,
             "imports": self._on_imports,
             "warm": self._on_warm,
             "spares": self._on_spares,
@@ -128,6 +139,7 @@ class Keeper:
             self._reap()
             now = time.monotonic()
             self._watch_endings(now)
+            self._writer.tick(now)
             self._run_ready_workers(now)
             signals, self._signals = self._signals, set()
             if signal.SIGHUP in signals:
@@ -135,7 +147,8 @@ class Keeper:
                 self._listener.restore()
             if signal.SIGTERM in signals:
                 log_line("the keeper got SIGTERM, and stops the workers")
-                self._begin_stop(now + SIGTERM_GRACE_SECONDS, final=True)
+                # Slurm and systemd signal every process of a job, so the workers may be saving.
+                self._begin_stop(now + self._writer.timeout, final=True)
             if self._stop_without_agent_at is not None and now >= self._stop_without_agent_at:
                 self._stop_without_agent_at = None
                 log_line("no agent has connected in time: the keeper stops the workers")
@@ -183,14 +196,16 @@ class Keeper:
         for fd, connection in self._connections.items():
             poll.register(fd, connection.events)
         now = time.monotonic()
-        pauses = [at - now for at in (self._stop_without_agent_at, self._fork_standbys_at) if at is not None]
+        deadlines = (self._stop_without_agent_at, self._fork_standbys_at, self._writer.deadline)
+        pauses = [at - now for at in deadlines if at is not None]
         pauses += [ending.deadline - now for ending in self._endings.values() if not ending.record.hung]
         if pause := self._listener.pause(now):
             pauses.append(pause)
         else:
             poll.register(self._listener.sock, select.POLLIN)
         if self._stop is not None:
-            pauses.append(self._stop.pause(now))
+            # Each check reads all of /proc, and the writer needs the processor more.
+            pauses.append(STOP_CHECK_SECONDS if self._writer.is_awaited else self._stop.pause(now))
         if self._waiting.blocked:
             pauses.append(LEFTOVER_CHECK_SECONDS)
         return [fd for fd, _ in poll.poll(max(0.0, min(pauses)) * 1000 if pauses else None)]
@@ -240,6 +255,7 @@ class Keeper:
             self._has_children = True
             if pid == 0:
                 return
+            self._writer.reaped(pid, os.waitstatus_to_exitcode(status))
             if self._launcher.standbys.reaped(pid) and self._stop is None:
                 self._fork_standbys_at = time.monotonic() + STANDBY_DELAY_SECONDS
             ending = self._endings.pop(pid, None)
@@ -386,10 +402,21 @@ class Keeper:
         connection.send({"type": "acknowledged", "id": request_id(request)})
 
     def _on_stop(self, connection: Connection, request: Message) -> None:
+        if not flag(request, "save", True):
+            self._writer.skip(time.monotonic())
         self._begin_stop(time.monotonic() + seconds(request, "grace"), flag(request, "final", True))
         if self._stop is not None and flag(request, "hasty"):
             self._stop.hasty = True
         self._stop_requests.append((connection, request_id(request)))
+
+    def _on_writer(self, connection: Connection, request: Message) -> None:
+        if "env" in request:
+            self._writer.env = environment(request)
+        elif flag(request, "skip"):
+            self._writer.skip(time.monotonic())
+        else:
+            self._writer.begin_early(time.monotonic() + seconds(request, "grace"))
+        connection.send({"type": "writer", "id": request_id(request)})
 
     def _on_imports(self, connection: Connection, request: Message) -> None:
         imports = self._launcher.imports()
@@ -414,6 +441,7 @@ class Keeper:
 
     def _begin_stop(self, deadline: float, final: bool) -> None:
         if final:
+            self._writer.begin()
             self._launcher.standbys.end()
         if self._stop is None:
             self._fork_standbys_at = None
@@ -438,17 +466,22 @@ class Keeper:
         below = self._descendants()
         if below is not None:
             # The standby processes stay for the restart that follows.
-            ignored, standbys = self._failed_endings() - awaited, self._launcher.standbys.pids()
-            below = {pid: group for pid, group in below.items() if pid not in ignored and not {pid, group} & standbys}
+            ignored, spared = self._failed_endings() - awaited, self._launcher.standbys.pids() | self._writer.pids
+            below = {pid: group for pid, group in below.items() if pid not in ignored and not {pid, group} & spared}
+            if self._writer.pids and not (below or awaited or self._records.living):
+                below = None
         alive = Alive(self._records.workers() | awaited, self._records.stores(), below)
-        if not stop.over(now, alive):
+        is_over = stop.over(now, alive)
+        if stop.final and (is_over or not alive.workers):
+            self._writer.finish(now)
+        if not is_over or (stop.final and self._writer.is_awaited):
             send_signals(stop.signals(now, alive))
             return False
-        unkillable = alive.pids(stores=stop.final)
+        unkillable = alive.pids(stores=stop.final) + sorted(self._writer.pids if stop.final else ())
         if unkillable:
             log_line(f"gave up on processes that can't be killed: {unkillable}")
         for connection, request in self._stop_requests:
-            connection.send({"type": "stopped", "id": request, "left": unkillable})
+            connection.send({"type": "stopped", "id": request, "left": unkillable, "unsaved": self._writer.problem})
         self._stop_requests.clear()
         self._stop = None
         return stop.final

@@ -1,0 +1,153 @@
+"""The writer: the process that puts the newest snapshot on the disk before the job's memory is freed.
+
+It writes at once, and again when its standard input ends, which means that all workers here have ended. It may be
+killed at any time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sys
+from collections.abc import Mapping
+
+from ..base.log import log_line
+from ..base.memory import AFTER_EXEC, MEMORY_FD, has_save_order
+from ..base.processes import Signal, send_signals
+from .job_code import JobCode
+
+MODULE = "seamark._storage.last_save"
+# As in seamark._base.environment.
+SAVE_TIMEOUT, DEFAULT_SECONDS, MOST_SECONDS = "SEAMARK_SAVE_TIMEOUT", 30.0, 86_400.0
+KILL_SECONDS = 2.0
+"""How long the keeper waits for a writer that it has killed. On a dead mount, that one may never end."""
+
+
+def save_timeout(env: Mapping[str, str]) -> float:
+    with contextlib.suppress(ValueError):
+        if 0 < (seconds := float(env.get(SAVE_TIMEOUT, ""))) <= MOST_SECONDS:
+            return seconds
+    return DEFAULT_SECONDS
+
+
+class Writer:
+    """Starts and ends the writer of one keeper.
+
+    Attributes:
+        env: its environment. That of a worker replaces the keeper's own, so that it can send reports.
+        timeout: the job's time to save.
+        pids: the running writer, and those that were killed and have not ended. Each leads a process group.
+        deadline: when to call `tick`.
+        problem: why the last save may be missing.
+    """
+
+    def __init__(self, env: Mapping[str, str], code: JobCode, memory: int | None) -> None:
+        self.env = env
+        self.timeout = save_timeout(env)
+        self.pids: set[int] = set()
+        self.deadline: float | None = None
+        self.problem = ""
+        self._code = code
+        self._memory = memory
+        self._pid = 0
+        self._stdin: int | None = None
+        self._is_last = False
+        """No other writer follows this one."""
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether the keeper must not end yet."""
+        return bool(self._pid or (self.pids and self.deadline is not None))
+
+    def begin_early(self, workers_end_at: float) -> None:
+        """The workers were asked to end. If no final stop follows in time, the job goes on here after all."""
+        if not self._is_last and self._start():
+            self.deadline = workers_end_at + self.timeout
+
+    def call_off(self, now: float) -> None:
+        """The job goes on here."""
+        if not self._is_last:
+            self._kill(now)
+
+    def begin(self) -> None:
+        """The job ends here."""
+        if not self._is_last and self._start():
+            self._is_last, self.deadline = True, None
+
+    def finish(self, now: float) -> None:
+        """All workers have ended. They may have taken their first snapshot during the stop."""
+        self.begin()
+        if self._stdin is not None:
+            self.close()
+            self.deadline = now + self.timeout
+
+    def skip(self, now: float) -> None:
+        """The job ends here without a last save."""
+        self._is_last, self.problem = True, ""
+        self._kill(now)
+
+    def tick(self, now: float) -> None:
+        if self.deadline is not None and now >= self.deadline:
+            self.deadline = None
+            if self._pid and self._is_last:
+                self._failed(f"did not end within {self.timeout:g} s: check the disk, or raise {SAVE_TIMEOUT}")
+            self._kill(now)
+
+    def reaped(self, pid: int, status: int) -> None:
+        """A child of the keeper has ended with this exit code, or minus this signal."""
+        self.pids.discard(pid)
+        if pid == self._pid:
+            self._pid, self.deadline = 0, None
+            self.close()
+            if status < 0:
+                self._failed(f"was killed by signal {-status}")
+            elif status:
+                self._failed(f"exited with code {status}: see keeper.log, beside the logs of the ranks")
+
+    def close(self) -> None:
+        if self._stdin is not None:
+            os.close(self._stdin)
+            self._stdin = None
+
+    def _start(self) -> bool:
+        """Start a writer if one is needed and none runs. Returns whether one is needed."""
+        if not has_save_order(self._memory):
+            return False
+        if not self._pid:
+            self.problem = ""
+            try:
+                self._pid = self._spawn()
+                self.pids.add(self._pid)
+            except OSError as error:
+                self.close()
+                self._failed(f"could not be started: {error}")
+        return True
+
+    def _spawn(self) -> int:
+        self._code.restore()
+        # The files in the job's directory must not hide the modules that the writer imports.
+        env = {**self.env, **self._code.variables(self.env), MEMORY_FD: str(AFTER_EXEC), "PYTHONSAFEPATH": "1"}
+        reader, self._stdin = os.pipe()
+        try:
+            return os.posix_spawn(
+                sys.executable,
+                [sys.executable, "-m", MODULE],
+                env,
+                file_actions=[(os.POSIX_SPAWN_DUP2, reader, 0), (os.POSIX_SPAWN_DUP2, self._memory, AFTER_EXEC)],
+                setpgroup=0,
+                # Slurm and systemd signal every process of a job.
+                setsigmask=(signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2),
+            )
+        finally:
+            os.close(reader)
+
+    def _kill(self, now: float) -> None:
+        if self._pid:
+            send_signals([Signal(self._pid, signal.SIGKILL, group=True)])
+            self._pid, self.deadline = 0, now + KILL_SECONDS
+            self.close()
+
+    def _failed(self, how: str) -> None:
+        self.problem = f"its writer {how}"
+        log_line(f"the last save may be missing: {self.problem}")

@@ -1,0 +1,24 @@
+"""The command, the ranks, the daemons and the keeper read the time to save in the same way."""
+
+from __future__ import annotations
+
+import click
+import pytest
+
+from seamark._base.environment import SAVE_TIMEOUT, save_timeout
+from seamark._worker.state_settings import StateSettings
+from seamarkd.agent.keeper.server import writer
+from seamarkd.cli.run.workers import worker_environment
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("", 30), (" 0.5 ", 0.5), ("86400", 86_400)])
+def test_a_valid_time_is_the_same_everywhere(text: str, seconds: float) -> None:
+    env = worker_environment({SAVE_TIMEOUT: text}, [], role="", virtual_local_rank=False)
+    assert StateSettings.read(env).save_timeout == save_timeout(env) == writer.save_timeout(env) == seconds
+
+
+@pytest.mark.parametrize("text", ["0", "-1", "nan", "inf", "never", "2m", "86401"])
+def test_any_other_is_refused_at_the_submission(text: str) -> None:
+    with pytest.raises(click.UsageError, match=f"{SAVE_TIMEOUT}={text} is no time to save: set it to"):
+        worker_environment({}, [f"{SAVE_TIMEOUT}={text}"], role="", virtual_local_rank=False)
+    assert save_timeout({SAVE_TIMEOUT: text}) == writer.save_timeout({SAVE_TIMEOUT: text}) == 30
