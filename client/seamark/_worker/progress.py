@@ -28,6 +28,8 @@ PAGE_SIZE = 4096
 PROGRESS_FD = "SEAMARK_PROGRESS_FD"
 MEMFD_NAME = "seamark-progress"
 MAX_CANARIES = 4
+LONGER = 30
+"""The factor for the idle timeout of a slow line. By default that gives the 30 minutes of torch's Gloo collectives."""
 
 _MAGIC = int.from_bytes(b"SEAMARK", "big")
 _VERSION = 1
@@ -45,6 +47,8 @@ _SECTIONS = range(32, 32 + _SECTION_WORDS * MAX_SECTIONS, _SECTION_WORDS)
 
 # The worker's identity, which the keeper writes before the worker runs: numbers, the length of a text, and the text.
 _PID, _START_TIME, _MARK, _NAMES_BYTES, _NAMES = range(160, 165)
+# The number of the ``ping()`` for which the agent waits longer (``_worker/hangs/slow_lines.py``); 0 for none.
+_SLOW_PING = 479
 # How far the function has got since it was entered (``_worker/progress_signs.py``).
 _CALL, _PINGS_AT_ENTRY, _OPTIMIZER_STEPS, _COLLECTIVES, _SAVED_STEP, _HAS_SAVED, _WEIGHTS, _ERROR = range(480, 488)
 _INTERRUPTED, _LIMITS_ITSELF, _TRACKED, _UNWRAPPED_LOOP, _TRAINING = range(488, 493)
@@ -122,6 +126,12 @@ class Timeouts(NamedTuple):
     """How long all ranks may make no step and do no visible work before the job counts as hanging."""
     stepless: float = 0.0
     """The same for ranks that work, since their last step."""
+
+    @property
+    def longer_idle(self) -> float:
+        """What holds instead of ``idle`` in a step with a slow line."""
+        longer = LONGER * self.idle
+        return max(self.idle, min(longer, self.stepless or longer))
 
 
 class OpenSection(NamedTuple):
@@ -354,8 +364,18 @@ class ProgressPage:
 
     def _begin(self, phase: Phase) -> None:
         self._words[_PINGS_BEFORE] = self._words[_PINGS]
+        self._words[_SLOW_PING] = 0
         self._words[_PHASE] = phase
         self.sign()
+
+    def be_patient_after(self, pings: int) -> None:
+        """Ask for the longer idle timeout in the step after so many pings. The next ping or phase ends that."""
+        self._words[_SLOW_PING] = pings + 1
+
+    @property
+    def is_patient(self) -> bool:
+        """Whether the longer idle timeout holds."""
+        return self._words[_SLOW_PING] == self._words[_PINGS] + 1
 
     def sign(self) -> None:
         """Count a sign of life of the main thread that is no progress of the training."""

@@ -12,6 +12,11 @@ from seamark._worker.progress import Timeouts
 
 IDLE, STEP, HARD, GRACE = 60.0, 3600.0, 90.0, 5.0
 """The defaults, in seconds."""
+MORE_TIME = (
+    "put the line into `with seamark.section(NAME, timeout=SECONDS):`, "
+    "or raise SEAMARK_IDLE_TIMEOUT (with seamark.Wrapper: idle_timeout)"
+)
+"""The cure for slow work that looks like a hang."""
 
 
 def seconds(duration: float | timedelta) -> float:

@@ -23,6 +23,7 @@ from seamark._worker.agent_client import AgentClient, Outbox
 from seamark._worker.call import Call
 from seamark._worker.error_report import is_communication_error
 from seamark._worker.hangs.signs_of_life import Signs, interval
+from seamark._worker.hangs.slow_lines import SlowLines
 from seamark._worker.hangs.stacks import StacksOnSignal, explain, log_crashes
 from seamark._worker.progress import ProgressPage, Timeouts
 from seamark.protocol.messages import FailureEvent, Stamps, Timeline, Whereabouts
@@ -73,6 +74,7 @@ class UnwrappedLoops:
         self._reported = Stamps()
         self._holds_back = False
         self._signs = Signs(page, self._timeouts.idle)
+        self._slow_lines = SlowLines(page, self._worker.rank)
         self._stacks = StacksOnSignal(page)
         log_crashes()
         address = check_address(self._worker.address)
@@ -141,8 +143,10 @@ class UnwrappedLoops:
             self._stacks.check()
             if self._open:
                 self._signs.ask()
+                self._slow_lines.look(time.monotonic())
             while (message := agent.receive()) is not None:
                 if isinstance(message, FailureEvent):
+                    self._slow_lines.hung()
                     self._explain()
             for report in self._outbox.take():
                 agent.send(report)

@@ -33,6 +33,7 @@ from seamark._worker.fence import Fence
 from seamark._worker.frameworks import forget_process_group
 from seamark._worker.hangs.frames import main_frame
 from seamark._worker.hangs.signs_of_life import Signs, interval
+from seamark._worker.hangs.slow_lines import SlowLines
 from seamark._worker.hangs.stacks import StacksOnSignal, explain, in_collective, log_crashes
 from seamark._worker.hangs.stillness import GPU_STUCK_AFTER, STUCK_AFTER, Stillness
 from seamark._worker.interrupt import REPEAT_INTERVAL, Interrupter
@@ -129,6 +130,7 @@ class Restarter:
         fence.guard_torch_save()
         turn = interval(timeouts.soft or timeouts.idle)
         self._signs = Signs(self._page, timeouts.idle)
+        self._slow_lines = SlowLines(self._page, worker.rank)
         self._stacks = StacksOnSignal(self._page)
         log_crashes()
         self._session = Session(worker, self._give_up, self._on_turn, turn)
@@ -451,6 +453,7 @@ class Restarter:
 
     def _on_turn(self) -> None:
         self._signs.ask()
+        self._slow_lines.look(time.monotonic())
         self._stacks.check()
 
     def _explain(self, iteration: int, why: str) -> None:
@@ -465,6 +468,7 @@ class Restarter:
         quorum = self._quorum
         first = not self._interrupter.aborted(iteration)
         if quorum is not None and self._session.hung >= quorum.iteration:
+            self._slow_lines.hung()
             self._explain(quorum.iteration, "interrupted, because the job hangs")
         self._interrupter.abort(iteration)
         if quorum is None or quorum.iteration > iteration:

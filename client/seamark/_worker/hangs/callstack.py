@@ -19,6 +19,7 @@ _BASE = re.compile(
 )
 _INSTALLED = re.compile(r"/(site|dist)-packages/")
 _COLLECTIVES = "/torch/distributed/distributed_c10d.py"
+_WAITS = re.compile(r"/torch/(autograd|cuda|nn/parallel|distributed/fsdp)/")
 _DUMPED = re.compile(r'^  File "(?P<file>.*)", line (?P<line>\d+) in (?P<function>.*)$')
 
 
@@ -48,6 +49,13 @@ def collective(calls: Iterable[StackFrame]) -> str:
     """The outermost function of ``torch.distributed`` among calls, innermost first; empty if there is none."""
     inside = [call.function for call in calls if call.file.endswith(_COLLECTIVES)]
     return inside[-1] if inside else ""
+
+
+def own_line(calls: Sequence[StackFrame]) -> StackFrame | None:
+    """The user's line among calls, innermost first; None if they show that the thread waits for other ranks."""
+    if not calls or collective(calls) or _WAITS.search(calls[0].file) or calls[0].file.startswith(_SEAMARK):
+        return None
+    return next(iter(in_users_code(calls)), None)
 
 
 def dumped_threads(text: str) -> list[list[StackFrame]]:

@@ -109,7 +109,12 @@ def explain(why: str, rank: int, tell: Callable[[Whereabouts], None]) -> None:
 
 def in_collective() -> bool:
     """Whether the main thread is within a function of ``torch.distributed``."""
-    return bool(collective(_calls_of(main_frame())))
+    return bool(collective(main_calls()))
+
+
+def main_calls() -> list[StackFrame]:
+    """The calls of the main thread, innermost first."""
+    return _calls_of(main_frame())
 
 
 def _calls() -> list[tuple[threading.Thread | None, list[StackFrame]]]:

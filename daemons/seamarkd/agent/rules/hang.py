@@ -62,15 +62,16 @@ class Clocks(NamedTuple):
     """Since the other ranks gave up its iteration, which it has not left; 0.0 otherwise."""
 
 
-def judge(limits: Timeouts, clocks: Clocks) -> Verdict | None:
+def judge(limits: Timeouts, clocks: Clocks, *, is_patient: bool = False) -> Verdict | None:
     """The default rule, for one rank. None: it makes progress, or the rule is turned off."""
     if not limits.idle:
         return None
     if clocks.given_up:
         return _judge_late(limits, clocks)
     holds = max(SHORTEST, HOLDS * limits.idle)
-    if clocks.idle >= limits.idle:
-        what = f"it took no step and did no visible work for {clocks.idle:.1f} s ({limits.idle:g} s are allowed)"
+    allowed = limits.longer_idle if is_patient else limits.idle
+    if clocks.idle >= allowed:
+        what = f"it took no step and did no visible work for {clocks.idle:.1f} s ({allowed:g} s are allowed)"
         return Verdict("idle", f"{NO_RANK_WORKS}: {what}", holds)
     if 0 < limits.stepless <= clocks.stepless:
         what = f"it works, but took no step for {clocks.stepless:.1f} s ({limits.stepless:g} s are allowed)"
@@ -136,11 +137,13 @@ class Reading(NamedTuple):
     """The last iteration that the job has given up."""
     is_writing: bool = False
     """It writes a checkpoint of Seamark."""
+    is_patient: bool = False
+    """Its step has come to a line that may be slow, and has the longer idle timeout."""
 
     @classmethod
     def of(cls, page: ProgressPage, *, stopped: bool, traced: bool, worked: bool, given_up: int) -> Reading:
         """Reads the page. Timeouts first: a worker calls ``ping`` before it sets those that hold from then on."""
-        timeouts = page.timeouts
+        timeouts, is_patient = page.timeouts, page.is_patient
         return cls(
             phase=page.phase,
             iteration=page.watched_iteration,
@@ -154,6 +157,7 @@ class Reading(NamedTuple):
             worked=worked,
             given_up=given_up,
             is_writing=page.is_writing,
+            is_patient=is_patient,
         )
 
 
@@ -286,7 +290,8 @@ class HangWatch:
             return None
         if not late:
             given_up = now - self._given_up if self._given_up is not None else 0.0
-            return judge(limits, Clocks(now - self._work, 0.0 if first else now - self._ping, given_up))
+            waited = Clocks(now - self._work, 0.0 if first else now - self._ping, given_up)
+            return judge(limits, waited, is_patient=reading.is_patient)
         over, sentence = max(late, key=lambda pair: pair[0])  # the first of equal ones: only a wrapper gives signs
         return Verdict("hard" if limits.hard > 0 and over >= more else "soft", sentence)
 

@@ -1,0 +1,91 @@
+"""Gives a rank more time at a line of the script at which it hangs again and again, because that may be a slow upload.
+
+Each rank counts its own hangs in the memory of its host. The others need not know them: a job hangs only when the time
+of all its ranks is up.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+from contextlib import suppress
+
+from seamark._worker.hangs.callstack import own_line
+from seamark._worker.hangs.stacks import main_calls
+from seamark._worker.host_memory import Area, host_memory
+from seamark._worker.notices import tell_user
+from seamark._worker.progress import Phase, ProgressPage
+from seamark._worker.timeouts import MORE_TIME
+
+HANGS = 2
+"""After so many hangs a line gets more time. If that does not help, its later hangs are found as fast as others."""
+LATE = 0.25
+"""Part of the idle timeout without a ``ping()`` after which the line is looked at."""
+
+
+class SlowLines:
+    """The lines at which one rank has hung. Only the thread that talks to the agent calls the methods."""
+
+    def __init__(self, page: ProgressPage, rank: int) -> None:
+        self._page = page
+        self._rank = rank
+        self._iteration = self._pings = -1
+        self._began = 0.0
+        self._line = ""
+        """Where the rank was last seen in this step, or the line for which the step has got more time."""
+        self._is_patient = self._has_hung = False
+
+    def look(self, now: float) -> None:
+        """Gives the present step more time if it stands at such a line. Call it several times in an idle timeout."""
+        page, limits = self._page, self._page.timeouts
+        iteration, pings = page.iteration, page.pings
+        if (iteration, pings) != (self._iteration, self._pings):
+            if self._is_patient and iteration == self._iteration and now - self._began >= limits.idle:
+                self._note(None)
+            self._iteration, self._pings, self._began = iteration, pings, now
+            self._line, self._is_patient, self._has_hung = "", False, False
+        if page.is_patient or self._has_hung or not 0 < LATE * limits.idle <= now - self._began:
+            return
+        counts = page.phase is Phase.WORKING and not any(section.timeout for section in page.sections)
+        self._line = _present_line() if counts else ""
+        self._is_patient = bool(self._line) and self._hangs.get(self._line, 0) in (HANGS, None)
+        if self._is_patient:
+            page.be_patient_after(pings)
+            tell_user(
+                f"the job has hung twice at {self._line}, which may only be slow: Seamark now waits up to "
+                f"{limits.longer_idle:g} s there instead of {limits.idle:g} s. To avoid these restarts, {MORE_TIME}"
+            )
+
+    def hung(self) -> None:
+        """Counts a hang of the job against the line of this rank."""
+        if self._line and (hangs := self._hangs.get(self._line, 0)) is not None:
+            self._note(hangs + 1)
+        self._line, self._is_patient, self._has_hung = "", False, True
+
+    def _note(self, hangs: int | None) -> None:
+        self._hangs[self._line] = hangs
+        if self._area is not None:
+            with suppress(OSError):
+                self._area.write_header(json.dumps(self._hangs).encode())
+
+    @functools.cached_property
+    def _hangs(self) -> dict[str, int | None]:
+        """By line, the number of hangs; None if more time has helped there, so that the line keeps it."""
+        header = self._area.read_header() if self._area is not None else b""
+        return dict(json.loads(header or b"{}"))
+
+    @functools.cached_property
+    def _area(self) -> Area | None:
+        with suppress(OSError):
+            if (memory := host_memory()) is not None:
+                return memory.area(f"hangs of rank {self._rank}")
+        return None
+
+
+def _present_line() -> str:
+    # The working directory may have been removed.
+    with suppress(OSError):
+        if (line := own_line(main_calls())) is not None:
+            return line.told(os.getcwd())
+    return ""
