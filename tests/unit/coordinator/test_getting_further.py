@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from seamark._worker.timeouts import MORE_TIME
 from seamark.failures.repeats import after, may_pass
 from seamark.protocol.messages import (
     RANKS,
@@ -122,7 +123,7 @@ class Training:
         (
             [HANG, raised()],
             "it hangs: rank 1 is waited for: it has not joined all_reduce (number 2 of process group 0), and is at "
-            "t.py:21 in train; rank 0 is at t.py:20 in train, in all_reduce",
+            f"t.py:21 in train; rank 0 is at t.py:20 in train, in all_reduce; if a line is only slow, {MORE_TIME}",
         ),
     ],
 )

@@ -6,6 +6,7 @@ import re
 
 from seamark._base.shortening import without_full_stop
 from seamark._worker.hangs.callstack import StackFrame, in_users_code
+from seamark._worker.timeouts import MORE_TIME
 from seamark.failures.repeats import is_own
 from seamark.protocol.messages import Failure, Incident
 from seamarkd.common.detectors import hangs_with_its_job
@@ -16,6 +17,7 @@ from seamarkd.coordinator.model.restart_limits import Fault, Kind
 
 PLACES_NAMED = 3
 LINES_SHOWN = 20
+JOB_HANGS = "it hangs"
 NOT_THE_HOST = "the cause is the script or its data, not a host"
 """The beginning of a note of the job."""
 _FRAME = re.compile(r'File "(.*)", line (\d+), in (.*)')
@@ -59,7 +61,8 @@ def no_further(job: Job) -> str:
     cause, job.log_tail = first_cause(job)
     faults = job.progress.faults
     also = ", also in new processes" if faults[0].run.generation < job.generation else ""
-    return f"{len(faults)} faults without getting further{also}; first cause: {cause}"
+    cure = f"; if a line is only slow, {MORE_TIME}" if cause.startswith(JOB_HANGS) else ""
+    return f"{len(faults)} faults without getting further{also}; first cause: {cause}{cure}"
 
 
 def with_findings(job: Job, result: str) -> str:
@@ -96,7 +99,7 @@ def cause_of(incident: Incident, directory: str) -> str:
             # The lines after the first say where the ranks are, and their callers are indented.
             lines = [line for hang in _hangs(incident) for line in hang.cause.text.splitlines()[1:]]
             places = "; ".join([line for line in lines if not line.startswith(" ")][:PLACES_NAMED])
-            who = "it hangs" if hangs_with_its_job(root) else f"rank {root.rank} hangs"
+            who = JOB_HANGS if hangs_with_its_job(root) else f"rank {root.rank} hangs"
             return f"{who}: {places or what}"
         case "exception":
             return f"rank {root.rank} raised {what}{_place(root.cause.text, directory)}"
