@@ -75,7 +75,7 @@ def test_a_hang_at_the_same_step_ends_the_job_with_its_rank_and_line(tmp_path: P
     script.write_text(ODD_CALL)
     with standalone(tmp_path, *TORCH, "--nproc-per-node", "3", script=script) as run:
         assert run.finish() == 1, run.text() + run.logs()
-        last = run.text().splitlines()[-1]
+        last = next(line for line in run.text().splitlines() if " failed: " in line and line.startswith("job "))
     assert re.search(r"4 faults without .* it hangs: rank 1 has made another call [^;]*script.py:9 in train", last), (
         last
     )

@@ -95,6 +95,16 @@ def report_found(directory: Path | None, step: int | None) -> None:
     _send_save(directory=_name(directory), step=-1 if step is None else step, found=True)
 
 
+def report_training(directory: Path | None) -> None:
+    """Report that the steps from now on are those of the training with this directory; None if it has none."""
+    _send_save(training=_name(directory))
+
+
+def report_last_save(directory: Path, step: int, finished: int) -> None:
+    """Report that this host begins to save a step from its memory, and that it knows of so many finished steps."""
+    _send_save(training=_name(directory), saves=step, finished=finished)
+
+
 def _name(directory: Path | None) -> str:
     return _sendable(os.path.abspath(directory)) if directory else ""
 
@@ -115,7 +125,7 @@ def _warn(text: str) -> None:
 
 
 def _send_save(**save: Any) -> None:
-    """Sends the fields of a ``SaveReport`` to the coordinator, if there is one, from any thread."""
+    """Sends the fields of a ``SaveReport`` or ``TrainingReport`` to the coordinator, if any, from any thread."""
     hand_over(legacy.worker_report, save=save, may_hurry=True)
 
 

@@ -18,7 +18,7 @@ from seamarkd.agent.host.log_reading import read_piece
 from seamarkd.agent.host.log_streams import stream_changes
 from seamarkd.cli.run import rank_output
 from seamarkd.cli.run.rank_logs import RankLogs
-from seamarkd.cli.run.rank_output import Lines, RankOutput
+from seamarkd.cli.run.rank_output import Lines, RankOutput, Tracebacks
 from seamarkd.cli.run.shown_ranks import ShownRanks, Streams
 from support.job_status import job_status
 
@@ -154,3 +154,17 @@ def test_a_piece_for_another_host_ends_before_it_has_too_many_changes(tmp_path: 
     piece = read_piece(tmp_path, ReadLog(1, "job", 0, offset=0), "node")
     assert piece.stream_changes == list(range(1, STREAM_CHANGES + 1))
     assert piece.text == "oe" * (STREAM_CHANGES // 2) + "o"
+
+
+RAISED = b'Traceback (most recent call last):\n  File "t.py", line 7, in f\n    g()\nNameError: g\n'
+
+
+def test_a_traceback_is_printed_once_wherever_a_read_cuts_it() -> None:
+    again = b"".join(b"[rank1]: " + line for line in RAISED.splitlines(keepends=True))
+    other = RAISED.replace(b"7", b"8")
+    for cut in range(again.index(b"\n") + 1, len(again) + 1):
+        tracebacks = Tracebacks()
+        first, held = tracebacks.split(RAISED + again[:cut])
+        second, held = tracebacks.split(held + again[cut:] + other)
+        assert (first + second, held) == (RAISED + b"[rank1]: NameError: g (traceback as above)\n" + other, b"")
+        assert tracebacks.has_shown("NameError: g")

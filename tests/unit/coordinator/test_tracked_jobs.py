@@ -4,7 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from seamark.protocol.messages import Beat, JobProgress, NodeHello, Reached, StopJob, StopWorkers
+from seamark.protocol.messages import (
+    RANKS,
+    Beat,
+    Failure,
+    FailureEvent,
+    JobProgress,
+    NodeHello,
+    Reached,
+    StopJob,
+    StopWorkers,
+    WorkerExited,
+)
+from seamarkd.common.worker_exits import exit_cause
 from seamarkd.coordinator.model.cluster import STOP_GRACE
 from support.coordinator_bench import Bench, lose_node, wide
 
@@ -82,3 +94,34 @@ def test_a_restart_does_not_wait_for_a_node_that_is_lost_meanwhile() -> None:
     lose_node(bench, "n1")
     bench.core.tick(bench.now)
     assert (bench.job.state, {slot.node for slot in bench.job.slots}) == ("STARTING", {"n0"})
+
+
+@pytest.mark.parametrize(
+    ("error", "tries", "blames_host"),
+    [
+        ("NameError: name 'evaluate' is not defined", 4, False),
+        ("ConnectionRefusedError: no server", 11, False),
+        ("RuntimeError: CUDA error: uncorrectable ECC error encountered", 11, True),
+    ],
+)
+def test_a_bug_is_tried_four_times_and_counts_against_no_host(error: str, tries: int, blames_host: bool) -> None:
+    bench, tail = running(), ["Traceback (most recent call last):", error]
+    job, cause = bench.job, exit_cause(1, tail)
+    bench.core.tick(bench.now)
+    while job.state == "RUNNING" and job.generation < 20:
+        incarnation = job.processes["job/1"].incarnation
+        reached = Reached(call=1, steps=2 if job.generation else 20, saved_step=18, finished=20)
+        bench.send(JobProgress("job", {}, {}, reached=reached))
+        failure = Failure("lost", "job/1", incarnation, 1, "n0", -1, cause, 0.0, 0.0, 0.0, "exit status")
+        bench.core.from_lighthouse(bench.now, FailureEvent("job", RANKS, 1, job.generation + 1, failure))
+        bench.send(
+            WorkerExited(0, "job", job.generation, "job/1", incarnation, 1, False, False, False, "", "/log", tail, 0)
+        )
+        bench.all_stopped()
+        bench.now = max(bench.now, job.restart_at)
+        bench.send(Beat("n0", "i", 1))
+        bench.core.tick(bench.now)
+        if job.state == "STARTING":
+            bench.start_workers()
+    assert job.generation + 1 == tries
+    assert bool(bench.core.status(bench.now, 1).nodes[0].faults) == blames_host

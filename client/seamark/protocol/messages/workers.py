@@ -110,6 +110,7 @@ class Reached(Part, frozen=True):
         interrupted: that was another rank's exception.
         limits_itself: the script limits its restarts, with ``RetryController``.
         training: the number of the ``track`` or ``call.live`` in the job that ``saved_step`` belongs to.
+        finished: the steps of its latest training that are done; -1 if the agent does not tell them.
     """
 
     iteration: Count = 0
@@ -124,6 +125,7 @@ class Reached(Part, frozen=True):
     interrupted: bool = False
     limits_itself: bool = False
     training: Count = 0
+    finished: Iteration = -1
 
 
 class JobProgress(Message, frozen=True):
@@ -241,6 +243,18 @@ class SaveReport(Part, frozen=True):
     part: Count = 0
     parts: Count = 1
     attempt: Short = ""
+
+
+class TrainingReport(Part, frozen=True):
+    """The ranks take up the training with this directory, which is empty if it has none.
+
+    With ``saves``, a host instead begins the last save of that training, and knows of so many ``finished`` steps.
+    This travels like a ``SaveReport``. It has no ``step``, so earlier releases can't take it for one.
+    """
+
+    training: Text
+    saves: Iteration = -1
+    finished: Iteration = -1
 
 
 class SharedState(Message, frozen=True):

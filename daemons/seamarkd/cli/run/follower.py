@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import re
 import secrets
+import shlex
 import signal
+import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -17,6 +19,7 @@ from msgspec.structs import replace
 from rich.console import Console
 from rich.text import Text
 
+from seamark._base.passwords import without_passwords
 from seamark._base.shortening import listed
 from seamark._base.timers import next_beat
 from seamark.protocol.legacy import takes_new_fields
@@ -37,6 +40,8 @@ from seamarkd.cli.run.rank_output import Lines, RankOutput
 from seamarkd.cli.run.restart_warning import RestartWarning
 from seamarkd.cli.run.shard_progress import ShardProgress
 from seamarkd.common.jobs import ENDED, restarts_of
+from seamarkd.common.last_lines import GOES_ON, NOTHING_KNOWN, SAVES
+from seamarkd.common.worker_exits import exception_in
 from seamarkd.exit_codes import ABORTED, CONFIGURATION, FAILED, INTERRUPTED, SUCCEEDED, TERMINATED
 from seamarkd.remote.client import DaemonClient, first_request
 from seamarkd.remote.errors import RefusedError, UnreachableError
@@ -55,6 +60,8 @@ SUBMIT_TIMEOUT = 60.0
 """Seconds for the coordinator to read the shards of the last run: it needs half of that for 10 million."""
 LOG_TAIL = "last lines of the failed rank's log:"
 PIDS_SHOWN = 64
+LONGEST_COMMAND = 1_000
+MAY_BE_SECRET = re.compile(r"--env\b|(token|key|secret|password)[ =]", re.IGNORECASE)
 MAX_ARGUMENTS_0_1_0 = 10_000
 """A coordinator of release 0.1.0 drops a job with more arguments, without an answer."""
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
@@ -258,6 +265,12 @@ class Follower:
         self._told_to_end |= signum in (signal.SIGINT, signal.SIGTERM)
         self._print(self._signals.received(time.monotonic(), signum))
 
+    def _has_shown_cause(self, status: JobStatus) -> bool:
+        """Whether the job has ended by an exception whose traceback is on the terminal already."""
+        error = exception_in(status.log_tail)
+        is_cause = error.partition(":")[0] in status.result
+        return is_cause and self._output is not None and self._output.tracebacks.has_shown(error)
+
     def _conclude(self, status: JobStatus) -> int:
         self._show_notes(status)
         good = status.state == "SUCCEEDED"
@@ -269,7 +282,7 @@ class Follower:
         # As in a traceback, the cause of a failure comes last.
         has_failed = status.state in ("FAILED", "ABORTED")
         self._print("" if has_failed else result)
-        if status.log_tail and has_failed:
+        if status.log_tail and has_failed and not self._has_shown_cause(status):
             self._print(LOG_TAIL)
             for text in status.log_tail:
                 self._print(f"  {text.expandtabs()}")
@@ -280,12 +293,32 @@ class Follower:
         if status.incidents:
             self._print(f"what failed, and how long each restart took: seamark why {status.job}")
         self._print(result if has_failed else "")
-        # A job with shards has said above what is left of it.
-        if status.unsaved or (self._signals.terminated and not good and not status.datasets):
-            self._print(status.unsaved if status.unsaved not in self._notes else "")
-            self._print(status.saved)
+        if status.unsaved not in self._notes and status.unsaved not in status.saved:
+            self._print(status.unsaved)
+        command = command_line(sys.argv) if self._continue_hint else ""
+        for text in saved_lines(status, command, terminated=self._signals.terminated):
+            self._print(text)
         # SIGTERM may have come after all ranks had completed.
         return TERMINATED if self._signals.terminated and not good else RESULT_CODES[status.state]
+
+
+def saved_lines(status: JobStatus, command: str, *, terminated: bool) -> list[str]:
+    """The last lines of an ended job, on its steps. ``command`` has submitted it; empty if that is not shown."""
+    if status.saved == NOTHING_KNOWN:
+        may_train = status.step > 0 or status.tracked or terminated
+        return [status.saved] if may_train and status.state != "SUCCEEDED" and not status.datasets else []
+    lines = status.saved.splitlines()
+    if status.datasets:
+        # A job with shards has said above how it goes on, which may need further options.
+        return [line for line in lines if not line.startswith(GOES_ON)]
+    return [f"{line}: {command}" if command and line.startswith(GOES_ON) else line for line in lines]
+
+
+def command_line(argv: list[str]) -> str:
+    """This command for a shell; empty if it is long or may have a secret, because the terminal is often a log."""
+    program = os.path.basename(argv[0])
+    text = shlex.join(["seamark" if program.endswith(".py") else program, *argv[1:]])
+    return "" if len(text) > LONGEST_COMMAND or MAY_BE_SECRET.search(text) or without_passwords(text) != text else text
 
 
 def _live_line(console: Console) -> Live:
@@ -311,6 +344,6 @@ def progress_line(status: JobStatus, shards: str) -> Text:
         f"{restarts_of(status)} restarts" if steps else "",
         f"step {status.step}" if steps else "",
         f"{status.running_for:.0f} s",
-        status.sentence,
+        f"{status.sentence}; Ctrl-C skips the wait" if status.sentence.startswith(SAVES) else status.sentence,
     ]
     return styled((f"{status.job}  ", "bold"), " · ".join(part for part in parts if part))

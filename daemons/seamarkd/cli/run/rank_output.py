@@ -1,5 +1,6 @@
 """Prints what the ranks write while ``seamark run`` follows their job, byte by byte as torchrun would.
 
+Only a traceback that comes again is shortened.
 A thread reads the logs. So a slow reader of the output delays neither the ranks nor the daemons.
 """
 
@@ -29,6 +30,41 @@ STALLED_AFTER = 10.0
 AFTER_SIGNAL = 3.0
 """Seconds for the rest of the output if the command was told to end."""
 LINE_START = re.compile(rb"(?<=\n)(?=[^\r])|(?<=\r)(?=[^\r\n])")
+_RANK = rb"(?:\[rank\d+\]: )?"
+OF_THE_RANK = re.compile(rb'(?m)^%b(?:  File "[^"\n]*/site-packages/)?' % _RANK)
+"""What differs between equal tracebacks: torch's prefix, and where the host has the job's copy of Seamark."""
+TRACEBACK = re.compile(
+    rb"%bTraceback \(most recent call last\):\n(?:%b .*\n)*(?:(?P<error>.*)\n|.*\Z)" % (_RANK, _RANK)
+)
+"""It has no ``error`` if the text ends within it."""
+LONGEST_TRACEBACK = 100_000
+TRACEBACKS_KEPT = 100
+
+
+class Tracebacks:
+    """Shortens a traceback that was printed before, by any rank, to the line with its exception."""
+
+    def __init__(self) -> None:
+        self._errors: dict[bytes, str] = {}
+
+    def has_shown(self, error: str) -> bool:
+        """Whether a traceback has ended with this line."""
+        return bool(error) and error in [*self._errors.values()]
+
+    def split(self, text: bytes) -> tuple[bytes, bytes]:
+        """What to print of a rank's text, and the beginning of a traceback at its end, which waits for its rest."""
+        parts, done, end = [], 0, len(text)
+        for found in TRACEBACK.finditer(text) if b"Traceback" in text else ():
+            if len(found[0]) > LONGEST_TRACEBACK:
+                continue
+            if found["error"] is None:
+                end = found.start()
+            elif (calls := OF_THE_RANK.sub(b"", found[0])) in self._errors:
+                parts += [text[done : found.start()], found["error"], b" (traceback as above)\n"]
+                done = found.end()
+            elif len(self._errors) < TRACEBACKS_KEPT:
+                self._errors[calls] = OF_THE_RANK.sub(b"", found["error"]).decode(errors="replace")
+        return b"".join([*parts, text[done:end]]), text[end:]
 
 
 class Lines:
@@ -61,12 +97,16 @@ class RankOutput:
 
     Attributes:
         screen: the lines on stderr, where the command's own lines go, too.
+        tracebacks: those on the screen.
     """
 
     def __init__(self, logs: RankLogs, shown: ShownRanks) -> None:
         self._logs = logs
         self._shown = shown
         self.screen = Lines()
+        self.tracebacks = Tracebacks()
+        self._held: dict[tuple[int, int, str], bytes] = {}
+        """By stream, rank and prefix: an unfinished traceback. It is printed when a look at the log adds nothing."""
         self._lines = {STDERR: self.screen, STDOUT: self.screen if streams_are_joined() else Lines()}
         self._before_first: Callable[[], None] | None = None
         self._printed_at = 0.0
@@ -102,8 +142,11 @@ class RankOutput:
             last = False
             while not last:
                 last = self._ended.wait(POLL + POLL_PER_LOG * len(self._logs))
+                before = self._held.copy()
                 for log, deleted, piece in self._logs.new_pieces(self._shown.includes, last=last):
                     self._print_piece(log, deleted, piece)
+                for writer in [writer for writer, text in self._held.items() if last or text == before.get(writer)]:
+                    self._write(*writer, self._held.pop(writer))
 
     def _print_piece(self, log: Log, deleted: int, piece: Piece) -> None:
         if deleted:
@@ -113,9 +156,14 @@ class RankOutput:
         for stream, (begin, end) in zip(itertools.cycle((STDOUT, STDERR)), parts):
             prefix = self._shown.prefix(log.rank, stream)
             if prefix is not None and begin < end:
-                self._write(stream, log.rank, prefix, piece.data[begin:end])
+                writer, text = (stream, log.rank, prefix), piece.data[begin:end]
+                if self._lines[stream] is self.screen:
+                    text, self._held[writer] = self.tracebacks.split(self._held.get(writer, b"") + text)
+                self._write(*writer, text)
 
     def _write(self, stream: int, rank: int, prefix: str, text: bytes) -> None:
+        if not text:
+            return
         lines = self._lines[stream]
         if lines is self.screen and self._before_first is not None:
             self._before_first()

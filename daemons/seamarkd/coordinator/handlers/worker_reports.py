@@ -6,6 +6,8 @@ decides what the end of a worker means for the job.
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import msgspec
 
 from seamark.protocol.messages import (
@@ -15,6 +17,7 @@ from seamark.protocol.messages import (
     SaveReport,
     SharedState,
     Timeline,
+    TrainingReport,
     WorkerExited,
     WorkerRegistered,
     WorkerStarted,
@@ -30,7 +33,7 @@ from seamarkd.coordinator.model.cluster import UNHEARD, Cluster
 from seamarkd.coordinator.model.effects import Effect, persist
 from seamarkd.coordinator.model.job import Job, Process, has_slot, run_of
 from seamarkd.coordinator.model.notes import add_note
-from seamarkd.coordinator.model.saves import outage_note, take_report, unsaved
+from seamarkd.coordinator.model.saves import outage_note, take_report, take_steps, take_training, unsaved
 from seamarkd.coordinator.shards.classification import Evidence
 
 EXITS_KEPT = 1_000
@@ -165,6 +168,7 @@ class WorkerReports:
         job.tracked = job.tracked or report.tracked
         job.pings.update(report.step)
         job.step.update(report.step | report.committed)
+        take_steps(job.trainings, report)
         checkpoint = max(report.checkpoint.values(), default=0)
         effects: list[Effect] = []
         job.checkpoint = max(job.checkpoint, checkpoint)
@@ -209,13 +213,16 @@ class WorkerReports:
 
 
 def _take_save(job: Job, text: str) -> bool:
-    """Takes a ``SaveReport`` as JSON. Returns whether the job's record has changed."""
+    """Takes a ``SaveReport`` or ``TrainingReport`` as JSON. Returns whether the job's record has changed."""
+    with suppress(msgspec.DecodeError, RecursionError):
+        take_training(job.trainings, msgspec.json.decode(text, type=TrainingReport))
+        return True
     try:
         report = msgspec.json.decode(text, type=SaveReport)
     except (msgspec.DecodeError, RecursionError):
         return False
     before = unsaved(job.disks)
-    changed = take_report(job.disks, job.incomplete_saves, report)
+    changed = take_report(job.disks, job.trainings, job.incomplete_saves, report)
     if note := outage_note(job.notes, before, report, unsaved(job.disks)):
         add_note(job.notes, note)
     return changed

@@ -23,6 +23,7 @@ from seamarkd.common.jobs import first_line
 from seamarkd.common.timeline import repeated_steps, state_sources
 from seamarkd.common.worker_exits import signal_name
 from seamarkd.coordinator.model.job import Job
+from seamarkd.coordinator.model.script_errors import is_script_error
 
 Doing: TypeAlias = Literal[
     "queued", "productive", "starting", "checkpointing", "repeating", "recovering", "waiting", "unclear", "blocked"
@@ -219,7 +220,7 @@ def described(fault: FaultCost, job: Job, root: Failure) -> FaultCost:
     cause, text = (shortened(words, LONGEST_TEXT) for words in (cause_word(root.cause), first_line(root.cause.text)))
     if is_bad_step(root.cause):
         return replace(fault, cause="bad step", text=text.partition(BAD_STEP)[2].strip(), host="", rank=-1)
-    return replace(fault, cause=cause, text=text, host=host, rank=root.rank)
+    return replace(fault, cause=cause, text=text, host="" if is_script_error(root.cause) else host, rank=root.rank)
 
 
 def with_state(fault: FaultCost, incident: Incident) -> FaultCost:

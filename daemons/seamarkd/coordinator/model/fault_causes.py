@@ -14,6 +14,7 @@ from seamarkd.common.jobs import first_line
 from seamarkd.common.worker_exits import CRASHES
 from seamarkd.coordinator.model.job import Job, has_progressed, run_of, slots_by_node
 from seamarkd.coordinator.model.restart_limits import Fault, Kind
+from seamarkd.coordinator.model.script_errors import comes_again
 
 PLACES_NAMED = 3
 LINES_SHOWN = 20
@@ -28,7 +29,7 @@ _DUMPED = re.compile(r'File "(.*)", line (\d+) in (.*)')
 def count_fault(now: float, job: Job) -> None:
     """Counts the latest incident, which is complete, if the job is to blame for it."""
     incident = job.incidents.incidents[-1]
-    kind = kind_of(incident, shows_progress=not job.progress.shows_nothing)
+    kind = kind_of(incident, shows_progress=job.tracked or not job.progress.shows_nothing)
     if kind is None or job.spec.independent or job.limits_itself:
         return
     if job.state != "RUNNING" and job.progress.verdict(now, job.generation) != "go-on":
@@ -82,6 +83,8 @@ def kind_of(incident: Incident, *, shows_progress: bool) -> Kind | None:
         case "exception":
             return "own" if is_own(cause.text) and not cause.communication else "outage"
         case "signal" if cause.status in CRASHES and shows_progress:
+            return "own"
+        case "exit" if shows_progress and comes_again(cause, incident.log_tail):
             return "own"
         case "exit" | "signal":
             return "death"

@@ -29,7 +29,7 @@ from seamarkd.coordinator.model.job_code import Sources
 from seamarkd.coordinator.model.pace import JobPace
 from seamarkd.coordinator.model.policy import JobHealth
 from seamarkd.coordinator.model.restart_limits import Progress, RestartBudget, Run
-from seamarkd.coordinator.model.saves import Disks, Incomplete, newest_saved, unsaved
+from seamarkd.coordinator.model.saves import Disks, Incomplete, Trainings, last_lines, saving, unsaved
 from seamarkd.coordinator.shards.service import JobShards
 
 State = Literal[
@@ -120,6 +120,7 @@ class JobRecord(Struct, frozen=True, rename=_STORED_NAMES):
     new_keepers: bool = False
     started_placement: int = 0
     tracked: bool = False
+    trainings: Trainings = {}
 
 
 class Process(Struct):
@@ -169,6 +170,7 @@ class Job(Struct):
     notes: list[str] = field(default_factory=list)
     """What the ranks have told the user; see ``notes.py``."""
     disks: Disks = field(default_factory=dict)
+    trainings: Trainings = field(default_factory=dict)
     code: list[str] = field(default_factory=list)
     """The digests of Seamark with which ranks may start; see ``job_code.py``."""
     code_generation: int = -1
@@ -383,14 +385,22 @@ def status(job: Job, now: float, request: int = 0) -> JobStatus:
         datasets=job.datasets if job.state in ENDED else dataset_status(job),
         notes=job.notes.copy(),
         unsaved=unsaved(job.disks),
-        saved=newest_saved(job.disks, job.checkpoint) if ended else "",
+        saved=_last_lines(job) if ended else "",
         tracked=job.tracked,
     )
+
+
+def _last_lines(job: Job) -> str:
+    # The checkpoint of a tracked job is a snapshot in memory.
+    checkpoint = 0 if job.tracked else job.checkpoint
+    return last_lines(job.disks, job.trainings, checkpoint, has_succeeded=job.state == "SUCCEEDED")
 
 
 def _sentence(job: Job, now: float) -> str:
     if job.copying_since >= 0:
         return f"copies its records to {job.books}"
+    if job.state in ("RUNNING", "STOPPING") and (last_save := saving(job.disks, job.trainings)):
+        return last_save
     if job.state != "RUNNING":
         return job.sentence
     # Some ranks may wait while others still work.

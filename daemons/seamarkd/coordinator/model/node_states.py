@@ -17,6 +17,7 @@ from msgspec import Struct
 from seamark.protocol.messages import Failure, Incident, NodeEvent
 from seamarkd.common.detectors import is_bad_step
 from seamarkd.coordinator.model.quarantine import Sign, Trial
+from seamarkd.coordinator.model.script_errors import is_script_error
 
 ABSENT = frozenset({"lost", "left"})
 LEAVING = frozenset({"draining", "drained"})
@@ -84,7 +85,8 @@ def recent_faults(faults: dict[int, int], at: float) -> int:
 def begins_fault(incident: Incident, failure: Failure) -> bool:
     """Whether this new failure of an incident is a fault of its node. An incident is one fault at most for each node.
 
-    Errors that only say that a peer is gone are none. The loss of a node counts once, and not for each of its jobs.
+    Errors that only say that a peer is gone are none, nor are those of the script. The loss of a node counts once,
+    and not for each of its jobs.
     """
     return (
         _is_fault(failure) and sum(other.node == failure.node and _is_fault(other) for other in incident.failures) == 1
@@ -93,5 +95,5 @@ def begins_fault(incident: Incident, failure: Failure) -> bool:
 
 def _is_fault(failure: Failure) -> bool:
     cause = failure.cause
-    is_of_others = cause.communication or is_bad_step(cause)
+    is_of_others = cause.communication or is_bad_step(cause) or is_script_error(cause)
     return failure.node != "" and not is_of_others and cause.kind != "node" and cause.kind not in NO_FAULTS

@@ -1,17 +1,20 @@
-"""Which steps of a job are on the disk, and where its saves fail, by what the ranks report (``_worker/notices.py``)."""
+"""Which steps of a job are on the disk, which are not, and why, by what the ranks report (``_worker/notices.py``)."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from seamark._base.shortening import listed, shortened, without_full_stop
-from seamark.protocol.messages import SaveReport
+from seamark.protocol.messages import JobProgress, SaveReport, TrainingReport
+from seamarkd.common.last_lines import GOES_ON, NOTHING_KNOWN, SAVES
 from seamarkd.coordinator.model.notes import LONGEST_NOTE
 
 DIRECTORIES_KEPT = 32
 DIRECTORIES_NAMED = 4
+LONGEST_LOSS = 1_000
 INCOMPLETE_KEPT = 8
 """Steps of which only some parts are reported. A part that has failed never comes."""
 OUTAGES_NOTED = 5
@@ -24,25 +27,71 @@ class Disk(Struct, frozen=True):
 
     step: int = -1
     failure: str = ""
+    is_written: bool = False
+    """This job has written the step. One that it has only found may be damaged, and be followed by a lower one."""
+
+
+class Training(Struct, frozen=True):
+    """How far a ``track`` or ``call.live`` has come.
+
+    Attributes:
+        running: its finished steps by the latest report on ranks that run, which may be a second old.
+        ended: the most finished steps with which a rank has ended; -1 if none has told them.
+        last_save: the highest step that a host has begun to save from its memory.
+        is_open: neither an error nor a restart has followed the beginning of that save.
+    """
+
+    running: int = 0
+    ended: int = -1
+    last_save: int = -1
+    is_open: bool = False
 
 
 Disks = dict[str, Disk]
 """By directory, the one with the latest change last. A script's own checkpoints have the empty name."""
-Incomplete = dict[tuple[str, int, str], set[int]]
-"""By directory, step and attempt: the parts that are written."""
+Trainings = dict[str, Training]
+"""By directory, the present one last. A training without a directory has the empty name."""
+Incomplete = dict[tuple[str, int, str, int], set[int]]
+"""By directory, step, attempt and number of parts: the parts that are written."""
 
 
-def take_report(disks: Disks, incomplete: Incomplete, report: SaveReport) -> bool:
+def take_training(trainings: Trainings, report: TrainingReport) -> None:
+    """Takes the report that a training, or its last save, begins."""
+    name = report.training
+    if report.saves < 0:
+        trainings[name] = replace(trainings.pop(name, Training()), is_open=False)
+    else:
+        known = trainings.get(name, Training())
+        step = max(known.last_save, report.saves) if known.is_open else report.saves
+        trainings[name] = replace(known, ended=max(known.ended, report.finished), last_save=step, is_open=True)
+    if len(trainings) > DIRECTORIES_KEPT:
+        del trainings[next(iter(trainings))]
+
+
+def take_steps(trainings: Trainings, report: JobProgress) -> None:
+    """Takes an agent's report on the steps of the present training."""
+    if trainings:
+        name, known = next(reversed(trainings.items()))
+        ended = max(known.ended, report.reached.finished if report.reached else -1)
+        trainings[name] = replace(known, running=max(report.committed.values(), default=known.running), ended=ended)
+
+
+def take_report(disks: Disks, trainings: Trainings, incomplete: Incomplete, report: SaveReport) -> bool:
     """Takes a rank's report. Returns whether ``disks`` has changed."""
     before = disks.get(report.directory)
     known = before or Disk()
+    training = trainings.get(report.directory, Training())
+    if known.is_written and not report.found and report.step <= min(known.step, training.last_save):
+        return False  # The ranks have overtaken the last save of a host.
     if report.error:
+        if report.step == training.last_save >= 0:
+            trainings[report.directory] = replace(training, is_open=False)
         failure = f"step {report.step} is not saved: {without_full_stop(report.error)}"
-        now = Disk(known.step, shortened(failure, LONGEST_NOTE))
+        now = replace(known, failure=shortened(failure, LONGEST_NOTE))
     elif report.found:
-        now = Disk(report.step, known.failure)
+        now = Disk(report.step, known.failure, known.is_written and report.step >= known.step)
     elif _completes(incomplete, report):
-        now = Disk(report.step)
+        now = Disk(report.step, is_written=True)
     else:
         return False
     disks.pop(report.directory, None)
@@ -53,7 +102,7 @@ def take_report(disks: Disks, incomplete: Incomplete, report: SaveReport) -> boo
 
 
 def _completes(incomplete: Incomplete, report: SaveReport) -> bool:
-    key = report.directory, report.step, report.attempt
+    key = report.directory, report.step, report.attempt, report.parts
     parts = incomplete.pop(key, set())
     parts.add(report.part)
     if len(parts) >= report.parts:
@@ -85,4 +134,51 @@ def newest_saved(disks: Mapping[str, Disk], checkpoint: int) -> str:
     step = max(disk.step for disk in disks.values()) if disks else checkpoint or -1
     if step >= 0:
         return f"the newest state on the disk is step {step}"
-    return "no step is on the disk" if disks else "no step is on the disk, unless the script has saved one by itself"
+    return "no step is on the disk" if disks else NOTHING_KNOWN
+
+
+def saving(disks: Disks, trainings: Trainings) -> str:
+    """A sentence on the last save that is being written; empty if there is none."""
+    for name, training in trainings.items():
+        if training.is_open and training.last_save > disks.get(name, Disk()).step:
+            return f"{SAVES} {training.last_save} to {name}"
+    return ""
+
+
+def last_lines(disks: Disks, trainings: Trainings, checkpoint: int, *, has_succeeded: bool) -> str:
+    """What an ended job has on the disk, what it has lost, and how it goes on."""
+    saved = {name for name, disk in disks.items() if disk.step >= 0}
+    if has_succeeded and not saved and (disks or trainings):
+        return "Seamark keeps no state of this job on the disk"
+    # A framework may have written checkpoints that no rank reports.
+    lines = [NOTHING_KNOWN if trainings and not saved else newest_saved(disks, checkpoint)]
+    if has_succeeded and not unsaved(disks):
+        return lines[0]
+    # Nothing is known of a directory that the ranks have not yet looked into.
+    known = {name: disks[name] if name else Disk() for name in trainings if not name or name in disks}
+    own = saved & (known.keys() - {""})
+    # A framework or the script may count the steps of its checkpoints in another way.
+    unless = ", unless another checkpoint has them" if saved - own else ""
+    losses = [_loss(name, trainings[name], disk, unless, is_named=len(known) > 1) for name, disk in known.items()]
+    lines += [*filter(None, losses)][-DIRECTORIES_NAMED:]
+    if own and not any(losses) and (present := [*trainings.values()][-1]).ended >= present.running:
+        lines.append("no finished step is lost")
+    if saved and not has_succeeded:
+        lines.append(GOES_ON if own else f"{GOES_ON}, if the script loads that state")
+    return "\n".join(lines)
+
+
+def _loss(name: str, training: Training, disk: Disk, unless: str, *, is_named: bool) -> str:
+    lost = max(training.running, training.ended) - max(disk.step, 0)
+    if lost <= 0:
+        return ""
+    if not name:
+        why = "the training has no directory"
+    elif training.is_open and training.last_save > disk.step:
+        why = f"the last save, of step {training.last_save}, was not completed"
+    else:
+        why = disk.failure
+    count = f"at least {lost}" if training.running > training.ended else lost
+    of = f" of {name}" if name and is_named else ""
+    steps = f"step{of} is" if lost == 1 else f"steps{of} are"
+    return shortened(f"{count} finished {steps} lost{unless}{why and ': '}{why}", LONGEST_LOSS)

@@ -24,7 +24,7 @@ def after(*reports: SaveReport) -> tuple[Disks, list[str]]:
     notes: list[str] = []
     for report in reports:
         before = unsaved(disks)
-        take_report(disks, incomplete, report)
+        take_report(disks, {}, incomplete, report)
         if note := outage_note(notes, before, report, unsaved(disks)):
             add_note(notes, note)
     return disks, notes

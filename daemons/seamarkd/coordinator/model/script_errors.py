@@ -1,0 +1,29 @@
+"""Which faults are exceptions of the script, and say nothing about the host on which they were raised."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from seamark.protocol.messages import Cause
+from seamarkd.common.detectors import is_bad_step
+from seamarkd.common.hardware_signs import sign_in_cause
+
+_UNCAUGHT = re.compile(r"exited with code \d+: ")
+_MAY_PASS = re.compile(
+    r"(Connection\w*Error|Timeout(Error)?|BrokenPipeError|Dist(Backend|Network|Store)Error)(: |$)|gloo/transport"
+)
+
+
+def is_script_error(cause: Cause) -> bool:
+    """Whether this is an exception, in a wrapped function or at the end of a process, that points at no hardware."""
+    is_raised = cause.kind == "exception" or (cause.kind == "exit" and _UNCAUGHT.match(cause.text) is not None)
+    return is_raised and not sign_in_cause(Cause(kind="exception", text=cause.text))
+
+
+def comes_again(cause: Cause, log_tail: Iterable[str]) -> bool:
+    """Whether the exception that has ended a process is one that waiting does not cure.
+
+    The log also names the exceptions from which it was raised. Bad steps have limits of their own.
+    """
+    return is_script_error(cause) and not is_bad_step(cause) and not any(map(_MAY_PASS.search, [cause.text, *log_tail]))

@@ -1,0 +1,118 @@
+"""What an ended job says about its saved and its lost steps."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from seamark.protocol.messages import JobProgress, Reached, SaveReport, SharedState, StopJob, TrainingReport
+from seamarkd.cli.run.follower import command_line, progress_line, saved_lines
+from seamarkd.common.last_lines import GOES_ON, NOTHING_KNOWN
+from seamarkd.coordinator.model.job import record, restored, status
+from support.coordinator_bench import Bench
+
+Report = SaveReport | TrainingReport | JobProgress
+
+
+def begins(directory: str = "/d", found: int = 8) -> list[Report]:
+    return [TrainingReport(directory), SaveReport(directory, found, found=True)]
+
+
+def ends(finished: int) -> JobProgress:
+    return JobProgress("job", {}, {}, reached=Reached(finished=finished))
+
+
+def runs(step: int) -> JobProgress:
+    return JobProgress("job", {}, {}, committed={"job/0": step})
+
+
+def tell(bench: Bench, reports: list[Report]) -> None:
+    for report in reports:
+        text = msgspec.json.encode(report).decode()
+        message = report if isinstance(report, JobProgress) else SharedState("job", "job/0", "ended", 0, text)
+        assert not bench.core.foreign("n0", message)
+        bench.send(message)
+
+
+def stopping(reports: list[Report]) -> Bench:
+    bench = Bench()
+    bench.run(wrapped=False)
+    bench.send(StopJob(1, "job", "cancelled"), b"operator")
+    bench.exit(0, -15)
+    tell(bench, reports)
+    return bench
+
+
+def lines_of(bench: Bench, command: str = "") -> list[str]:
+    bench.all_stopped()
+    return saved_lines(status(restored(bench.now, record(bench.job), []), bench.now), command, terminated=False)
+
+
+LAST = TrainingReport("/d", 20, 21)
+NONE = "no finished step is lost"
+OPEN = "13 finished steps are lost: the last save, of step 20, was not completed"
+
+
+@pytest.mark.parametrize(
+    ("reports", "step", "loss"),
+    [
+        ([ends(0)], 8, NONE),
+        ([runs(12)], 8, "at least 4 finished steps are lost"),
+        ([runs(12), ends(14), ends(13)], 8, "6 finished steps are lost"),
+        ([LAST], 8, OPEN),
+        ([LAST, SaveReport("/d", 20, parts=4), SaveReport("/d", 20, part=1, parts=2)], 8, OPEN),
+        ([LAST, SaveReport("/d", 20, "full")], 8, "13 finished steps are lost: step 20 is not saved: full"),
+        ([LAST, SaveReport("/d", 20)], 20, "1 finished step is lost"),
+        ([LAST, SaveReport("/d", 21), SaveReport("/d", 20), SaveReport("/d", 20, "gone")], 21, NONE),
+        ([TrainingReport("/d", 5, 5), SaveReport("/d", 5)], 5, NONE),
+    ],
+)
+def test_the_lines_name_the_step_the_loss_and_the_command(reports: list[Report], step: int, loss: str) -> None:
+    expected = [f"the newest state on the disk is step {step} in /d", loss, f"{GOES_ON}: seamark run t.py"]
+    assert lines_of(stopping([*begins(), *reports]), "seamark run t.py") == expected
+
+
+def test_each_training_counts_its_own_steps() -> None:
+    bench = stopping([*begins("/a"), runs(90), SaveReport("/a", 100), *begins("/b", -1), runs(100), runs(2), ends(3)])
+    assert lines_of(bench)[1:] == ["3 finished steps of /b are lost", GOES_ON]
+
+
+def test_a_training_without_a_directory_loses_all_steps() -> None:
+    lines = lines_of(stopping([TrainingReport(""), ends(7)]))
+    assert lines == [NOTHING_KNOWN, "7 finished steps are lost: the training has no directory"]
+
+
+def test_a_job_without_steps_says_nothing() -> None:
+    assert lines_of(stopping([ends(0)])) == []
+
+
+def test_a_success_that_has_removed_its_directory_has_lost_nothing() -> None:
+    bench = stopping([*begins(), SaveReport("/d", -1, found=True), ends(30)])
+    bench.job.outcome = "SUCCEEDED"
+    assert lines_of(bench) == ["Seamark keeps no state of this job on the disk"]
+
+
+def test_a_save_counts_when_the_job_is_back_in_the_queue() -> None:
+    bench = stopping([*begins(), LAST])
+    bench.job.outcome, bench.core.cluster.suspended = "PENDING", True
+    bench.all_stopped()
+    tell(bench, [SaveReport("/d", 20)])
+    assert (bench.job.state, bench.job.disks["/d"].step) == ("PENDING", 20)
+
+
+def test_the_last_save_is_shown_until_it_is_complete() -> None:
+    bench = stopping([*begins(), LAST])
+    assert progress_line(status(bench.job, 0.0), "").plain.endswith("saves step 20 to /d; Ctrl-C skips the wait")
+    tell(bench, [SaveReport("/d", 20)])
+    assert status(bench.job, 0.0).sentence == "stops the workers"
+
+
+def test_an_earlier_release_can_not_take_the_beginning_of_a_save_for_its_end() -> None:
+    with pytest.raises(msgspec.DecodeError):
+        msgspec.json.decode(msgspec.json.encode(LAST), type=SaveReport)
+
+
+def test_the_command_is_quoted_and_has_no_secret() -> None:
+    assert command_line(["/bin/seamark", "run", "a b.py"]) == "seamark run 'a b.py'"
+    for secret in ("--env=A=b", "--hub_token=b", "postgresql://a:b@c/d"):
+        assert command_line(["seamark", "run", secret]) == ""
