@@ -41,7 +41,7 @@ from seamark._storage.memory.memory_storage import MemoryStorage
 from seamark._storage.memory.retention import Vote
 from seamark._torch.group import gather, on_all_ranks, own_rank, world_size
 from seamark._worker.call import Call
-from seamark._worker.notices import abort_job, report_save, tell_user
+from seamark._worker.notices import abort_job, report_save, report_training, tell_user
 from seamark._worker.preemption import EXIT_CODE, end_at_sigterm, preempted
 from seamark._worker.running_calls import watched
 from seamark._worker.state_settings import StateSettings
@@ -101,7 +101,9 @@ class TrainingRun:
         write_postponed()
         self.training = OpenTraining(call.next_place(), directory, after_restart=call.restarts > 0, call=entry)
         self._directory = Directory(self.training.directory, kept) if self.training.directory else None
-        call.training = self.training.number
+        call.begin_training(self.training.number)
+        if own_rank() == 0:
+            report_training(self._directory.path if self._directory else None)
 
     def look_for_snapshot(self) -> None:
         """For a framework, which chooses its checkpoint before it has the objects that `restore` needs."""

@@ -69,6 +69,10 @@ class Call:
         self._trainings = self.iteration, earlier + 1
         return self._number, earlier
 
+    def begin_training(self, number: int) -> None:
+        """Notes that the steps from now on are those of this training."""
+        self.training, self._page.step = number, 0
+
     def committed(self, step: int) -> None:
         """Counts a committed step as progress, as a checkpoint does."""
         self.finished(step)

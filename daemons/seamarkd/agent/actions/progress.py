@@ -95,5 +95,6 @@ def reached(job: str, page: ProgressPage) -> JobProgress:
         interrupted=page.interrupted,
         limits_itself=page.limits_itself,
         training=page.training,
+        finished=page.step,
     )
     return JobProgress(job, {}, {}, reached=found, tracked=page.tracked)

@@ -136,8 +136,10 @@ class Runs:
             self.failure = ["the script has had a fault of its own, and was restarted", *_log(files)]
         elif job.returncode and (trace.stop is None or trace.stop.why == "end"):
             begin = next((at for at, line in enumerate(lines) if line.startswith((LOG_TAIL, f"job {name} "))), 0)
+            # The lines after the result are about saves in the scratch directory.
+            end = next((at + 1 for at, line in enumerate(lines) if line.startswith(f"job {name} ")), None)
             # Two hints would mislead: the user has not set --max-restarts, and ``seamark why`` does not know this job.
-            ending = (line.replace(", and --max-restarts 0 allows no restart", "") for line in lines[begin:])
+            ending = (line.replace(", and --max-restarts 0 allows no restart", "") for line in lines[begin:end])
             self.failure = [line for line in ending if not line.startswith("what failed")]
             # The verdict begins with the job's result, which the terminal has after the log.
             self.failure.sort(key=lambda line: not line.startswith(f"job {name} "))
