@@ -44,7 +44,9 @@ EXCEPTION = re.compile(r"[^\W\d][\w.<>]*(: .*)?")
 
 def preemption_grace(env: Mapping[str, str], announced: float) -> float:
     """The seconds for the workers of a job with these variables: its time to save, or more if a notice leaves more."""
-    return max(announced, save_timeout(env)) if announced > PREEMPTION_GRACE else save_timeout(env)
+    if announced == PREEMPTION_GRACE:
+        return save_timeout(env)
+    return max(announced, save_timeout(env)) if announced > PREEMPTION_GRACE else announced
 
 
 def longest_stop(env: Mapping[str, str]) -> float:

@@ -11,6 +11,7 @@ from support.coordinator_bench import Bench
 
 def running(*, tracked: bool = True) -> Bench:
     bench = Bench(max_restarts=10, env={"SEAMARK_SAVE_TIMEOUT": "100"})
+    bench.send(NodeHello("n0", "i", "ipc:///a", 8, software="0.3.0"))
     bench.run(wrapped=False)
     bench.send(JobProgress("job", {}, {}, tracked=tracked))
     return bench
@@ -26,7 +27,7 @@ def test_sigterm_gives_the_jobs_time_to_save_unless_the_command_has_its_own(pree
 def test_a_job_that_has_succeeded_needs_no_last_save() -> None:
     bench = running()
     for slot in bench.job.slots:
-        bench.exit(slot.rank, 0)
+        bench.exit(slot.rank, 0, completed=True)
     assert [order.succeeded for order in bench.told(StopWorkers)] == [True]
 
 

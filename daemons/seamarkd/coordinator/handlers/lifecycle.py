@@ -376,10 +376,10 @@ class Lifecycle:
     def stop_waiting(self, now: float, job: Job, gone: set[str]) -> list[Effect]:
         """Stops waiting for nodes that are ``gone`` or lost, and for all nodes once the deadline is over."""
         late = {node for node in job.nodes_to_stop if node in gone or not self._may_answer(now, node)}
-        saving = longest_stop(job.spec.env) if job.nodes_to_stop else 0.0
-        if now >= job.stop_deadline + (saving if _may_write(job) else 0.0):
+        deadline = job.stop_deadline + (longest_stop(job.spec.env) if _may_write(job) else 0.0)
+        if job.nodes_to_stop and now >= deadline:
             # The workers of a node that drains keep the time to save that their agent gave them.
-            nodes, may_save = self._cluster.nodes, now < job.stop_deadline + LONGEST_GRACE + saving
+            nodes, may_save = self._cluster.nodes, now < deadline + max(LONGEST_GRACE, longest_stop(job.spec.env))
             late |= {name for name in job.nodes_to_stop if not (may_save and name in nodes and nodes[name].draining)}
         if not late:
             return []
