@@ -7,6 +7,8 @@ import os
 import random
 import re
 import signal
+import subprocess
+import sys
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
@@ -17,7 +19,7 @@ from support.checkout import PROGRAMS
 from support.host_memories import holders, memory_file
 from support.proofs import SEED, size
 from support.standalone import standalone, torchrun, wait_for
-from support.suite import small_disk, suite
+from support.suite import free_ports, small_disk, suite
 
 pytestmark = [pytest.mark.integration, pytest.mark.proof, pytest.mark.timeout(1_800)]
 
@@ -71,7 +73,7 @@ class Training:
 
 
 def step_on_disk(run):
-    found = re.findall(r"on the disk is step (\d+)", run.text())
+    found = re.findall(r"on the disk is step (\d+)", (run.home / "output").read_text())
     return int(found[-1]) if found else 0
 
 
@@ -98,7 +100,7 @@ def go_through(training, endings, daemons):
         assert training.numbers("begun")[0] == saved
         saved, finished = step_on_disk(run), training.numbers("finished")[-1]
         print(f"{ending} in {moment}: {finished} steps are finished, and {saved} are on the disk")
-        assert 0 <= finished - saved <= 1, run.text() + run.logs()
+        assert 0 <= finished - saved <= 1, (run.home / "output").read_text() + run.logs()
         wait_for("the end of the memory", lambda: not (memory and holders(memory)))
     training.assert_plain_result(saved)
 
@@ -143,10 +145,11 @@ def test_a_last_save_that_fails_ends_the_job_in_time_and_leaves_the_older_one(tr
             run.process.send_signal(signal.SIGINT)
             if trouble in ("a killed writer", "a second Ctrl-C"):
                 writer = wait_for("the writer", lambda: next(filter(is_writer, run.keeper().children()), None))
+                wait_for("the end of the ranks", lambda: not psutil.pid_exists(training.numbers("reached")[0]))
                 writer.kill() if trouble == "a killed writer" else run.process.send_signal(signal.SIGINT)
             assert (run.finish(), step_on_disk(run)) == (130, 4), run.text()
-            print(run.text())
-            assert "5 finished steps are lost" in run.text()
+            # Rank 1 may have finished the step in which rank 0 evaluates.
+            assert re.search("[56] finished steps are lost", run.text())
         assert not holders(memory)
         obstacle.unlink()
         with training.run(prefix=enter) as run:
@@ -177,3 +180,30 @@ def test_hosts_that_do_not_share_the_directory_are_named_at_the_start_and_by_a_l
             assert (
                 "only parts of step 8, so the training begins at step 0. Probably the hosts don't share" in run.text()
             )
+
+
+@pytest.mark.slow
+def test_ranks_without_daemons_make_the_last_save_too(tmp_path):
+    training = Training(tmp_path, "live")
+    (training.out / "plan").write_text(json.dumps(["exit code 3", "an evaluation", 4]))
+    monitored = (
+        "from seamark.autorestart import fork_and_monitor; fork_and_monitor(); import runpy, sys; sys.argv.pop(0)"
+    )
+    command = [
+        sys.executable,
+        "-c",
+        f"{monitored}; runpy.run_path(sys.argv[0])",
+        SCRIPT,
+        training.out,
+        "live",
+        str(STEPS),
+    ]
+    env = os.environ | {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_ports(5)[0])}
+    ranks = [subprocess.Popen(command, env=env | {"RANK": rank}, stderr=subprocess.PIPE, text=True) for rank in "01"]
+    try:
+        said, _ = (rank.communicate(timeout=PATIENCE)[1] for rank in ranks)
+    finally:
+        for rank in ranks:
+            rank.kill()
+    assert f"step 4 is in {training.directory}, where the same command goes on; finished steps lost: 1" in said
+    training.assert_plain_result(4)

@@ -37,6 +37,8 @@ def end():
         return
     if ENDING == "an exception":
         raise NameError("name 'evaluate' is not defined")
+    if ENDING == "exit code 3" and ENTRY == "live":
+        raise seamark.RestartAbort("the test says so")
     if ENDING == "exit code 3":
         from seamark._worker.notices import abort_job
 

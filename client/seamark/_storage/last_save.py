@@ -23,9 +23,9 @@ from msgspec.structs import replace
 from seamark._storage.disk import snapshot_files
 from seamark._storage.memory.description import PREFIX, Description, decode, is_complete
 from seamark._storage.memory.retention import Version
-from seamark._storage.save_order import ORDER, SaveOrder
-from seamark._worker.host_memory import Area, HostMemory, host_memory
-from seamark._worker.notices import report_last_save, report_save
+from seamark._storage.save_order import SaveOrder
+from seamark._worker.host_memory import SAVE_ORDER, Area, HostMemory, host_memory
+from seamark._worker.notices import print_line, report_last_save, report_save
 from seamark.checkpointing.job_lock import last_job
 
 PATIENCE = 2.0
@@ -39,7 +39,7 @@ class LastSave:
     def __init__(self, memory: HostMemory, order: SaveOrder) -> None:
         self._memory, self._order, self._directory = memory, order, Path(order.directory)
         self._description_in = functools.cache(snapshot_files.description_in)
-        self._step = order.finished
+        self._step, self._saved = order.finished, order.on_disk
 
     def run(self, *, ranks_have_ended: bool) -> bool:
         """Returns False after an error, which is reported if there will be no further try."""
@@ -50,6 +50,15 @@ class LastSave:
                 report_save(self._directory, self._step, f"can't write to {self._directory}: {error.strerror or error}")
             return False
         return True
+
+    def outcome(self) -> str:
+        """For a job without a coordinator, which would say it."""
+        lost = max(self._order.finished - self._saved, 0)
+        if self._saved == self._order.on_disk and lost:
+            return f"the last save to {self._directory} is not complete: the same command goes on from an older one"
+        return (
+            f"step {self._saved} is in {self._directory}, where the same command goes on; finished steps lost: {lost}"
+        )
 
     def _save(self, *, ranks_have_ended: bool) -> None:
         newer = {found.version for found in self._slots().values() if found.version.step > self._order.on_disk}
@@ -106,6 +115,7 @@ class LastSave:
             if not waits or time.monotonic() > changed_at + PATIENCE:
                 return False
             time.sleep(LOOK_EVERY)
+        self._saved = version.step
         report_save(self._directory, version.step)
         # The step from which this run began stays, because nobody has verified the new one yet.
         snapshot_files.remove_until(self._directory, self._order.on_disk - 1)
@@ -122,17 +132,21 @@ def _bytes_in(folder: Path) -> int:
     return -1
 
 
-def save_all(memory: HostMemory, *, ranks_have_ended: bool) -> bool:
+def save_all(memory: HostMemory, *, ranks_have_ended: bool, prints: bool = False) -> bool:
     """Saves each training of the job, the latest first. Returns whether there was no error."""
-    names = dict.fromkeys(name.partition("/")[0] for name in memory.areas() if f"/{ORDER}" in name)
-    trainings = (memory.within(name) for name in reversed(names))
-    saves = (LastSave(training, order) for training in trainings if (order := SaveOrder.read(training)))
-    results = [save.run(ranks_have_ended=ranks_have_ended) for save in saves]
-    return all(results)
+    has_no_error = True
+    for training in reversed(memory.groups_with(SAVE_ORDER)):
+        if order := SaveOrder.read(training):
+            save = LastSave(training, order)
+            has_no_error &= save.run(ranks_have_ended=ranks_have_ended)
+            if prints and order.finished:
+                print_line(save.outcome())
+    return has_no_error
 
 
 def main() -> int:
-    """Slurm and systemd send their signals to each process of a job, and mean the ranks."""
+    """Returns 0 also after an error that it has reported."""
+    # Slurm and systemd send their signals to each process of a job, and mean the ranks.
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
     if (memory := host_memory()) is None:
@@ -140,7 +154,8 @@ def main() -> int:
         return 2
     save_all(memory, ranks_have_ended=False)
     sys.stdin.buffer.read()
-    return 0 if save_all(memory, ranks_have_ended=True) else 1
+    save_all(memory, ranks_have_ended=True, prints="--print" in sys.argv)
+    return 0
 
 
 if __name__ == "__main__":

@@ -11,11 +11,10 @@ import msgspec
 
 from seamark._storage.memory.description import PREFIX
 from seamark._storage.memory.retention import Version
-from seamark._worker.host_memory import Area, HostMemory
+from seamark._worker.host_memory import SAVE_ORDER, Area, HostMemory
 
-ORDER = "save order "
-"""The keeper looks for this name. It and the others have the rank behind them."""
 GOOD, ON_DISK, FINISHED = "good snapshots ", "step on the disk ", "finished steps "
+"""Names of areas. These and `SAVE_ORDER` have the rank behind them."""
 
 
 class SaveOrder(NamedTuple):
@@ -38,7 +37,7 @@ class SaveOrder(NamedTuple):
     @classmethod
     def read(cls, memory: HostMemory) -> SaveOrder | None:
         """None if the training has no directory, or its memory was freed."""
-        if not (orders := memory.headers(ORDER)):
+        if not (orders := memory.headers(SAVE_ORDER)):
             return None
         directory, job = os.fsdecode(orders[0]).split("\0")
         good = set().union(*(msgspec.msgpack.decode(header, type=set[Version]) for header in memory.headers(GOOD)))
@@ -55,7 +54,7 @@ class SaveNotes:
 
     def order(self, directory: str, job: str) -> None:
         """Says where the last save belongs."""
-        self._write(ORDER, os.fsencode(f"{directory}\0{job}"))
+        self._write(SAVE_ORDER, os.fsencode(f"{directory}\0{job}"))
 
     def good(self, versions: Collection[Version]) -> None:
         """Says which snapshots it may use."""

@@ -25,6 +25,8 @@ from seamark._base.environment import MEMORY_FD
 from seamark._base.system_calls import memfd_create
 
 MEMFD_NAME = "seamark-memory"
+SAVE_ORDER = "save order "
+"""An area whose name begins so tells the keeper that the memory needs a last save."""
 
 _WINDOW = 1 << 41
 _DATA = _WINDOW // 2
@@ -154,6 +156,11 @@ class HostMemory:
             for number, name in enumerate(self._names())
             if number and name.startswith(self._prefix + prefix)
         }
+
+    def groups_with(self, prefix: str) -> list[HostMemory]:
+        """Those that have such an area, the oldest first."""
+        names = dict.fromkeys(name.partition("/")[0] for name in self.areas() if f"/{prefix}" in name)
+        return [self.within(name) for name in names]
 
     def headers(self, prefix: str) -> list[bytes]:
         """Those of these areas, if they have one."""

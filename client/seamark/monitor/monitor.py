@@ -31,6 +31,7 @@ from seamark.monitor.launch import LaunchedRank
 from seamark.monitor.own_code import OwnCode
 from seamark.monitor.patience import MAX_RESTART_DELAY, MAX_SHORT_LIVES, Lives
 from seamark.monitor.processes import END_TIMEOUT, Service, StoreService, Watched
+from seamark.monitor.writer import RankWriter
 
 JOIN_MARGIN = 60.0
 """Seconds beyond the longest delay that the other ranks wait for a new process."""
@@ -113,6 +114,7 @@ class Monitor:
             self._memory = memfd_create(MEMFD_NAME)
         except OSError as error:
             self._print(f"can't create the memory for snapshots, so this rank gets none: {error.strerror}")
+        self._writer = RankWriter(self._memory, place.rank, self._print)
 
     def run(self) -> None:
         """Return in each child, and never in the monitor."""
@@ -161,6 +163,7 @@ class Monitor:
                 self._make_final()
                 if self._child is None:
                     self._exit(128 + signum)
+                self._writer.begin()
             self._signal_child(signum)
 
     def _signal_child(self, signum: int) -> None:
@@ -410,6 +413,7 @@ class Monitor:
         """End after the last child. If this rank hosts lighthouse and store, first wait for the end of the job."""
         if self._job_exit_code is not None:
             self._exit_code = self._job_exit_code
+        self._writer.finish(has_succeeded=self._exit_code == 0)
         if not self._place.serves:
             self._exit(self._exit_code)
         self._departing = True
@@ -429,6 +433,7 @@ class Monitor:
         self._exit(code)
 
     def _exit(self, code: int) -> NoReturn:
+        self._writer.finish(has_succeeded=code == 0)
         if self._socket is not None:
             self._socket.close()
         if self._local_agent is not None:

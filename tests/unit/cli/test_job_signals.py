@@ -172,3 +172,11 @@ def test_one_more_ctrl_c_skips_the_last_save_but_one_that_comes_twice_does_not(t
     signals.received(1.5, signal.SIGINT)
     assert asked(signals, 1.5) == [StopJob(1, "job", "Ctrl-C", no_save=True)]
     assert asked(signals, 1.6) == []
+
+
+def test_the_first_ctrl_c_skips_the_last_save_of_a_job_that_has_failed() -> None:
+    signals = JobSignals("job", terminal=True)
+    signals.is_saving = True
+    assert signals.received(0.0, signal.SIGINT) == ""
+    (request,), _ = signals.due(0.0, 0.0)
+    assert request(1).no_save

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from rich.console import Console
 from rich.text import Text
 
+from seamark._base.environment import save_timeout
 from seamark._base.passwords import without_passwords
 from seamark._base.shortening import listed
 from seamark._base.timers import next_beat
@@ -116,6 +117,7 @@ class Follower:
         continues with the shards that this run leaves. With ``host``, the job may have been submitted by the same
         command on another host.
         """
+        self._signals.save_timeout = save_timeout(spec.env)
         self._continue_hint = f"the same command{continue_options and ' with '}{continue_options}"
         try:
             return self._to_the_end(lambda: self._submit(spec, resume, copies, host), f", logs in {spec.log_dir}")
@@ -231,6 +233,7 @@ class Follower:
             ranks = sorted((int(member.rpartition("/")[2]), pid) for member, pid in status.pids.items())
             self._print(listed((f"rank {rank} pid {pid}" for rank, pid in ranks), PIDS_SHOWN))
         self._show_notes(status)
+        self._signals.is_saving = is_saving(status)
         now = time.monotonic()
         shards = self._shards.text(status.running_for, status.datasets)
         # Repeating the line would break up a rank's progress bar, or what a person types at its prompt.
@@ -302,6 +305,11 @@ class Follower:
         return TERMINATED if self._signals.terminated and not good else RESULT_CODES[status.state]
 
 
+def is_saving(status: JobStatus) -> bool:
+    """Whether the end of the job waits for its last save. A job that runs may have one on a host that drains."""
+    return status.state == "STOPPING" and status.sentence.startswith(SAVES)
+
+
 def saved_lines(status: JobStatus, command: str, *, terminated: bool) -> list[str]:
     """The last lines of an ended job, on its steps. ``command`` has submitted it; empty if that is not shown."""
     if status.saved == NOTHING_KNOWN:
@@ -344,6 +352,6 @@ def progress_line(status: JobStatus, shards: str) -> Text:
         f"{restarts_of(status)} restarts" if steps else "",
         f"step {status.step}" if steps else "",
         f"{status.running_for:.0f} s",
-        f"{status.sentence}; Ctrl-C skips the wait" if status.sentence.startswith(SAVES) else status.sentence,
+        f"{status.sentence}; Ctrl-C skips the wait" if is_saving(status) else status.sentence,
     ]
     return styled((f"{status.job}  ", "bold"), " · ".join(part for part in parts if part))

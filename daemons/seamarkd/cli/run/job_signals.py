@@ -60,6 +60,8 @@ class JobSignals:
         self._no_save = self._no_save_asked = False
         self.save_timeout = save_timeout(os.environ)
         """The job's time to save. It is only printed: the coordinator reads it in the job's environment."""
+        self.is_saving = False
+        """Whether the terminal says that Ctrl-C skips the wait for the last save."""
         self.terminated = False
         """Whether SIGTERM was received."""
 
@@ -76,6 +78,8 @@ class JobSignals:
             return "" if again or self.stopping else f"SIGTERM: the ranks have {self._save_seconds:g} s to save"
         if signum == signal.SIGINT and self._interrupted_at is not None:
             self._no_save |= now - self._interrupted_at >= SAME_CTRL_C_WITHIN
+        elif signum == signal.SIGINT and self.is_saving:
+            self._interrupted_at, self._no_save = now, True
         elif signum == signal.SIGINT:
             self._ctrl_c_times = [at for at in self._ctrl_c_times if now - at < SECOND_CTRL_C_WITHIN] + [now]
             if len(self._ctrl_c_times) < self._ctrl_c_needed:

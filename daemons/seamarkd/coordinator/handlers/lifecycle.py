@@ -461,7 +461,7 @@ def _moved_ranks_run(job: Job) -> bool:
 def _may_write(job: Job) -> bool:
     """Whether the present stop may have to write the job's newest snapshot from the memory of its hosts."""
     is_final = job.state == "STOPPING" or job.new_keepers
-    return is_final and job.outcome != "SUCCEEDED" and bool(job.tracked or job.disks)
+    return is_final and job.outcome != "SUCCEEDED" and bool(job.tracked or job.trainings or job.disks)
 
 
 def _grace(job: Job) -> float:

@@ -1,0 +1,52 @@
+"""The process that makes a rank's last save (``seamark._storage.last_save``), as a keeper's does for a host."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+
+from seamark._base import environment as names
+from seamark._worker.host_memory import SAVE_ORDER, HostMemory
+
+
+class RankWriter:
+    """That of one monitor. ``report`` prints a sentence."""
+
+    def __init__(self, memory: int | None, rank: int, report: Callable[[str], None]) -> None:
+        self._memory, self._rank, self._report = memory, rank, report
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def begin(self) -> None:
+        """The rank is about to end, and no child follows."""
+        if self._memory is None or self._process:
+            return
+        try:
+            if HostMemory(self._memory).groups_with(SAVE_ORDER):
+                self._process = subprocess.Popen(
+                    [sys.executable, "-P", "-m", "seamark._storage.last_save", *["--print"] * (self._rank == 0)],
+                    stdin=subprocess.PIPE,
+                    pass_fds=[self._memory],
+                    start_new_session=True,
+                    env=os.environ | {names.MEMORY_FD: str(self._memory), names.ALONE: "1"},
+                )
+        except OSError as error:
+            self._report(f"the last save can't be started: {error}")
+
+    def finish(self, *, has_succeeded: bool) -> None:
+        """The last child has ended."""
+        if not has_succeeded:
+            self.begin()
+        process, self._process, self._memory = self._process, None, None
+        if process is None:
+            return
+        try:
+            process.communicate(timeout=(seconds := names.save_timeout(os.environ)))
+        except subprocess.TimeoutExpired:
+            process.kill()
+            self._report(
+                f"the last save did not end within {seconds:g} s: check the disk, or raise {names.SAVE_TIMEOUT}"
+            )
+        if process.returncode:
+            self._report(f"the last save may be missing: its writer ended with {process.returncode}")
