@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 
 import pytest
 
+from support.mock_clouds import mock_cloud
 from support.standalone import standalone, wait_for
 
 pytestmark = pytest.mark.integration
@@ -38,3 +40,13 @@ def test_a_failing_check_ends_the_job(tmp_path: Path, script: Path, monkeypatch:
     with standalone(tmp_path, "--preload", "none", script=script) as run:
         assert run.finish(30) == 1
         assert "a health check of this host fails (false: exit code 1): repair" in run.text()
+
+
+@pytest.mark.slow
+def test_the_notice_of_a_cloud_ends_the_job(tmp_path: Path, script: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with mock_cloud("aws") as cloud:
+        monkeypatch.setenv("SEAMARK_AGENT_PREEMPTION_NOTICE", cloud.source)
+        with standalone(tmp_path, "--preload", "none", script=script) as run:
+            wait_for("the rank", lambda: "the rank works" in run.logs(), 30)
+            cloud.interrupt_spot(time.time() + 120)
+            assert run.finish(30) == 143

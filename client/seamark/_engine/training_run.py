@@ -34,6 +34,7 @@ from seamark._state.schema import PackedState, Shard
 from seamark._state.tracked_state import TrackedState
 from seamark._storage.disk.directory import Directory
 from seamark._storage.disk.disk_storage import DiskStorage, wait_for_writes, write_postponed
+from seamark._storage.disk.reader import has_saved_state
 from seamark._storage.interface import Found as Found
 from seamark._storage.interface import Storage
 from seamark._storage.memory.index import SnapshotIndex
@@ -117,10 +118,7 @@ class TrainingRun:
 
     def has_state(self) -> bool:
         """Whether there is a snapshot, or a saved step in the training's directory."""
-        directory = self._directory
-        if self.prefers_snapshot():
-            return True
-        return any(gather(directory and any([directory.snapshot_steps(), *map(directory.steps, directory.parts())])))
+        return self.prefers_snapshot() or (self._directory is not None and has_saved_state(self._directory))
 
     def meet(self, own: Any) -> list[Any]:
         """Returns what each rank says. With that they have all accepted the directory, and the training begins."""

@@ -24,8 +24,13 @@ class Found(NamedTuple):
     step: int
     state: PackedState
     source: str
-    is_snapshot: bool = False
-    """A checkpoint has other entries, because it is of all ranks. The disk may have either."""
+    snapshot_ranks: int = 0
+    """The number of ranks that have taken the snapshot; 0 if the state is none."""
+
+    @property
+    def is_snapshot(self) -> bool:
+        """A checkpoint has other entries, because it is of all ranks. The disk may have either."""
+        return self.snapshot_ranks > 0
 
     def with_own_metadata(self) -> Found:
         """The same with copies of Seamark's small entries, which the loop may keep for a whole epoch."""

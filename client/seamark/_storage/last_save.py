@@ -46,7 +46,8 @@ class LastSave:
         try:
             self._save(ranks_have_ended=ranks_have_ended)
         except OSError as error:
-            if ranks_have_ended:
+            # A job that goes on elsewhere removes these files with its next checkpoint.
+            if ranks_have_ended and not isinstance(error, FileNotFoundError):
                 report_save(self._directory, self._step, f"can't write to {self._directory}: {error.strerror or error}")
             return False
         return True
@@ -62,9 +63,11 @@ class LastSave:
 
     def _save(self, *, ranks_have_ended: bool) -> None:
         newer = {found.version for found in self._slots().values() if found.version.step > self._order.on_disk}
-        if (owner := last_job(self._directory)) not in (None, self._order.job):
+        owner = last_job(self._directory)
+        if owner not in (None, self._order.job) or not self._directory.exists():
+            # A new run would find a state that the user, or the end of the script, has done away with.
             if newer:
-                raise OSError(f"the job {owner} has used it since")
+                raise OSError(f"the job {owner} has used it since" if owner else "it does not exist any more")
             return
         if not newer and self._order.on_disk:
             # The ranks have saved a later step themselves, perhaps while this one was written.

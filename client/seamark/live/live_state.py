@@ -200,12 +200,17 @@ class LiveState(CommittedState):
             self._load_found(found)
         else:
             self.give_own_parts(compare_names(self.state, self.parts))
-        step, state, source, is_snapshot = found or Found(0, {}, "new")
+        step, state, source, ranks = found or Found(0, {}, "new")
         self.state.undo_forward()
         self.own.start_from(step, metadata(state).get("of_each_rank"))
+        if ranks not in (0, len(self.parts)) and self.own.copied and self._rank == 0:
+            tell_user(
+                "the number of ranks has changed: each continues with the saved values of the rank with the same "
+                f"number for {', '.join(sorted(self.own.copied))}"
+            )
         self._begin(step)
         # The disk gets a step at its commit, and a snapshot is taken after the code behind that.
-        was_interrupted = source == "disk" and not is_snapshot and committed == step and not self._training.has_ended
+        was_interrupted = source == "disk" and not ranks and committed == step and not self._training.has_ended
         self.step_has_ended = not metadata(state).get("stopped_in_the_commit") and not was_interrupted
         kind = "saved state" if source == "disk" else "snapshot"
         return f"continued from the {kind} of step {step}" if found else "started with a new state"
@@ -223,7 +228,10 @@ class LiveState(CommittedState):
         if not found.is_snapshot:
             self.positions.saved = saved.get("positions")
         else:
-            self.positions.go_back(found.step, saved["own_positions"])
+            self.positions.go_back(found.step, own := saved.get("own_positions", []))
+            if found.source == "disk":
+                # A rank that loses its host would otherwise load all batches since step 0 again.
+                self.positions.saved = found.step, gather(own)
             if "generators" in saved:
                 put_back_random_numbers(saved["generators"][-1])
         # The ranks were told about it when they began to differ.

@@ -46,11 +46,11 @@ class PendingState:
     """
 
     def __init__(self, found: Found, objects: TrackedState, run: TrainingRun) -> None:
-        self._step, self._state, source, is_snapshot = found
+        self._step, self._state, source, _ = found
         self._saved = metadata(self._state if isinstance(self._state, dict) else {})
         self._objects = objects
         self._where = run.training.directory if source == "disk" else "the memory of the hosts"
-        if not is_snapshot and "parts" not in self._saved:
+        if not found.is_snapshot and "parts" not in self._saved:
             raise RestartAbort(
                 f"{self._where} has a checkpoint of step {self._step} that track() has not written: give track() a "
                 "directory of its own"

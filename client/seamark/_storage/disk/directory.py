@@ -16,6 +16,7 @@ import torch
 
 from seamark._state.schema import Metadata, PackedState, Shard, metadata
 from seamark._storage.disk import snapshot_files
+from seamark._worker.notices import tell_user
 from seamark.checkpointing.files import make_directory, names_in, path_of, steps
 from seamark.checkpointing.job_lock import lock_directory
 from seamark.checkpointing.places import place_for_saving
@@ -45,7 +46,11 @@ class SavedSnapshot:
     """A file of ``snapshot_files``."""
 
     def __init__(self, path: Path) -> None:
-        self._path, self.description = path, snapshot_files.description_in(path)
+        self._path, self.description = path, None
+        try:
+            self.description = snapshot_files.description_in(path)
+        except OSError as error:
+            tell_user(f"a file in {path.parent} can't be read, and is not used: {error.strerror}")
 
     def for_reading(self) -> memoryview:
         """Its data. Unlike ``mmap``, torch keeps no descriptor, of which a rank has fewer than a job may have files."""

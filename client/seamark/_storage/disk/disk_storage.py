@@ -26,11 +26,12 @@ from seamark._storage.memory.packing import Packed
 from seamark._storage.save_order import SaveNotes
 from seamark._torch import nccl
 from seamark._torch.background import Background
-from seamark._torch.group import gather, own_rank
+from seamark._torch.group import gather, on_all_ranks, own_rank
 from seamark._worker import fence
 from seamark._worker.call import Call
 from seamark._worker.host_memory import HostMemory
 from seamark._worker.notices import report_found, report_save, tell_user
+from seamark._worker.preemption import has_sigterm
 from seamark._worker.state_settings import StateSettings
 from seamark.checkpointing.marks import CheckpointError
 from seamark.checkpointing.saving import SaveGuard, writing
@@ -94,8 +95,9 @@ class DiskStorage(Storage):
         )
         self._complete = found.step if found and not found.is_snapshot else None
         self._notes.on_disk(found.step if found else 0)
-        if found and found.is_snapshot and self._rank == 0:
-            report_found(self._directory.path, found.step)
+        if self._rank == 0 and self._directory.snapshot_steps():
+            # Only now are the other hosts' files known, and the checksums verified.
+            report_found(self._directory.path, found.step if found else None)
         return found
 
     def write(self, step: int, state: PackedState) -> str:
@@ -119,9 +121,10 @@ class DiskStorage(Storage):
         return error
 
     def let_last_save_pass(self) -> None:
-        """After SIGTERM, the newest snapshot comes first. A later step only gets the time that is left."""
-        with self._call.saving():
-            self._notes.wait_for_writer()
+        """If all hosts save the newest snapshot, a later step only gets the time that is left. Waits for all ranks."""
+        if on_all_ranks(has_sigterm()):
+            with self._call.saving():
+                self._notes.wait_for_writer()
 
     def measure_speed(self, share: int) -> None:
         """Warns if the last save would take too long. All ranks write a probe at the same time, as they would then."""
@@ -216,6 +219,7 @@ class DiskStorage(Storage):
             step = self._last[0]
             if not any(error for other, error in results if other == step):
                 self._complete = step
+                self._notes.on_disk(step)
             elif self._complete == step:
                 self._complete = None
             if self._complete != step and len(results) > 1:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -13,6 +14,7 @@ from seamark._state.schema import KEYS, Shard, metadata
 from seamark._state.transfer import exchange
 from seamark._storage.disk.directory import KEPT, Directory
 from seamark._storage.interface import Found, Template
+from seamark._storage.memory.description import is_complete
 from seamark._storage.memory.index import SnapshotFinder, own_host
 from seamark._torch.group import gather, own_rank
 from seamark._worker.notices import tell_user
@@ -60,11 +62,18 @@ class StateReader:
         newest = None
         for step in sorted(of_checkpoints | of_snapshots, reverse=True):
             newest = self._read_checkpoint(step, seen, template) if step in of_checkpoints else None
-            if newest := newest or (self._read_snapshot(step, template) if step in of_snapshots else None):
-                break
+            try:
+                if newest := newest or (self._read_snapshot(step, template) if step in of_snapshots else None):
+                    break
+            except RestartAbort as abort:
+                # Unlike a periodic checkpoint, a snapshot may have each rank's own gradients.
+                if not any(older < step for older in of_checkpoints):
+                    raise
+                of_snapshots.remove(step)
+                tell_user(f"step {step} gives way to an older checkpoint: {abort.reason.partition(':')[0]}")
         self._check_losses(has_complete_step=newest is not None)
-        latest = max([*of_snapshots, *self.left_out], default=0)
-        if self._rank == 0 and latest > (first := newest.step if newest else 0) and is_new_job:
+        latest = max([*of_snapshots, *(self.left_out if is_new_job else ())], default=0)
+        if self._rank == 0 and latest > (first := newest.step if newest else 0):
             tell_user(
                 f"{self._directory.path} has only parts of step {latest}, so the training begins at step {first}. "
                 f"{LIKELY_CAUSE}, or that save was cut off or damaged"
@@ -201,12 +210,22 @@ class StateReader:
 def newest_step(directory: Directory) -> int | None:
     """The newest step of which one attempt has left all parts, as far as this rank sees without reading tensors."""
     parts = directory.parts()
-    for step in sorted(set().union(*map(directory.steps, parts)), reverse=True):
+    for step in sorted(directory.snapshot_steps().union(*map(directory.steps, parts)), reverse=True):
+        if is_complete([file.description for file in directory.snapshots(step) if file.description]):
+            return step
         saved = {part: found for part in parts if (found := directory.read_metadata(part, step)) is not None}
         origins = {part: (found.get("attempt"), found.get("parts") or [()]) for part, found in saved.items()}
         if any(all(origins.get(part) == origin for part in origin[1]) for origin in origins.values()):
             return step
     return None
+
+
+def has_saved_state(directory: Directory) -> bool:
+    """Whether the ranks see a part of a checkpoint, or a snapshot of all ranks. They call this together."""
+    if any(gather(any(map(directory.steps, directory.parts())))):
+        return True
+    files = [file for step in directory.snapshot_steps() for file in directory.snapshots(step)]
+    return SnapshotFinder(files, own_host(), "").newest(sys.maxsize) is not None
 
 
 def _origin(state: Any) -> Origin | None:

@@ -72,9 +72,9 @@ def decode(header: bytes) -> Description | None:
 
 
 def is_complete(descriptions: Collection[Description]) -> bool:
-    """Whether these, which are of one version, have all ranks and all their tensors."""
-    ranks = {description.rank for description in descriptions}
-    if not ranks or any(len(ranks) < description.version.ranks for description in descriptions):
+    """Whether these are of one version, and have all its ranks and all their tensors."""
+    versions, ranks = {found.version for found in descriptions}, {found.rank for found in descriptions}
+    if [version.ranks for version in versions] != [len(ranks)]:
         return False
     stored = {content for description in descriptions for content, _ in description.stored()}
     entries = (entry for description in descriptions for entry in description.entries.values())

@@ -142,6 +142,10 @@ class SnapshotFinder:
         self._neighbours = [rank for rank, other in enumerate(self.places) if other.memory == place.memory]
         self._has_received = False
 
+    def newest(self, until: int) -> Version | None:
+        """The newest version that seems complete, up to this step."""
+        return next((version for version in restorable(self._stored) if version.step <= until), None)
+
     def restore(self, shards: Sequence[Shard], template: Template) -> tuple[Version, Found] | tuple[None, None]:
         """The newest version that all ranks can restore, and this rank's state. ``shards`` are the present ones."""
         for version in restorable(self._stored):
@@ -151,7 +155,7 @@ class SnapshotFinder:
                 tell_user(self._when_damaged)
             if state is not None:
                 return version, Found(
-                    version.step, state, "other host" if self._has_received else "memory", is_snapshot=True
+                    version.step, state, "other host" if self._has_received else "memory", version.ranks
                 )
             log.warning("the snapshot of step %d is left out: a part of it is missing or damaged", version.step)
         return None, None
@@ -237,10 +241,6 @@ class SnapshotIndex(SnapshotFinder):
         super().__init__(slots, memory.id, when_damaged, (outlives, memory.used_bytes() >= LARGE_STATE))
         outliving, large = zip(*self._more, strict=True)
         self.outlives, self.has_large_slots = all(outliving), any(large)
-
-    def newest(self, until: int) -> Version | None:
-        """The newest version that seems complete, up to this step."""
-        return next((version for version in restorable(self._stored) if version.step <= until), None)
 
     def go_on_from(self, version: Version | None) -> Kept:
         """Drops the snapshots that are not kept. No rank may take a new one before the next collective."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import shutil
 import subprocess
 import sys
 
@@ -15,6 +16,8 @@ from seamark._engine.bad_steps.verdicts import BadStep
 from seamark._state.checksums import content_of
 from seamark._storage import last_save
 from seamark._storage.disk import disk_storage, snapshot_files
+from seamark._storage.disk.directory import Directory
+from seamark._storage.disk.reader import has_saved_state, newest_step
 from seamark._storage.memory.copying import Copy
 from seamark._storage.memory.description import Description, is_complete
 from seamark._storage.memory.packing import Arrangement, Packed
@@ -88,6 +91,21 @@ def test_a_directory_that_another_job_has_taken_is_left_alone(train, tmp_path, c
     (tmp_path / ".seamark-unfinished/job").write_text("other")
     assert (end_job(), saved(tmp_path)) == (False, [])
     assert "the job other has used it since" in caplog.text
+
+
+def test_a_directory_that_was_removed_does_not_come_back(train, tmp_path, caplog):
+    train(3, directory := tmp_path / "saved")
+    shutil.rmtree(directory)
+    assert (end_job(), directory.exists()) == (False, False)
+    assert "it does not exist any more" in caplog.text
+
+
+def test_a_snapshot_that_was_cut_off_is_no_state(train, tmp_path):
+    train(3), end_job()
+    directory = Directory(str(tmp_path))
+    assert (has_saved_state(directory), newest_step(directory)) == (True, 3)
+    next(tmp_path.glob("snapshot_*/*")).unlink()
+    assert (has_saved_state(directory), newest_step(directory)) == (False, None)
 
 
 def test_no_rank_overwrites_a_slot_while_it_is_saved(train, memory):
