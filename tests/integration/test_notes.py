@@ -150,10 +150,10 @@ train()
 """
 
 
-def stopped(home: Path, directory: str) -> tuple[str, str]:
+def stopped(home: Path, directory: str, *options: str) -> tuple[str, str]:
     """The terminal and the logs of a run of ONE_PART_FAILS that gets SIGTERM."""
     script = written(home, ONE_PART_FAILS)
-    with standalone(home, "--nproc-per-node", "2", script=script, arguments=(directory,)) as run:
+    with standalone(home, "--nproc-per-node", "2", *options, script=script, arguments=(directory,)) as run:
         wait_for("the last step", lambda: run.check_alive() or len([*home.glob("waits-*")]) == 2)
         run.process.send_signal(signal.SIGTERM)
         assert run.finish() == TERMINATED
@@ -164,7 +164,8 @@ def stopped(home: Path, directory: str) -> tuple[str, str]:
 
 def test_the_last_line_names_the_step_that_has_all_its_parts_also_that_of_an_earlier_run(tmp_path: Path) -> None:
     for _ in range(2):
-        terminal, logs = stopped(tmp_path, str(tmp_path / "ckpt"))
+        # With snapshots, the last save would bring the newest step past the files that are in the way.
+        terminal, logs = stopped(tmp_path, str(tmp_path / "ckpt"), "--env", "SEAMARK_SNAPSHOT_MEGABYTES=0")
         assert f"the newest state on the disk is step 4 in {tmp_path}/ckpt" in terminal.splitlines()[-3:]
         assert terminal.count("note: step 6 is not saved") == 1
         assert "the state is saved" not in logs

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from seamarkd.views.accounts import CLASSES
+from seamarkd.views.accounts import CLASSES, UNKNOWN
 from support.proofs import size
 from support.standalone import Run, wait_for
 from support.suite import Suite, suite
@@ -55,7 +55,8 @@ def test_known_faults_have_their_cause_and_host_and_all_seconds_add_up(tmp_path:
     assert shortest < sum(spent.values()) / RANKS + found["total"]["queued"] < longest
     assert sum(one["rank_seconds"] for one in found["faults"]) > 0
     assert found["faults"][-1]["steps"] >= 0, "the steps since the latest checkpoint are known"
-    assert {one["name"]: one["faults"] for one in found["groups"]} == Counter(host for _, host, _ in expected)
+    by_host = Counter(host or UNKNOWN for _, host, _ in expected)
+    assert {one["name"]: one["faults"] for one in found["groups"]} == by_host
     assert max(map(len, table.splitlines())) <= 80, table
 
 
@@ -73,7 +74,8 @@ def _fail(cluster: Suite, run: Run, number: int) -> tuple[str, str, int]:
     if number == NUMBER // 2:
         cluster.kill("coordinator")
         cluster.wait_healthy()
-    return cause, member["node"], rank
+    # An exception of the script is no fault of its host.
+    return cause, "" if cause == "ValueError" else member["node"], rank
 
 
 def _members(cluster: Suite) -> list[dict[str, Any]]:
