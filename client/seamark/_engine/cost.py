@@ -17,7 +17,7 @@ LEAST_SNAPSHOTS = 3
 LEAST_COMPARISONS = 5
 
 
-class TimedStep(NamedTuple):
+class StepDuration(NamedTuple):
     """The seconds of a step, and those of them in which it stood still for a snapshot."""
 
     seconds: float
@@ -38,13 +38,13 @@ class SnapshotCost:
     def __init__(self) -> None:
         self.seconds = self.step = 0.0
         self.snapshots = 0
-        self._with_snapshot: deque[TimedStep] = deque(maxlen=9)
+        self._with_snapshot: deque[StepDuration] = deque(maxlen=9)
         self._differences: deque[float] = deque(maxlen=31)
         """Between a step with a snapshot and the next one without: only neighbours, because speeds drift."""
-        self._last: dict[bool, TimedStep] = {}
+        self._last: dict[bool, StepDuration] = {}
         """By ``has_updated``: a step that only adds up gradients is shorter."""
 
-    def add(self, step: TimedStep | None) -> None:
+    def add(self, step: StepDuration | None) -> None:
         """Takes the next step; None for one that can't be compared with others."""
         if step is None:
             self._last.clear()
@@ -110,11 +110,15 @@ class Allowance:
         return self._seconds < 0
 
 
-def summary(cost: SnapshotCost, share: float | None, *, state: int, memory: int, saves: int, has_replicas: bool) -> str:
+def summary(
+    cost: SnapshotCost, share: float | None, *, state: int, memory: int, saves: int, has_replicas: bool, is_large: bool
+) -> str:
     """The line for the user. ``state`` and ``memory`` are bytes, and ``saves`` is how many the disk has at a time."""
     every = cost.steps_per_snapshot(share)
     disk = f"saves up to {_size(saves * state)} of disk" if saves else "no disk"
-    repeated = "1 step" if every == 1 else f"{math.ceil(every)} steps"
+    # A large state is compared with steps without a snapshot. A fault during the next copy repeats such a step too.
+    least = "1 step, rarely 2" if is_large and share else "1 step"
+    repeated = least if every == 1 else f"{math.ceil(every)} steps"
     fault = "the loss of all replicas" if has_replicas else "a fault"
     return (
         f"the state has {_size(state)}; snapshots take {_size(memory)} of a host's memory, and {disk}; one costs "

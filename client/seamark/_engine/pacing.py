@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from seamark._engine.cost import LEAST_SNAPSHOTS, Allowance, SnapshotCost, TimedStep
+from seamark._engine.cost import LEAST_SNAPSHOTS, Allowance, SnapshotCost, StepDuration
 from seamark._torch import gpu
 from seamark._torch.group import own_rank
 from seamark._worker.host_memory import HostMemory
@@ -43,7 +43,7 @@ class Stopwatch:
             with torch.cuda.device(self._gpu):
                 self._marks.append(torch.cuda.current_stream().record_event(torch.cuda.Event(enable_timing=True)))
 
-    def read(self) -> TimedStep | None:
+    def read(self) -> StepDuration | None:
         """After the last mark. None if the GPU has not come so far."""
         times = self._marks
         if self._gpu is not None:
@@ -52,7 +52,7 @@ class Stopwatch:
                     return None
                 times = [times[0].elapsed_time(event) / 1_000 for event in times]
         standstill = sum(end - begin for begin, end in zip(times[1:-1:2], times[2:-1:2], strict=False))
-        return TimedStep(times[-1] - times[0], standstill, bool(self.has_snapshot), self.has_updated)
+        return StepDuration(times[-1] - times[0], standstill, bool(self.has_snapshot), self.has_updated)
 
 
 class Pacing:

@@ -133,11 +133,8 @@ class Snapshots:
             self._disk.measure_speed(memory.share)
         if is_measured and own_rank() == 0:
             (state, taken), saves = memory.footprint(), self._disk.kept + 1 if self._disk else 0
-            print_line(
-                summary(
-                    pacing.cost, pacing.share, state=state, memory=taken, saves=saves, has_replicas=self.has_replicas
-                )
-            )
+            kind = {"has_replicas": self.has_replicas, "is_large": memory.is_large}
+            print_line(summary(pacing.cost, pacing.share, state=state, memory=taken, saves=saves, **kind))
         if pacing.allowance.is_used_up and pacing.share and not self.has_replicas and not self._has_named_limit:
             self._has_named_limit, every = True, pacing.cost.steps_per_snapshot(pacing.share)
             log.warning(

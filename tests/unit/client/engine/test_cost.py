@@ -79,12 +79,19 @@ def test_after_a_fault_neither_the_comparisons_nor_the_summary_come_again(train,
     assert (taken.count("."), second.is_time_for_summary()) == (0, False)
 
 
-def test_the_summary(train):
-    cost = train(20, lambda step: 0.09)[0].cost
-    assert summary(cost, 0.02, state=2 * 10**9, memory=6 * 10**9, saves=4, has_replicas=False) == (
-        "the state has 2.0 GB; snapshots take 6.0 GB of a host's memory, and saves up to 8.0 GB of disk; one costs "
-        "90.0 ms, in all 2.0 % of the time; a fault repeats up to 5 steps"
-    )
+@pytest.mark.parametrize(
+    ("seconds", "is_large", "end"),
+    [
+        (0.09, True, "90.0 ms, in all 2.0 % of the time; a fault repeats up to 5 steps"),
+        (0.005, True, "5.0 ms, in all 0.5 % of the time; a fault repeats up to 1 step, rarely 2"),
+        (0.005, False, "5.0 ms, in all 0.5 % of the time; a fault repeats up to 1 step"),
+    ],
+)
+def test_the_summary(train, seconds, is_large, end):
+    cost = train(20, lambda step: seconds, beside=is_large)[0].cost
+    line = summary(cost, 0.02, state=2 * 10**9, memory=6 * 10**9, saves=4, has_replicas=False, is_large=is_large)
+    sizes = "the state has 2.0 GB; snapshots take 6.0 GB of a host's memory, and saves up to 8.0 GB of disk"
+    assert line == f"{sizes}; one costs {end}"
 
 
 @pytest.mark.parametrize("every", [2, 3, 4])
