@@ -37,7 +37,8 @@ def rates_ahead(ours: Costs, peer: Costs) -> str:
     return "at each rate shown" if rarest == RAREST else f"from a fault every {span(rarest)} on"
 
 
-def _table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+def markdown_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    """To paste into the page of the benchmarks."""
     first, *others = (f"| {' | '.join(cells)} |" for cells in (headings, *rows))
     return "\n".join([first, "|---" * len(headings) + "|", *others])
 
@@ -60,12 +61,12 @@ def _measured(costs: Costs) -> dict[str, str]:
 def paragraphs(systems: Mapping[str, Costs]) -> Iterator[str]:
     """For one workload: what was measured, what follows from it, and who is ahead."""
     names, columns = [NAMES[system] for system in systems], [_measured(costs) for costs in systems.values()]
-    yield _table(["measured", *names], [[what, *(column[what] for column in columns)] for what in columns[0]])
+    yield markdown_table(["measured", *names], [[what, *(column[what] for column in columns)] for what in columns[0]])
     rows = [
         [f"a fault every {tick}", *(f"{percent(c.lost(time))} ({span(c.interval(time))})" for c in systems.values())]
         for tick, time in TICKS.items()
     ]
-    yield _table(["computed: time lost (interval of saves)", *names], rows)
+    yield markdown_table(["computed: time lost (interval of saves)", *names], rows)
     if ours := systems.get("seamark"):
         worst = dataclasses.replace(ours, constant=max(0.0, ours.constant) + ours.noise)
         for system, peer in systems.items():

@@ -29,7 +29,12 @@ from seamark._storage.memory.page_watch import Watch, WatchedTensor
 from seamark._storage.memory.slots import SnapshotSlot
 
 MOST_PIECES = 160
-"""A large state has larger ones: each takes four launches, and a stream with about 1,000 makes the host wait."""
+"""Each piece takes four launches, and a stream with about 1,000 makes the host wait."""
+
+
+def gpu_piece_bytes(state_bytes: int) -> int:
+    """The size of the pieces in which a GPU reads and copies a state."""
+    return max(checksums.PIECE_BYTES, rows_in(state_bytes // MOST_PIECES) * checksums.ROW_BYTES)
 
 
 @dataclass
@@ -195,7 +200,7 @@ class _FromGpu:
     ) -> None:
         self._device, self._runs = torch.device("cuda", runs[0].treatment.device), runs
         self._arrangement, self._slot, self._result = arrangement, slot, result
-        self._piece_bytes = max(checksums.PIECE_BYTES, rows_in(arrangement.size // MOST_PIECES) * checksums.ROW_BYTES)
+        self._piece_bytes = gpu_piece_bytes(arrangement.size)
         self._scans: list[Scan[int]] = []
         with torch.cuda.device(self._device):
             self._sums = [self._before_step(run, tensors) for run in runs]

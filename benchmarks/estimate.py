@@ -1,0 +1,83 @@
+"""A paper model of eight H100 that train 8 billion parameters with FSDP2. Nothing here is measured on a GPU.
+
+The pieces, the pace of the snapshots and the rest between two copies come from Seamark's own rules. All speeds are
+assumed.
+"""
+
+from __future__ import annotations
+
+import math
+
+import click
+import torch
+
+from harness.lost_time import DAY, HOUR, Costs, Kill
+from harness.lost_time_report import markdown_table, percent, rates_ahead
+from seamark._engine.cost import SnapshotCost
+from seamark._state.checksums import pieces
+from seamark._storage.memory.copying import gpu_piece_bytes
+from seamark._storage.memory.mirror import rest_after
+
+RANKS, MAX_OVERHEAD = 8, 0.02
+WIDTH, HIDDEN, KEYS, WORDS, LAYERS = 4096, 14336, 1024, 128256, 32
+"""The shapes of Llama 3 8B."""
+PASSES_BEFORE_STEP, PASSES_BESIDE_STEP = 7, 9
+"""How often the state's bytes cross the GPU's memory: 2 to join a piece, 5 for its sums, 1 to search and 1 to copy."""
+LAUNCHES_OF_A_PIECE = 3
+
+
+def state_of_a_rank() -> list[torch.Tensor]:
+    """The weights and Adam's two averages in float32, without memory."""
+    layer = [WIDTH * WIDTH] * 2 + [WIDTH * KEYS] * 2 + [WIDTH * HIDDEN] * 3 + [WIDTH] * 2
+    return [torch.empty(size // RANKS, device="meta") for size in 3 * [*[WIDTH * WORDS] * 2, *layer * LAYERS, WIDTH]]
+
+
+def costs(step: float, constant: float, save: float, kill: Kill, *, periodic: bool) -> Costs:
+    """With only the figures that `Costs.lost` needs."""
+    return Costs(step, 0.0, 0.0, 0.0, constant, 0.0, save, 0.0, [kill], periodic)
+
+
+@click.command(context_settings={"show_default": True})
+@click.option("--gpu-memory", default=2500.0, help="GB/s of a GPU's memory.")
+@click.option("--to-host", default=25.0, help="GB/s from each GPU to the host.")
+@click.option("--network", default=25.0, help="Gb/s of a host, for the copies to another one.")
+@click.option("--write", default=60.0, help="Seconds in which the disk takes a host's state.")
+@click.option("--python", default=0.5, help="Seconds that the thread of one save takes from the loop, in both systems.")
+def main(gpu_memory: float, to_host: float, network: float, write: float, python: float) -> None:
+    """Estimates the time lost with seamark.track and with dcp.async_save. The restart is left out for both."""
+    tensors = state_of_a_rank()
+    size = sum(tensor.nbytes for tensor in tensors)
+    launches = LAUNCHES_OF_A_PIECE * len(list(pieces(tensors, gpu_piece_bytes(size))))
+    before, beside = (passes * size / 1e9 / gpu_memory for passes in (PASSES_BEFORE_STEP, PASSES_BESIDE_STEP))
+    copy = size / 1e9 / to_host
+    # The pauses between the pieces take half as long as these.
+    mirror = 1.5 * RANKS * size * 8 / 1e9 / network
+    click.echo(
+        f"A rank has {size / 1e9:.0f} GB. A snapshot puts {launches} launches and {1e3 * before:.0f} ms on the "
+        f"training's stream, and {1e3 * beside:.0f} ms of kernels beside it, which count in full. Its copy takes "
+        f"{copy:.1f} s. A lost host repeats {mirror + (mirror + rest_after(mirror, None)) / 2:.0f} s on average.\n"
+    )
+    rows = []
+    for step in (1.0, 2.0, 5.0, 10.0, 30.0):
+        cost = SnapshotCost()
+        cost.seconds, cost.step = before + beside, step
+        every = cost.steps_per_snapshot(MAX_OVERHEAD)
+        repeated = (every - 1) / 2 + copy / step
+        ours = costs(step, cost.seconds / (every * step), python, Kill(0.0, 0, repeated * step), periodic=False)
+        # A save counts only when it is written.
+        peer = costs(step, 0.0, copy + python, Kill(0.0, 0, write), periodic=True)
+        lost = (f"{percent(ours.lost(time))} / {percent(peer.lost(time))}" for time in (7 * DAY, DAY, HOUR))
+        rows.append([f"{step:g} s", str(math.ceil(every)), *lost, rates_ahead(ours, peer)])
+    headings = [
+        "a step",
+        "steps repeated, at most",
+        "a fault every week",
+        "every day",
+        "every hour",
+        "Seamark is ahead",
+    ]
+    click.echo(markdown_table(headings, rows))
+
+
+if __name__ == "__main__":
+    main()
