@@ -19,6 +19,9 @@ T = TypeVar("T")
 EXIT_PATIENCE = 5.0
 """Seconds that the end of the process waits. If Python ends while a thread returns from torch, the process aborts."""
 
+LOW_PRIORITY = 7
+"""An increment of nice(2), which leaves a sixth of a busy core. With less, a thread would hold the GIL for too long."""
+
 _Task = tuple[list[Callable[[], Any]], list[Any], Any]
 """A function, a list for its result, and the lock that is released then."""
 
@@ -30,13 +33,17 @@ class Background(Generic[T]):
 
     It is no executor of ``concurrent.futures``, because Python would wait without end for one that waits for a dead
     rank or a hanging disk, and because the interrupt of a restart could leave its locks locked.
+
+    Args:
+        name: of the thread.
+        can_wait: whether it gets a low priority, because no step waits for its work.
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, *, can_wait: bool = False) -> None:
         self._tasks: queue.SimpleQueue[_Task | None] = queue.SimpleQueue()
         self._done = threading.Lock()
         self._outcome: list[T | Exception] = []
-        threading.Thread(target=_serve, args=(self._tasks,), name=name, daemon=True).start()
+        threading.Thread(target=_serve, args=(self._tasks, can_wait), name=name, daemon=True).start()
         weakref.finalize(self, self._tasks.put, None)
 
     def start(self, function: Callable[[], T]) -> None:
@@ -66,9 +73,11 @@ class Background(Generic[T]):
         return self._outcome[0] if self._outcome else None  # type: ignore[return-value]
 
 
-def _serve(tasks: queue.SimpleQueue[_Task | None]) -> None:
-    # Otherwise the thread would take the core from the loop that wakes it. Its share of the time stays the same.
+def _serve(tasks: queue.SimpleQueue[_Task | None], can_wait: bool) -> None:
     with contextlib.suppress(OSError):
+        # On Linux, each thread has a priority of its own.
+        os.nice(LOW_PRIORITY if can_wait else 0)
+        # Otherwise the thread would take the core from the loop that wakes it. Its share of the time stays the same.
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     while task := tasks.get():
         functions, outcome, done = task

@@ -64,7 +64,7 @@ class DiskStorage(Storage):
         if os.getpid() not in _writers:
             # Starting a thread takes locks of Python's own, which the interrupt of a restart would leave locked.
             with call.fence.atomic():
-                _writers[os.getpid()] = Background("seamark-disk")
+                _writers[os.getpid()] = Background("seamark-disk", can_wait=True)
         self._writer = _writers[os.getpid()]
         self._notes = SaveNotes(memory, self._rank)
         self._parts: Sequence[Shard] = ()

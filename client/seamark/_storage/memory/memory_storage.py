@@ -154,7 +154,7 @@ class MemoryStorage(Storage):
         self._of_others: list[Slots] = []
         with self._call.fence.atomic():
             self._mirroring = Background[bool]("seamark-mirror")
-            self.slots = Slots(self._memory, self._rank, Background("seamark-slots"), self._is_over)
+            self.slots = Slots(self._memory, self._rank, Background("seamark-slots", can_wait=True), self._is_over)
         self._attempt = attempt
 
     def map_slots_ahead(self, step: int) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import itertools
 import math
+import os
 import threading
 
 import pytest
@@ -18,6 +19,7 @@ from seamark._storage.memory import memory_storage, packing
 from seamark._storage.memory.copying import Copy
 from seamark._storage.memory.page_watch import page_marks
 from seamark._storage.memory.slots import SnapshotSlot, slots_in
+from seamark._torch.background import LOW_PRIORITY
 from support.one_rank import new_process
 from support.standalone import wait_for
 
@@ -75,6 +77,22 @@ def test_steps_go_on_while_the_slots_are_made_and_saves_free_none(memory, tmp_pa
     assert (threads, len(capacities(memory))) == (["seamark-slots"] * 3, 3)
     line = "the state has 487.5 kB; snapshots take 1.5 MB of a host's memory, and saves up to 1.9 MB of disk"
     assert capsys.readouterr().err.count(line) == 1
+
+
+def priority_of(name):
+    """That of the newest thread with this name. Those of earlier tests may be ending."""
+    *_, thread = (thread for thread in threading.enumerate() if thread.name == name)
+    return os.getpriority(os.PRIO_PROCESS, thread.native_id)
+
+
+def test_saves_and_new_slots_leave_the_processor_to_the_steps(memory, tmp_path):
+    model, optimizer = build()
+    for _ in (state := seamark.track(tmp_path, save_every=0, model=model, optimizer=optimizer)).steps(5):
+        update(model, optimizer)
+        settle(state)
+    nice = {name: priority_of(name) for name in ("MainThread", "seamark-snapshots", "seamark-disk", "seamark-slots")}
+    assert nice["seamark-snapshots"] == nice["MainThread"]
+    assert nice["seamark-disk"] == nice["seamark-slots"] == min(nice["MainThread"] + LOW_PRIORITY, 19)
 
 
 def test_a_host_that_runs_short_gets_back_all_slots_but_two(memory, tmp_path, monkeypatch):
