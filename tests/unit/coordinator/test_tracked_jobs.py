@@ -104,14 +104,18 @@ def test_a_restart_does_not_wait_for_a_node_that_is_lost_meanwhile() -> None:
         ("RuntimeError: CUDA error: uncorrectable ECC error encountered", 11, True),
     ],
 )
-def test_a_bug_is_tried_four_times_and_counts_against_no_host(error: str, tries: int, blames_host: bool) -> None:
+@pytest.mark.parametrize("saved", [18, 20])
+def test_a_bug_is_tried_four_times_and_counts_against_no_host(error, tries, blames_host, saved) -> None:
     bench, tail = running(), ["Traceback (most recent call last):", error]
     job, cause = bench.job, exit_cause(1, tail)
     bench.core.tick(bench.now)
     while job.state == "RUNNING" and job.generation < 20:
         incarnation = job.processes["job/1"].incarnation
-        reached = Reached(call=1, steps=2 if job.generation else 20, saved_step=18, finished=20)
-        bench.send(JobProgress("job", {}, {}, reached=reached))
+        # In every second try, another rank finishes the step in which this one fails.
+        for more in (0, job.generation % 2):
+            steps = more + (20 - saved if job.generation else 20)
+            reached = Reached(call=1, steps=steps, saved_step=saved, finished=20 + more if steps else 0)
+            bench.send(JobProgress("job", {}, {}, reached=reached))
         failure = Failure("lost", "job/1", incarnation, 1, "n0", -1, cause, 0.0, 0.0, 0.0, "exit status")
         bench.core.from_lighthouse(bench.now, FailureEvent("job", RANKS, 1, job.generation + 1, failure))
         bench.send(

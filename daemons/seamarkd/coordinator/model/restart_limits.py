@@ -112,9 +112,9 @@ class Progress:
     def __init__(self) -> None:
         self.faults: list[Fault] = []
         self.ended_at = 0.0
-        self._ended = self._further = self._saved = self._first_after_save = self._counted_from = NO_RUN
-        self._finished: dict[Hashable, int] = {}
-        """By wrapped call: the most finished steps with which the run of the last new save has ended."""
+        self._ended = self._further = self._saved = self._first_after_save = NO_RUN
+        self._to_surpass: dict[Hashable, int] = {}
+        """By wrapped call and training: the counts of a tracked loop, since the last new save."""
         self._furthest: dict[Hashable, int] = {}
         self._most: dict[Hashable, int] = {}
         """The highest counts of the runs since the last new save."""
@@ -156,8 +156,8 @@ class Progress:
         return any(found)
 
     def _has_more(self, run: Run, reached: Reached, counts: tuple[int, ...]) -> bool:
-        if run == self._saved:
-            _is_higher(self._finished, reached.call, reached.finished)
+        if reached.finished > 0 or (reached.call, reached.training, "finished") in self._to_surpass:
+            return self._has_surpassed(run, reached)
         # A rank that another one interrupts may or may not have finished its step.
         if reached.interrupted or run <= self._saved:
             return False
@@ -165,11 +165,20 @@ class Progress:
         usable = counts[:2] if self._shows_steps else counts
         higher = [_is_higher(self._most, (reached.call, kind), count) for kind, count in enumerate(usable)]
         if any(higher) and self._first_after_save <= self._saved != NO_RUN:
-            # The run that saved began at an older state, so only finished steps tell which of the two got further.
+            # The run that saved began at an older state, so it is not known which of the two got further.
             self._first_after_save = run
-            if not 0 <= reached.finished <= self._finished.get(reached.call, -1):
-                self._counted_from = run
         return any(higher) and run != self._first_after_save
+
+    def _has_surpassed(self, run: Run, reached: Reached) -> bool:
+        """For a script whose loop counts its finished steps through restarts. The code after it has only its counts."""
+        counts = {"steps": reached.steps, "updates": reached.optimizer_steps} if run > self._saved else {}
+        has_more = False
+        for kind, count in (counts | {"finished": reached.finished}).items():
+            key = reached.call, reached.training, kind
+            # While one rank fails in a step, another one may finish it. So one step more is no progress.
+            if count > self._to_surpass.setdefault(key, count) + 1:
+                self._to_surpass[key], has_more = count, run > self._saved
+        return has_more
 
     def is_higher(self, what: str, count: int) -> bool:
         """Whether this count, which outlasts restarts, has never been so high. From now on it has."""
@@ -187,7 +196,7 @@ class Progress:
         """This run has saved a new state, with which later runs begin."""
         self.got_further(run)
         if run > self._saved:
-            self._saved, self._most, self._finished = run, {}, {}
+            self._saved, self._most, self._to_surpass = run, {}, {}
 
     def got_further(self, run: Run) -> None:
         """Forgets the faults before this run."""
@@ -225,7 +234,7 @@ class Progress:
         known = [fault for fault in self.faults if fault.run <= self._ended or now - fault.at >= REPORT_TIMEOUT]
         if sum(fault.kind == "outage" for fault in self.faults) > OUTAGES:
             return "end"
-        own = [fault.run.generation for fault in known if fault.kind == "own" and fault.run >= self._counted_from]
+        own = [fault.run.generation for fault in known if fault.kind == "own" and fault.run >= self._first_after_save]
         if len(own) < OWN_FAULTS:
             return "go-on"
         if own[OWN_FAULTS - 1] == generation:
