@@ -15,7 +15,8 @@ from typing import Literal, cast, get_args
 
 import click
 
-from seamark._base.environment import AUTO_RESUME, SAVE_TIMEOUT, SEPARATE_STDERR, VIRTUAL_LOCAL_RANK, parse_save_timeout
+from seamark._base.environment import AUTO_RESUME, MIRROR_INTERFACE, SEPARATE_STDERR, VIRTUAL_LOCAL_RANK
+from seamark._worker.state_settings import StateSettings
 from seamark.protocol.messages import CoordinatorStatus, StatusRequest
 from seamarkd.config.slots import Gpus, find_gpus, visible_devices
 from seamarkd.remote.client import ask_coordinator
@@ -123,7 +124,7 @@ def worker_environment(
         virtual_local_rank: each worker has LOCAL_RANK 0.
 
     Raises:
-        click.UsageError: an assignment has no name or no ``=``, or the time to save is not valid.
+        click.UsageError: an assignment has no name or no ``=``, or a setting for saves and snapshots is not valid.
     """
     env = dict(environ)
     # It may have the password of the suite's database.
@@ -135,11 +136,11 @@ def worker_environment(
             what = "name" if equals else "="
             raise click.UsageError(f"--env number {number} has no {what}: write NAME=VALUE")
         env[name] = value
-    if text := env.get(SAVE_TIMEOUT, "").strip():
-        try:
-            parse_save_timeout(text)
-        except ValueError as problem:
-            raise click.UsageError(f"{SAVE_TIMEOUT}={text} {problem}") from None
+    try:
+        # The job's hosts may have other network interfaces than this one.
+        StateSettings.read(env | {MIRROR_INTERFACE: ""})
+    except ValueError as problem:
+        raise click.UsageError(str(problem)) from None
     # Rank 0 makes the store at MASTER_PORT itself. A launcher around this command may have said otherwise.
     env |= {"ROLE_NAME": role, "TORCHELASTIC_USE_AGENT_STORE": "False"}
     for name in (VIRTUAL_LOCAL_RANK, SEPARATE_STDERR, AUTO_RESUME):
