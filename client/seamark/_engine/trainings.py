@@ -143,9 +143,10 @@ class OpenTraining:
                 f"the ranks give {call} different directories, {given[0]} and {given[1]}: name the same one on "
                 "all ranks, without the rank or the time in it"
             )
-        self.directory = given[0] if is_as_named else training.directory
-        if training.earlier_uses:
-            self.directory = os.path.join(self.directory, f"training-{training.earlier_uses + 1}")
+        inner = [f"training-{training.earlier_uses + 1}"] if training.earlier_uses else []
+        self.directory, self._on_rank_0 = (
+            os.path.join(found[0] if is_as_named else training.directory, *inner) for found in (given, paths)
+        )
         self.memory = self._memory_of(training)
         if self._is_new:
             unlock_all()
@@ -181,7 +182,7 @@ class OpenTraining:
         """Notes the training. Call it after a collective, which shows that rank 0 has not refused the directory."""
         Directory(self.directory).lock(self._known.job, is_checked=False)
         if self.directory:
-            SaveNotes(self.memory, own_rank()).order(os.path.abspath(self.directory), self._known.job)
+            SaveNotes(self.memory, own_rank()).order(os.path.abspath(self.directory), self._on_rank_0, self._known.job)
             self._check_hosts()
         if self._training not in self._known.trainings:
             self._known = self._known.updated(self._training)

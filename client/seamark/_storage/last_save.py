@@ -38,6 +38,7 @@ class LastSave:
 
     def __init__(self, memory: HostMemory, order: SaveOrder) -> None:
         self._memory, self._order, self._directory = memory, order, Path(order.directory)
+        self._reported = Path(order.reported)
         self._description_in = functools.cache(snapshot_files.description_in)
         self._step, self._saved = order.finished, order.on_disk
 
@@ -48,7 +49,7 @@ class LastSave:
         except OSError as error:
             # A job that goes on elsewhere removes these files with its next checkpoint.
             if ranks_have_ended and not isinstance(error, FileNotFoundError):
-                report_save(self._directory, self._step, f"can't write to {self._directory}: {error.strerror or error}")
+                report_save(self._reported, self._step, f"can't write to {self._directory}: {error.strerror or error}")
             return False
         return True
 
@@ -100,7 +101,7 @@ class LastSave:
                     # A rank may have taken the slot for its next snapshot just before.
                     if decode(area.read_header()) == found:
                         writes.append((area, replace(found, size=size)))
-            report_last_save(self._directory, version.step, self._order.finished)
+            report_last_save(self._reported, version.step, self._order.finished)
             list(threads.map(lambda write: self._write_slot(*write), writes))
 
     def _write_slot(self, area: Area, description: Description) -> None:
@@ -108,7 +109,7 @@ class LastSave:
         if description.share is not None:
             # Only the coordinator can count the parts on hosts with disks of their own.
             step, attempt, ranks = description.version
-            report_save(self._directory, step, part=description.rank, parts=ranks, attempt=attempt)
+            report_save(self._reported, step, part=description.rank, parts=ranks, attempt=attempt)
 
     def _is_saved(self, version: Version, *, waits: bool) -> bool:
         folder, size, changed_at = self._folder(version), -1, time.monotonic()
@@ -119,7 +120,7 @@ class LastSave:
                 return False
             time.sleep(LOOK_EVERY)
         self._saved = version.step
-        report_save(self._directory, version.step)
+        report_save(self._reported, version.step)
         # The step from which this run began stays, because nobody has verified the new one yet.
         snapshot_files.remove_until(self._directory, self._order.on_disk - 1)
         return True

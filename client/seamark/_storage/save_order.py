@@ -22,6 +22,7 @@ class SaveOrder(NamedTuple):
 
     Attributes:
         directory: an absolute path.
+        reported: the same on rank 0, by which the coordinator knows it. A rank may have another working directory.
         job: the label in that directory's lock.
         good: the snapshots that all ranks have taken and checked.
         on_disk: the newest step that is known to be complete there.
@@ -29,6 +30,7 @@ class SaveOrder(NamedTuple):
     """
 
     directory: str
+    reported: str
     job: str
     good: set[Version]
     on_disk: int
@@ -39,10 +41,10 @@ class SaveOrder(NamedTuple):
         """None if the training has no directory, or its memory was freed."""
         if not (orders := memory.headers(SAVE_ORDER)):
             return None
-        directory, job = os.fsdecode(orders[0]).split("\0")
+        directory, reported, job = os.fsdecode(orders[0]).split("\0")
         good = set().union(*(msgspec.msgpack.decode(header, type=set[Version]) for header in memory.headers(GOOD)))
         on_disk, finished = (max(map(int, memory.headers(name)), default=0) for name in (ON_DISK, FINISHED))
-        return cls(directory, job, good, on_disk, finished)
+        return cls(directory, reported, job, good, on_disk, finished)
 
 
 class SaveNotes:
@@ -52,9 +54,9 @@ class SaveNotes:
         self._memory, self._rank = memory, rank
         self._areas: dict[str, Area] = {}
 
-    def order(self, directory: str, job: str) -> None:
+    def order(self, directory: str, reported: str, job: str) -> None:
         """Says where the last save belongs."""
-        self._write(SAVE_ORDER, os.fsencode(f"{directory}\0{job}"))
+        self._write(SAVE_ORDER, os.fsencode(f"{directory}\0{reported}\0{job}"))
 
     def good(self, versions: Collection[Version]) -> None:
         """Says which snapshots it may use."""

@@ -166,7 +166,7 @@ class ThreeHosts:
                 slot.publish(Description(version, rank, (), entries, size, places.mirrored, share))
         for rank in known_on:
             notes = SaveNotes(self.memories[rank].within("0"), rank)
-            notes.order(str(self.directory), "job")
+            notes.order(str(self.directory), str(self.directory), "job")
             notes.good({version._replace(step=1), version})
 
     def complete_after_saves_on(self, *hosts):
