@@ -115,8 +115,8 @@ def test_a_job_that_gives_up_or_is_stopped_in_an_evaluation_goes_on_from_there(t
 def test_each_ending_at_a_random_moment(entry, hosts, tmp_path_factory):
     chance = random.Random(f"{SEED} {entry} {hosts}")
     endings = [
-        # Before the first step of a process, a hang is only found after minutes.
-        (ending, chance.choice(MOMENTS[:-1] if ending == "a hang" else MOMENTS))
+        # A rank that writes never counts as hanging, and one before its first step only after minutes.
+        (ending, chance.choice(MOMENTS[:2] if ending == "a hang" else MOMENTS))
         for ending in size(["exit code 3", "down"], BY_ITSELF + BY_OTHERS)
     ]
     with suite(tmp_path_factory.mktemp("s"), agents=hosts, slots=2) as daemons:
@@ -170,6 +170,8 @@ def test_hosts_that_do_not_share_the_directory_are_named_at_the_start_and_by_a_l
         with training.run("SIGTERM", "an evaluation", 4, daemons=daemons) as run:
             training.wait_reached(run)
             wait_for("the note", lambda: "the hosts don't share own" in run.text())
+            end(run, "SIGTERM", daemons)
+            assert run.finish(PATIENCE) == 143
         assert step_on_disk(run) == 4
         with training.run("exit code 3", "an evaluation", 8, daemons=daemons) as run:
             assert (run.finish(PATIENCE), training.numbers("begun")[0]) == (3, 4)

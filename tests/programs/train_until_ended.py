@@ -62,12 +62,15 @@ def begin_step(step):
         os.kill(os.getpid(), signal.SIGKILL)
     if step == AT and MOMENT in ("a step", "a save"):
         end()
+    if step == AT + 1 and (ENTRY, MOMENT) == ("live", "an evaluation"):
+        # The code behind a commit is not repeated, so such a loop evaluates at the beginning of the next step.
+        end()
     return math.nan if (step, ENDING) == (AT, "a bad step") else 1.0
 
 
 def end_step(step):
     note("finished", step + 1 if ENDING != "a bad step" else min(step + 1, AT))
-    if step == AT and MOMENT == "an evaluation":
+    if step == AT and MOMENT == "an evaluation" and ENTRY != "live":
         end()
 
 
@@ -90,7 +93,7 @@ def build():
     return {"model": model, "optimizer": torch.optim.AdamW(model.parameters())}
 
 
-def loop(call=None):
+def loop(call: "seamark.CallWrapper" = None):
     dist.init_process_group("gloo")
     if call:
         live = call.live(build, DIRECTORY, seed=None, every=AT - 1 if MOMENT == "a save" else 1_000)
@@ -143,7 +146,10 @@ if "SEAMARK_JOB" in os.environ:
     if MOMENT == "a restore" and (OUT / "killed").exists():
         SnapshotIndex.go_on_from = lambda *given, original=SnapshotIndex.go_on_from: end() or original(*given)
 
-trained = with_trainer() if ENTRY == "trainer" else seamark.Wrapper()(loop)() if ENTRY == "live" else loop()
+if ENTRY == "live":
+    trained = seamark.Wrapper(idle_timeout=float(os.environ.get("SEAMARK_IDLE_TIMEOUT", 60)))(loop)()
+else:
+    trained = with_trainer() if ENTRY == "trainer" else loop()
 note(
     "result", hashlib.sha256(b"".join(weight.detach().numpy().tobytes() for weight in trained.parameters())).hexdigest()
 )
