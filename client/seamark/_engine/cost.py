@@ -1,7 +1,7 @@
 """What a snapshot costs the training, and how many there is time for. These rules are pure.
 
 The time in which the training stands still is measured in each step. A copy beside the step also slows it down, which
-only shows against steps without a snapshot. All figures are medians, so what happens only once is no cost.
+only shows against steps without one. All figures are medians, so what happens only once is no cost.
 """
 
 from __future__ import annotations
@@ -15,10 +15,15 @@ CREDIT = 2.0
 """Seconds that snapshots may take beyond their share. So a slow moment, or a short trial of a script, skips none."""
 LEAST_SNAPSHOTS = 3
 LEAST_COMPARISONS = 5
+BRIEF_COPY = 512 << 20
+"""Bytes. For a comparison, a step can wait for the copy of so many. With more it gets no snapshot."""
 
 
 class StepDuration(NamedTuple):
-    """The seconds of a step, and those of them in which it stood still for a snapshot."""
+    """The seconds of a step, and those of them in which it stood still for a snapshot.
+
+    A step that has waited for its whole copy, to be compared with others, counts as one without a snapshot.
+    """
 
     seconds: float
     standstill: float
@@ -54,7 +59,7 @@ class SnapshotCost:
             self._last[step.has_updated] = step
             self.snapshots += 1
         elif before := self._last.pop(step.has_updated, None):
-            self._differences.append(before.seconds - step.seconds)
+            self._differences.append(before.seconds - (step.seconds - step.standstill))
         else:
             return
         if self.snapshots >= LEAST_SNAPSHOTS:
@@ -67,11 +72,11 @@ class SnapshotCost:
         return len(self._differences) >= LEAST_COMPARISONS
 
     def snapshots_between_comparisons(self, share: float) -> int:
-        """After so many in a row, a step gets none. The periods are primes, so they don't follow those of a script."""
+        """After so many steps with a copy beside them comes one without. Primes don't follow a script's periods."""
         # If the steps without one are never of the same kind as the others, another period has to do.
         if not self.is_compared:
             return 2 if self.snapshots < 4 * LEAST_COMPARISONS else 10
-        return 10 if median(self._differences) > share * self.step else 100
+        return 10 if median(self._differences) > share * self.step else 502
 
     def steps_per_snapshot(self, share: float | None) -> float:
         """On average, if they may take this share of the time."""
@@ -104,6 +109,15 @@ class Allowance:
             spent = cost * has_snapshot
             self._seconds = max(-cost, min(CREDIT, self._seconds + self._share * (seconds - spent) - spent))
 
+    def spend(self, seconds: float) -> None:
+        """Counts the wait for a comparison, which never costs a later step its snapshot."""
+        self._seconds = max(min(self._seconds, 0.0), self._seconds - seconds)
+
+    @property
+    def has_reserve(self) -> bool:
+        """Whether a step may wait for a comparison."""
+        return self._seconds >= CREDIT / 2
+
     @property
     def is_used_up(self) -> bool:
         """Whether the next snapshot has to wait."""
@@ -111,13 +125,13 @@ class Allowance:
 
 
 def summary(
-    cost: SnapshotCost, share: float | None, *, state: int, memory: int, saves: int, has_replicas: bool, is_large: bool
+    cost: SnapshotCost, share: float | None, *, state: int, memory: int, saves: int, has_replicas: bool, copied: int
 ) -> str:
-    """The line for the user. ``state`` and ``memory`` are bytes, and ``saves`` is how many the disk has at a time."""
+    """The line for the user. The disk has ``saves`` at a time. The rest are bytes, and ``copied`` those of one rank."""
     every = cost.steps_per_snapshot(share)
     disk = f"saves up to {_size(saves * state)} of disk" if saves else "no disk"
-    # A large state is compared with steps without a snapshot. A fault during the next copy repeats such a step too.
-    least = "1 step, rarely 2" if is_large and share else "1 step"
+    # A fault after a step that has got no snapshot, for a comparison, repeats that step too.
+    least = "1 step, rarely 2" if copied > BRIEF_COPY and share else "1 step"
     repeated = least if every == 1 else f"{math.ceil(every)} steps"
     fault = "the loss of all replicas" if has_replicas else "a fault"
     return (

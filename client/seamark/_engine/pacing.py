@@ -7,17 +7,24 @@ import pickle
 import time
 from collections import deque
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
-from seamark._engine.cost import LEAST_SNAPSHOTS, Allowance, SnapshotCost, StepDuration
+from seamark._engine.cost import BRIEF_COPY, LEAST_SNAPSHOTS, Allowance, SnapshotCost, StepDuration
 from seamark._torch import gpu
 from seamark._torch.group import own_rank
 from seamark._worker.host_memory import HostMemory
 
 SNAPSHOTS_BEFORE_SUMMARY = 12
 """By then the first comparisons are made."""
+
+
+class NextStep(NamedTuple):
+    """What a rank asks for: that the step gets no snapshot, or that it waits for its whole copy."""
+
+    skips: bool = False
+    waits: bool = False
 
 
 class Stopwatch:
@@ -69,9 +76,9 @@ class Pacing:
         self.share, self.allowance = share, Allowance(share)
         self._area = area = memory.area(f"cost {own_rank()}") if memory else None
         header = area.read_header() if area else b""
-        self.cost: SnapshotCost = pickle.loads(header) if header else SnapshotCost()
+        known: tuple[SnapshotCost, bool] = pickle.loads(header) if header else (SnapshotCost(), False)
+        self.cost, self._is_summed_up = known
         self.cost.add(None)
-        self._is_summed_up = bool(header)
         self._watches: deque[Stopwatch] = deque()
         self._counted_at = time.monotonic()
         self._in_a_row = 0
@@ -92,22 +99,32 @@ class Pacing:
         yield
         self._watches[-1].mark()
 
-    def count(self, has_snapshot: bool | None, *, is_beside_step: bool) -> bool:
-        """Counts the step that has begun. Returns whether the next one should have no snapshot."""
+    @contextlib.contextmanager
+    def comparison(self) -> Iterator[None]:
+        """Around the wait for the whole copy."""
+        began = time.monotonic()
+        with self.standstill():
+            yield
+        self.allowance.spend(time.monotonic() - began)
+
+    def count(self, has_snapshot: bool | None, *, beside_step: int) -> NextStep:
+        """Counts the step that has begun, beside which so many bytes are copied."""
         self._watches[-1].has_snapshot = has_snapshot
         before, self._counted_at = self._counted_at, time.monotonic()
         self.allowance.step(self._counted_at - before, self.cost.seconds, has_snapshot=bool(has_snapshot))
-        self._in_a_row = self._in_a_row + 1 if has_snapshot and is_beside_step else 0
+        self._in_a_row = self._in_a_row + 1 if has_snapshot and beside_step else 0
         compares = self.share is not None and self._in_a_row >= self.cost.snapshots_between_comparisons(self.share)
-        return compares or self.allowance.is_used_up
+        if self.allowance.is_used_up or (compares and beside_step > BRIEF_COPY):
+            return NextStep(skips=True)
+        return NextStep(waits=compares and self.allowance.has_reserve)
 
     def is_time_for_summary(self) -> bool:
         """True once in a job, when the cost is known."""
-        needed = LEAST_SNAPSHOTS if self.cost.is_compared else SNAPSHOTS_BEFORE_SUMMARY
-        if self._is_summed_up or self.cost.snapshots < needed:
+        if self._is_summed_up:
             return False
-        self._is_summed_up = True
+        needed = LEAST_SNAPSHOTS if self.cost.is_compared else SNAPSHOTS_BEFORE_SUMMARY
+        self._is_summed_up = self.cost.snapshots >= needed
         with contextlib.suppress(OSError):
             if self._area:
-                self._area.write_header(pickle.dumps(self.cost))
-        return True
+                self._area.write_header(pickle.dumps((self.cost, self._is_summed_up)))
+        return self._is_summed_up

@@ -89,14 +89,24 @@ class Snapshots:
             check, numbers = self._begin_copy(step, state, own) if is_wanted else (None, {})
             if not self._is_overlapped():
                 check = self._publish(check, numbers)
+        if is_compared := bool(last.waits_next) and self._is_overlapped():
+            with self._pacing.comparison():
+                check = self._publish(check, numbers)
+        is_left = self._is_overlapped() and not is_compared
         has_worked = memory.copy is not None or check is not None
         is_usual = (state is not None and has_worked == is_wanted) and not memory.slots.are_being_made
-        is_beside_step = memory.is_large and self._is_overlapped()
-        own = own._replace(
-            skips_next=self._pacing.count(is_wanted if is_usual else None, is_beside_step=is_beside_step)
+        following = self._pacing.count(
+            is_wanted and not is_compared if is_usual else None,
+            beside_step=memory.state_bytes if is_left and memory.is_large else 0,
         )
+        own = own._replace(skips_next=following.skips, waits_next=following.waits)
         is_bad = check is not None and self._guard.knows_of_bad(check)
-        self._voting.start(lambda: self._vote(step, own, check, numbers, groups))
+
+        def finish() -> Vote:
+            gpu.allow_calls_during_capture()
+            return self._vote(step, own, self._publish(check, numbers) if is_left else check, groups)
+
+        self._voting.start(finish)
         if is_bad:
             # So the script makes no step with these weights.
             self.last_vote()
@@ -133,8 +143,8 @@ class Snapshots:
             self._disk.measure_speed(memory.share)
         if is_measured and own_rank() == 0:
             (state, taken), saves = memory.footprint(), self._disk.kept + 1 if self._disk else 0
-            kind = {"has_replicas": self.has_replicas, "is_large": memory.is_large}
-            print_line(summary(pacing.cost, pacing.share, state=state, memory=taken, saves=saves, **kind))
+            sizes = {"state": state, "memory": taken, "copied": memory.state_bytes}
+            print_line(summary(pacing.cost, pacing.share, saves=saves, has_replicas=self.has_replicas, **sizes))
         if pacing.allowance.is_used_up and pacing.share and not self.has_replicas and not self._has_named_limit:
             self._has_named_limit, every = True, pacing.cost.steps_per_snapshot(pacing.share)
             log.warning(
@@ -184,12 +194,9 @@ class Snapshots:
             self._memory.publish(result)
         return check
 
-    def _vote(self, step: int, own: Vote, check: StateCheck | None, numbers: Mapping[str, int], groups: int) -> Vote:
+    def _vote(self, step: int, own: Vote, check: StateCheck | None, groups: int) -> Vote:
         """Runs in the background."""
         memory = self._memory
-        gpu.allow_calls_during_capture()
-        if self._is_overlapped():
-            check = self._publish(check, numbers)
         own = memory.vote(own)
         vote = Vote(*totals(self._guard.vote(check, own) if check else own._replace(unchecked=True), memory.group))
         # A rank without a check has no snapshot either, so a bad state is not kept, and the next check finds it.

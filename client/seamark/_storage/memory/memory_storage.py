@@ -6,6 +6,8 @@ ranks, and what has to `follow` from their sum.
 
 from __future__ import annotations
 
+import contextlib
+import json
 import logging
 import secrets
 import time
@@ -45,6 +47,8 @@ from seamark._worker.notices import tell_user
 
 log = logging.getLogger("seamark.snapshots")
 
+CHANGING = "changing entries "
+"""With the rank behind it, a header in the training's memory."""
 LOOK_AT_MEMORY = 5.0
 """Seconds between two looks at the host's free memory."""
 
@@ -94,8 +98,9 @@ class MemoryStorage(Storage):
         self._room: Room | None = None
         self._needs_plan = True
         self._arrangement: Arrangement | None = None
-        self._changing: set[str] = set()
+        self._changing: set[str] = set().union(*map(json.loads, self._memory.headers(CHANGING)))
         """The entries that were taken for stable, and have changed during a copy."""
+        self._known_changing = self._changing
         self._slot_size: int | None = None
         """That of the largest snapshot; None before the first."""
         self._growths = 0
@@ -154,7 +159,7 @@ class MemoryStorage(Storage):
         self._of_others: list[Slots] = []
         with self._call.fence.atomic():
             self._mirroring = Background[bool]("seamark-mirror")
-            self.slots = Slots(self._memory, self._rank, Background("seamark-slots", can_wait=True), self._is_over)
+            self.slots = Slots(self._memory, self._rank, Background("seamark-slots"), self._is_over)
         self._attempt = attempt
 
     def map_slots_ahead(self, step: int) -> None:
@@ -170,6 +175,11 @@ class MemoryStorage(Storage):
     def is_large(self) -> bool:
         """Whether the last state was so large that threads have work with it."""
         return self._arrangement is not None and self._arrangement.is_large
+
+    @property
+    def state_bytes(self) -> int:
+        """Those of this rank's last state, also the ones that another rank stores."""
+        return self._arrangement.state_bytes if self._arrangement else 0
 
     @property
     def share(self) -> int:
@@ -215,12 +225,9 @@ class MemoryStorage(Storage):
             waits: whether to wait for a large slot that is not made yet.
         """
         self.copy = None
-        if self._changing and stable:
+        if self._changing != self._known_changing and stable:
             # Only now is it clear that the loop goes on, and that neither a restore nor later code made the change.
-            tell_user(
-                "the script changes weights or the state of an optimizer outside of optimizer.step(), so from now on "
-                f"each step waits for the copy of: {', '.join(sorted(self._changing))}"
-            )
+            self._note_changing()
         if self.has_room and self._needs_plan:
             self._plan(packed)
         if packed is None or self._room is None or not self.has_room:
@@ -237,12 +244,22 @@ class MemoryStorage(Storage):
             self._unpublished = _Unpublished(step, packed, slot, arrangement, len(nccl.groups()))
         packed.release()
 
+    def _note_changing(self) -> None:
+        """Tells the user, and the processes after a fault, which would otherwise lose a snapshot to learn it."""
+        self._known_changing, names = self._changing, sorted(self._changing)
+        with contextlib.suppress(OSError):
+            self._memory.area(f"{CHANGING}{self._rank}").write_header(json.dumps(names).encode())
+        tell_user(
+            "the script changes weights or the state of an optimizer outside of optimizer.step(), so from now on each "
+            f"step waits for the copy of: {', '.join(names)}"
+        )
+
     def finish_copy(self) -> CopyResult | None:
         """What it has found; None if there is no copy, or it may have wrong values."""
         if self.copy is None or self._unpublished is None:
             return None
         result, (*_, arrangement, groups) = self.copy.finish(), self._unpublished
-        self._changing |= {arrangement.entries[number] for number in result.changed}
+        self._changing = self._changing | {arrangement.entries[number] for number in result.changed}
         # Only now have the collectives before the snapshot ended.
         return None if result.changed or ((self.copy.is_overlapped or groups) and self.is_invalid(groups)) else result
 

@@ -143,7 +143,8 @@ class Arrangement:
     ) -> None:
         self._signature = _signature(packed, roles, stable, searched)
         self.sizes, self.keys = packed.sizes, packed.keys()
-        self.is_large = sum(self.sizes) >= LARGE_STATE
+        self.state_bytes = sum(self.sizes)
+        self.is_large = self.state_bytes >= LARGE_STATE
         by_number = {number: roles[key] for key, number in self.keys.items() if key in roles}
         self.has_all_roles = len(by_number) == len(self.keys)
         self.entries = [name for name, span in packed.spans.items() for _ in range(span.start, span.stop)]

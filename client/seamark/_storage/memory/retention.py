@@ -46,6 +46,7 @@ class Vote(NamedTuple):
         disk_is_due: it is time to write to the disk.
         accumulates: its gradients wait for an update, so the state could not be divided among other ranks.
         skips_next: the next step should have no snapshot: to save time, or to measure a step without one.
+        waits_next: the next step should wait for its copy, to measure a step without one beside it.
         needs_plan: it has new tensors, or less memory than was planned.
         leaves: it has got SIGTERM.
         loop_ends: its loop has no further step.
@@ -63,6 +64,7 @@ class Vote(NamedTuple):
     disk_is_due: int = 0
     accumulates: int = 0
     skips_next: int = 0
+    waits_next: int = 0
     needs_plan: int = 0
     leaves: int = 0
     loop_ends: int = 0

@@ -85,14 +85,14 @@ def priority_of(name):
     return os.getpriority(os.PRIO_PROCESS, thread.native_id)
 
 
-def test_saves_and_new_slots_leave_the_processor_to_the_steps(memory, tmp_path):
+def test_saves_leave_the_processor_to_the_steps(memory, tmp_path):
     model, optimizer = build()
     for _ in (state := seamark.track(tmp_path, save_every=0, model=model, optimizer=optimizer)).steps(5):
         update(model, optimizer)
         settle(state)
-    nice = {name: priority_of(name) for name in ("MainThread", "seamark-snapshots", "seamark-disk", "seamark-slots")}
+    nice = {name: priority_of(name) for name in ("MainThread", "seamark-snapshots", "seamark-disk")}
     assert nice["seamark-snapshots"] == nice["MainThread"]
-    assert nice["seamark-disk"] == nice["seamark-slots"] == min(nice["MainThread"] + LOW_PRIORITY, 19)
+    assert nice["seamark-disk"] == min(nice["MainThread"] + LOW_PRIORITY, 19)
 
 
 def test_a_host_that_runs_short_gets_back_all_slots_but_two(memory, tmp_path, monkeypatch):
@@ -154,6 +154,42 @@ def test_a_change_in_the_middle_of_a_step_gives_the_plain_bits(change, fault_in,
     # After the first such change, these tensors are copied before the step.
     assert train(9) == (plain, 4 if meets_copy and fault_in == 5 else fault_in)
     assert ("outside of optimizer.step()" in caplog.text) == meets_copy
+
+
+def test_a_new_process_knows_what_changes_in_the_middle_of_a_step(memory, monkeypatch):
+    may_copy, finish = threading.Event(), Copy.finish
+    monkeypatch.setattr(Copy, "finish", lambda copy: may_copy.wait(60) and finish(copy))
+
+    def steps_without_snapshot(last):
+        model, optimizer = build()
+        missing, state = [], seamark.track(None, max_overhead=None, model=model, optimizer=optimizer)
+        first = state.step
+        for step in state.steps(20):
+            model.weight.data[100, 100].add_(1)
+            may_copy.set()
+            settle(state)
+            may_copy.clear()
+            if step > first and getattr(state._run._memory.kept.confirmed, "step", None) != step:
+                missing.append(step)
+            update(model, optimizer)
+            if step == last:
+                break
+        return missing
+
+    assert (steps_without_snapshot(4), steps_without_snapshot(8)) == ([1] if page_marks() else [], [])
+
+
+def test_the_cost_is_measured_while_each_step_gets_its_snapshot(memory, monkeypatch):
+    # On a busy machine, snapshots would otherwise be left out for their cost.
+    monkeypatch.setattr("seamark._engine.cost.CREDIT", 1_000.0)
+    model, optimizer = build()
+    kept = []
+    for _ in (state := seamark.track(None, model=model, optimizer=optimizer)).steps(30):
+        update(model, optimizer)
+        settle(state)
+        kept.append(getattr(state._run._memory.kept.confirmed, "step", None))
+    assert kept[5:] == list(range(5, 30))
+    assert state._run.snapshots._pacing.cost.is_compared
 
 
 def test_a_bad_step_is_found_by_the_thread_and_computed_again(memory):
