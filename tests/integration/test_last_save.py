@@ -100,7 +100,9 @@ def go_through(training, endings, daemons):
         assert training.numbers("begun")[0] == saved
         saved, finished = step_on_disk(run), training.numbers("finished")[-1]
         print(f"{ending} in {moment}: {finished} steps are finished, and {saved} are on the disk")
-        assert 0 <= finished - saved <= 1, (run.home / "output").read_text() + run.logs()
+        # At SIGTERM, call.live ends in the commit, before the script notes that step.
+        least = -1 if training.entry == "live" else 0
+        assert least <= finished - saved <= 1, (run.home / "output").read_text() + run.logs()
         wait_for("the end of the memory", lambda: not (memory and holders(memory)))
     training.assert_plain_result(saved)
 
@@ -207,5 +209,9 @@ def test_ranks_without_daemons_make_the_last_save_too(tmp_path):
     finally:
         for rank in ranks:
             rank.kill()
-    assert f"step 4 is in {training.directory}, where the same command goes on; finished steps lost: 1" in said
-    training.assert_plain_result(4)
+    # The end may come before the vote on the snapshot of step 5.
+    saved = 5 if "step 5 is in" in said else 4
+    assert (
+        f"{saved} is in {training.directory}, where the same command goes on; finished steps lost: {5 - saved}" in said
+    )
+    training.assert_plain_result(saved)
