@@ -76,7 +76,12 @@ class SnapshotCost:
         # If the steps without one are never of the same kind as the others, another period has to do.
         if not self.is_compared:
             return 2 if self.snapshots < 4 * LEAST_COMPARISONS else 10
-        return 10 if median(self._differences) > share * self.step else 502
+        return 10 if self.suspected(share) else 502
+
+    def suspected(self, share: float) -> float:
+        """The usual difference to steps without a snapshot, clear or not; 0 unless it is beyond this share."""
+        middle = median(self._differences) if self.is_compared else 0.0
+        return middle if middle > share * self.step else 0.0
 
     def steps_per_snapshot(self, share: float | None) -> float:
         """On average, if they may take this share of the time."""
@@ -134,10 +139,13 @@ def summary(
     least = "1 step, rarely 2" if copied > BRIEF_COPY and share else "1 step"
     repeated = least if every == 1 else f"{math.ceil(every)} steps"
     fault = "the loss of all replicas" if has_replicas else "a fault"
+    suspected, doubt = cost.suspected(share) if share else 0.0, ""
+    if suspected > cost.seconds:
+        doubt = f" (perhaps {1e3 * suspected:.0f} ms: the steps vary too much to tell yet)"
     return (
         f"the state has {_size(state)}; snapshots take {_size(memory)} of a host's memory, and {disk}; one costs "
-        f"{1e3 * cost.seconds:.1f} ms, in all {100 * cost.seconds / (cost.seconds + every * cost.step):.1f} % of the "
-        f"time; {fault} repeats up to {repeated}"
+        f"{1e3 * cost.seconds:.1f} ms{doubt}, in all {100 * cost.seconds / (cost.seconds + every * cost.step):.1f} % "
+        f"of the time; {fault} repeats up to {repeated}"
     )
 
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from seamark._engine import pacing
-from seamark._engine.cost import BRIEF_COPY, CREDIT, Allowance, summary
+from seamark._engine.cost import BRIEF_COPY, CREDIT, Allowance, SnapshotCost, StepDuration, summary
 from seamark._engine.pacing import NextStep, Pacing
 
 HUGE = BRIEF_COPY + 1
@@ -110,6 +110,15 @@ def test_the_summary(train, seconds, copied, end):
     line = summary(cost, 0.02, state=2 * 10**9, memory=6 * 10**9, saves=4, has_replicas=False, copied=copied)
     sizes = "the state has 2.0 GB; snapshots take 6.0 GB of a host's memory, and saves up to 8.0 GB of disk"
     assert line == f"{sizes}; one costs {end}"
+
+
+def test_the_summary_names_a_cost_that_the_noise_still_hides():
+    cost = SnapshotCost()
+    for more in (-1.0, 0.1, 0.5, 1.5, 2.5):
+        cost.add(StepDuration(4.0 + more, 0.04, has_snapshot=True, has_updated=True))
+        cost.add(StepDuration(4.0, 0.0, has_snapshot=False, has_updated=True))
+    line = summary(cost, 0.02, state=1, memory=1, saves=0, has_replicas=False, copied=HUGE)
+    assert "one costs 40.0 ms (perhaps 500 ms: the steps vary too much to tell yet)" in line
 
 
 @pytest.mark.parametrize("every", [2, 3, 4])
