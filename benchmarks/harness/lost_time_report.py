@@ -44,7 +44,7 @@ def markdown_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> st
 
 
 def _measured(costs: Costs) -> dict[str, str]:
-    noise = f" ± {percent(costs.noise)}"
+    noise = f" ± {percent(costs.noise)}" if math.isfinite(costs.noise) else " (too few steps for an interval)"
     return {
         "lost at the start": f"{costs.start:.1f} s",
         "lost without faults, as run": percent(costs.steady) + (noise if costs.periodic else ""),
@@ -109,14 +109,15 @@ def _panel(title: str, systems: Mapping[str, Costs]) -> Iterator[str]:
         yield f'<path d="M{x(between):.0f} {TOP}v{HEIGHT}" stroke="{INK}" opacity="0.3"/>'
         yield _text(x(between), TOP + HEIGHT + 20, tick)
     for system, costs in systems.items():
-        if not costs.periodic:
+        # A band that is wider than the figure itself would cover the whole panel.
+        if not costs.periodic and costs.noise <= costs.constant:
             band = " ".join(curve(costs, costs.noise) + curve(costs, -costs.noise)[::-1])
             yield f'<polygon points="{band}" fill="{LINES[system][0]}" opacity="0.15"/>'
         yield _line(system, " ".join(curve(costs)))
 
 
 def chart(workloads: Mapping[str, Mapping[str, Costs]]) -> str:
-    """A panel for each title, with logarithmic axes. A band shows Seamark's noise."""
+    """A panel for each title, with logarithmic axes. A band shows Seamark's noise, if that is below its cost."""
     width, height = PANEL * max(1, len(workloads)), TOP + HEIGHT + 50
     size = f'width="{width}" height="{height}" viewBox="0 0 {width} {height}"'
     parts = [f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="13" fill="{INK}">']
