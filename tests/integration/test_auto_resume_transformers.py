@@ -41,7 +41,7 @@ def test_a_script_without_a_trainer_is_told_so(tmp_path: Path) -> None:
     script.write_text("import torch\ntorch.optim.SGD([torch.nn.Parameter(torch.ones(1))]).step()\n")
     with standalone(tmp_path, "--auto-resume", script=script) as run:
         assert run.finish() == 0
-        assert "--auto-resume has found no Trainer" in run.text()
+        assert "--auto-resume has found no training" in run.text()
 
 
 UNSEEDED = """

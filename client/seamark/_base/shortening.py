@@ -7,6 +7,16 @@ from collections.abc import Iterable
 LISTED = 8
 """Names in a list; of the others only the number is given."""
 
+NOTE_IN_LOG = "seamark note: "
+"""Begins a line in a rank's log which the job also has among its notes."""
+WHOLE_LIST = "\nall of them: "
+"""In a note, it is followed by a list of which the text before has only the first names."""
+
+
+def without_whole_list(note: str) -> str:
+    """A note as the terminal and the status show it."""
+    return note.partition(WHOLE_LIST)[0]
+
 
 def shortened(text: str, limit: int) -> str:
     """The beginning of the text, if it has more than ``limit`` characters."""

@@ -80,6 +80,4 @@ class RepeatedSetup:
                 "after an interruption, the code behind live.commit() is not repeated, and may not have run in one "
                 "step. If it evaluates, saves or stops the training, move it to the begin of the step"
             )
-        name_what_begins_anew(
-            loop, variables, self._state, "return them from build() in a dict; take batches from live.data()"
-        )
+        name_what_begins_anew(loop, variables, self._state)

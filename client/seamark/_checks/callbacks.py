@@ -7,7 +7,8 @@ import inspect
 from collections.abc import Iterable, Iterator
 from types import FunctionType
 
-from seamark._checks.loop_source import definitions_of, is_of_script
+from seamark._base.user_code import is_users_function
+from seamark._checks.loop_source import definitions_of
 from seamark._torch.modules import registered_names
 from seamark._worker.notices import tell_user
 
@@ -43,7 +44,7 @@ def _methods(thing: object) -> list[tuple[str, FunctionType]]:
         for name, member in vars(kind).items()
         if inspect.isfunction(member)
     )
-    return [(name, method) for name, method in found if is_of_script(method)]
+    return [(name, method) for name, method in found if is_users_function(method)]
 
 
 def _assigned(thing: object) -> list[str]:

@@ -9,16 +9,15 @@ import inspect
 import linecache
 import logging
 import random
-import sysconfig
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from pathlib import Path
 from types import FunctionType, MethodType
 from typing import Any
 
 import numpy as np
 import torch
 
+from seamark._base.user_code import is_users_function
 from seamark._torch.modules import SUBMODULES, has_reducer, name_of_wrapped
 
 log = logging.getLogger("seamark.live")
@@ -27,7 +26,7 @@ CHANGING_METHODS = frozenset({"append", "appendleft", "extend", "add", "update",
 WRITING_METHODS = frozenset({"write", "writelines", "writerow", "writerows"})
 CONTAINERS = (list, dict, set, deque, torch.Tensor, np.ndarray)
 CHANGED_BY_USE = (Iterator, torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
-NOT_THE_SCRIPT = (sysconfig.get_path("stdlib"), str(Path(__file__).parents[1]))
+CLOCKS = frozenset({"time", "perf_counter", "monotonic", "process_time", "now", "time_ns", "perf_counter_ns"})
 
 Variables = Mapping[str, Any]
 
@@ -85,7 +84,7 @@ class ForStatement:
             effects.read([self._loop.target, *self._loop.body] if self._loop else [], variables, outer={})
         except Exception:
             # The script's objects may be anything, and a warning must not end the training.
-            log.warning("the loop could not be read to its end", exc_info=True)
+            log.debug("the loop could not be read to its end", exc_info=True)
         return effects
 
 
@@ -94,14 +93,45 @@ class Effects:
 
     Attributes:
         carried: the variables and attributes that get a value in one step and keep it for another.
+        uses_iterator: whether one of these is an iterator.
         writes_files: whether a step writes lines to a file.
     """
 
     def __init__(self, is_restored: Callable[[object], bool]) -> None:
         self.carried: list[str] = []
-        self.writes_files = False
+        self.writes_files = self.uses_iterator = False
+        self._deciding: set[str] = set()
+        """The first parts of the names in conditions."""
+        self._timers: set[str] = set()
+        """The same for what gets a time."""
         self._is_restored = is_restored
         self._followed: set[tuple[object, ...]] = set()
+
+    def worth_naming(self) -> list[str]:
+        """One name for each object in `carried` that is no timer. Those that decide something come first."""
+        by_object: dict[str, list[str]] = {}
+        for name in self.carried:
+            owner = name.rpartition(".")[0]
+            by_object.setdefault(name if owner in ("", "self") or name.endswith(")") else owner, []).append(name)
+        names = [found[0] if len(found) == 1 else owner for owner, found in by_object.items()]
+        kept = [name for name in names if not _begins_with(name, self._timers)]
+        return sorted(kept, key=lambda name: not _begins_with(name, self._deciding))
+
+    def _note_roles(self, node: ast.AST, outer: Mapping[str, str]) -> None:
+        def names(*parts: ast.AST) -> set[str]:
+            found = (ast.unparse(name).partition(".") for name in _names_in(parts))
+            return {outer.get(root, root) + dot + rest for root, dot, rest in found}
+
+        def reads_clock(*parts: ast.AST) -> bool:
+            calls = (call for part in parts for call in ast.walk(part) if isinstance(call, ast.Call))
+            return any(ast.unparse(call.func).rpartition(".")[2] in CLOCKS for call in calls)
+
+        if isinstance(node, ast.If | ast.IfExp | ast.While):
+            self._deciding |= names(node.test)
+        elif isinstance(node, ast.Assign | ast.AugAssign) and reads_clock(node.value):
+            self._timers |= names(*(node.targets if isinstance(node, ast.Assign) else [node.target]))
+        elif isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and reads_clock(*node.args):
+            self._timers |= names(node.func.value)
 
     def read(self, body: list[Any], variables: Variables, *, outer: Mapping[str, str], is_loop: bool = True) -> None:
         """Adds the effects of the loop's statements, or of a function's.
@@ -118,6 +148,7 @@ class Effects:
         """The names that each step sets before it reads them."""
         seen: set[str] = set()
         for node, is_certain in nodes:
+            self._note_roles(node, outer)
             if isinstance(node, ast.Call):
                 self._follow(node, {name: value for name, value in variables.items() if name not in fresh}, outer)
             if not isinstance(node, ast.Name | ast.Attribute | ast.Subscript):
@@ -145,6 +176,7 @@ class Effects:
                 is_used_up = isinstance(path[-1], CHANGED_BY_USE) and not hasattr(path[-1], "write")
                 is_changed = is_used_up or (is_filled and isinstance(path[-1], CONTAINERS))
                 is_carried = is_changed and not self._is_restored(path[-1])
+                self.uses_iterator |= is_carried and isinstance(path[-1], Iterator)
             rest = (ast.unparse(node) if is_set and not is_filled else name).removeprefix(root)
             if is_carried and (shown := outer.get(root, root) + rest) not in self.carried:
                 self.carried.append(shown)
@@ -187,12 +219,6 @@ class Effects:
             self.read(definition.body, inner, outer=names, is_loop=False)
 
 
-def is_of_script(function: object) -> bool:
-    """Whether it is a function that neither Python nor an installed package has defined."""
-    file = function.__code__.co_filename if isinstance(function, FunctionType) else ""
-    return bool(file) and "-packages/" not in file and not file.startswith(NOT_THE_SCRIPT)
-
-
 def definitions_of(function: FunctionType) -> Iterator[ast.FunctionDef]:
     """Its ``def`` statement, if the file still has it."""
     code = function.__code__
@@ -223,7 +249,13 @@ def _callee(name: str, variables: Variables) -> tuple[FunctionType | None, str]:
         path = _objects_along(owner, variables)
         found = inspect.getattr_static(type(path[-1]), method, None) if path else None
     found = inspect.unwrap(found) if isinstance(found, FunctionType) else None
-    return (found, owner) if is_of_script(found) else (None, "")
+    return (found, owner) if is_users_function(found) else (None, "")
+
+
+def _begins_with(name: str, beginnings: set[str]) -> bool:
+    return any(
+        f"{name}.".startswith((f"{begin}.", f"{begin}[")) or begin.startswith(f"{name}.") for begin in beginnings
+    )
 
 
 def _ends_with_commit(body: list[ast.stmt]) -> bool:
@@ -277,5 +309,6 @@ def _objects_along(name: str, variables: Variables) -> list[Any]:
         of_classes = (item for kind in type(path[-1]).__mro__[::-1] for item in vars(kind).items())
         defaults = {name: value for name, value in of_classes if isinstance(value, int | float | str | None)}
         # Modules and live states keep what looks like their attributes elsewhere.
-        variables = {**defaults, **own.get(SUBMODULES, {}), **getattr(own.get("state"), "objects", {}), **own}
+        layers = own.get(SUBMODULES, {}) if isinstance(path[-1], torch.nn.Module) else {}
+        variables = {**defaults, **layers, **getattr(own.get("state"), "objects", {}), **own}
     return path

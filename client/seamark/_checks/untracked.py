@@ -20,6 +20,11 @@ from seamark._torch.modules import non_persistent_buffers
 from seamark._torch.tensors import local
 from seamark._worker.notices import some, tell_user
 
+REPEATED_LINES = (
+    "the code has begun again, so a file that its loop writes may have some lines twice, or have lost the earlier ones "
+    "if it is opened with 'w'"
+)
+
 
 class UntrackedObjects:
     """The objects with a state that are within reach of some functions or variables, but not in the training state."""
@@ -63,64 +68,38 @@ class UntrackedObjects:
         return [tensor for tensor in tensors if id(tensor) not in known and not tensor.is_meta and not _is_lazy(tensor)]
 
 
-class UntrackedVariables:
-    """The models, optimizers and schedules that these variables lead to, and that are not tracked."""
-
-    def __init__(self, state: TrainingState, variables: Mapping[str, Any]) -> None:
-        self._untracked_objects = UntrackedObjects(state, variables.values())
-        self._names = {id(thing): name for name, thing in variables.items()}
-        for name, thing in variables.items():
-            is_accelerator = type(thing).__name__ == "Accelerator" and id(thing) not in map(id, state.also_restored)
-            if is_accelerator and thing.gradient_accumulation_steps > 1:
-                tell_user(f"{name} counts the steps until an update, which a fault resets: give it to seamark.track()")
-
-    def name_changes(self) -> None:
-        """Names those that have changed since."""
-        for thing in self._untracked_objects.changed():
-            kind = with_article(type(thing).__name__)
-            what = f"{self._names[id(thing)]}, {kind}," if id(thing) in self._names else kind
-            tell_user(f"the loop changes {what} that is not tracked, so a fault resets it: give it to seamark.track()")
-
-
-def name_what_begins_anew(loop: ForStatement, variables: Mapping[str, Any], state: TrainingState, cure: str) -> None:
-    """Tells the user what a loop does not get back when it goes on after a fault. ``cure`` is for its variables."""
+def name_what_begins_anew(loop: ForStatement, variables: Mapping[str, Any], state: TrainingState) -> None:
+    """Tells the user what a loop of ``call.live`` does not get back when it goes on after a fault."""
     # Of a model, only parameters and buffers are restored, and the loop assigns neither.
     objects = [thing for thing in state.objects.values() if not isinstance(thing, nn.Module)]
     inner = (value for thing in objects if isinstance(thing, dict) for value in thing.values())
-    restored = set(map(id, (*objects, *inner, *state.also_restored)))
+    restored = set(map(id, (*objects, *inner)))
 
     def is_restored(thing: object) -> bool:
         # A script may have handed over the attributes of a helper, as ``vars(helper)``.
         return isinstance(thing, Batches) or bool(restored & {id(thing), id(getattr(thing, "__dict__", thing))})
 
     effects = loop.effects(variables, is_restored)
-    if effects.carried:
+    if names := effects.worth_naming():
+        cure = "; take batches from live.data()" if effects.uses_iterator else ""
         tell_user(
             "the training goes on, but these variables of its loop have their first values again: "
-            f"{some(effects.carried, ', ')}. If the result depends on them, compute them from the step, or {cure}"
+            f"{some(names, ', ')}. If the result depends on them, compute them from the step, or return them from "
+            f"build() in a dict{cure}",
+            tuple(names),
         )
     if effects.writes_files:
-        tell_user(
-            "the code has begun again, so a file that its loop writes may have some lines twice, or have lost "
-            "the earlier ones if it is opened with 'w'"
-        )
+        tell_user(REPEATED_LINES)
 
 
-def name_new_count(loop: ForStatement) -> None:
-    """Tells the user if a loop that goes on in the middle numbers its items itself."""
-    if loop.counts_by_enumerate:
+def name_repeated_effects(loop: ForStatement, variables: Mapping[str, Any], *, has_counted: bool) -> None:
+    """The same for a loop of ``track``, whose variables come back. ``has_counted``: it goes on in the middle."""
+    if loop.effects(variables, lambda _: True).writes_files:
+        tell_user(REPEATED_LINES)
+    if has_counted and loop.counts_by_enumerate:
         tell_user(
             "the training goes on, but enumerate() counts from 0 again. If the result depends on that number, use "
             "state.batch_index or state.step"
-        )
-
-
-def name_lost_attributes(saved: Mapping[str, str], now: Mapping[str, str]) -> None:
-    """Names the attributes of modules that had changed before a fault, unless the script has set them again."""
-    if lost := [path for path, _ in sorted(saved.items() - now.items())]:
-        tell_user(
-            f"the training goes on, but these attributes have their first values again: {some(lost, ', ')}. If the "
-            "result depends on them, make them buffers, or set them from the step"
         )
 
 

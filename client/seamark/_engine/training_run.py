@@ -53,6 +53,10 @@ log = logging.getLogger("seamark")
 SAVED = "the state is saved"
 
 
+class UnevenLoop(RestartAbort):
+    """A loop has ended on some ranks only. All of them find that in the same vote."""
+
+
 class Peers(NamedTuple):
     """What the ranks know of each other at the begin of an attempt.
 
@@ -267,11 +271,29 @@ class TrainingRun:
 
     def agree_on_end(self, state: TrackedState) -> None:
         """Checks that the loop has ended on all ranks, with a good state."""
-        self._last_vote()
-        self.snapshots.take(self.step, None, self._own_vote()._replace(loop_ends=True))
-        self._last_vote()
+        self.vote_on_end()
+        self.wait_for_vote()
         self.check(state)
         state.before_snapshot()
+
+    def vote_on_end(self) -> None:
+        """The first half of that. The other ranks may still wait for this one, as in DDP's ``join``."""
+        self._last_vote()
+        self.snapshots.take(self.step, None, self._own_vote()._replace(loop_ends=True))
+
+    def wait_for_vote(self) -> None:
+        """Raises `UnevenLoop` if the last vote says so."""
+        self._last_vote()
+
+    def postpone_newest_snapshot(self) -> None:
+        """Before another training opens: has that write this one's newest snapshot to the disk, and free its memory."""
+        self.snapshots.last_vote()
+        newest = self._memory.kept.confirmed
+        snapshot = self._memory.view(newest.step) if newest else None
+        if on_all_ranks(snapshot is not None) and newest and snapshot and self._disk:
+            self._disk.cancel()
+            self._disk.postpone(newest.step, snapshot)
+            self.training.mark(self.step, has_ended=True)
 
     def finish(self, state: TrackedState, *, saves: bool) -> None:
         """After that, for the outermost loop: stops if a rank has got SIGTERM, or else saves if asked to."""
@@ -329,7 +351,7 @@ class TrainingRun:
     def _last_vote(self) -> Vote:
         vote = self.snapshots.last_vote()
         if 0 < vote.loop_ends < world_size():
-            raise RestartAbort(
+            raise UnevenLoop(
                 f"the loop has ended on {vote.loop_ends} of {world_size()} ranks, and the others make a further step: "
                 "give all ranks the same number of batches, as a DistributedSampler does"
             )

@@ -12,6 +12,14 @@ def with_states(position: Position) -> Position:
     return position._replace(loader=None, states={position.taken: position.loader})
 
 
+def with_draws(position: Position) -> Position:
+    """Release 0.3.0 saved the generators before the last two batches, and only if the last one was not used yet."""
+    if not (last := position.before_last):
+        return position
+    draws = {position.taken - 1: last.get("previous", {}), position.taken: last}
+    return position._replace(before_last=None, draws=draws, is_last_unused=True)
+
+
 def with_division(position: Position, saved_ranks: int, division: tuple[int, int, bool]) -> Position:
     """Release 0.2.0 saved only how many ranks there were, so the division is estimated from the present one."""
     if position.division:

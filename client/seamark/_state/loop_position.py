@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from seamark._state import legacy
 from seamark._state.loaders.batches import Batches, Epoch
 from seamark._state.loaders.positions import Division, fitted
 from seamark._state.schema import PackedPosition, PackedState, Position, entries
@@ -46,25 +47,25 @@ class LoopPosition:
         """Its entries in a packed state."""
         return self.packed_epoch() | entries(
             place=tuple(self.place),
-            own_positions=[_packed_position(batches) for batches in self.loaders],
+            own_positions=[packed_position(batches) for batches in self.loaders],
             begin_of_the_epoch=self.epoch_begin,
         )
 
     def packed_epoch(self) -> PackedState:
         """The only one of them that a framework needs, which counts its epochs itself."""
-        return entries(position_in_the_epoch=_packed_position(self.epoch) if self.epoch else None)
+        return entries(position_in_the_epoch=packed_position(self.epoch) if self.epoch else None)
 
 
-def _packed_position(batches: Batches[Any]) -> PackedPosition:
+def packed_position(batches: Batches[Any]) -> PackedPosition:
     """The position of a loader, as it is saved."""
     division = tuple(Division.of(batches.loader, world_size()))
     return tuple(batches.position()._replace(rank=own_rank(), division=division))
 
 
-def unpacked_position(packed: PackedPosition, loader: object, *, repeats: int) -> Position:
+def unpacked_position(packed: PackedPosition, loader: object, *, repeats: int, call: str) -> Position:
     """A saved position for the present ranks. So many of its last batches are not used yet."""
-    position, now = Position(*packed), Division.of(loader, world_size())
+    position, now = legacy.with_draws(Position(*packed)), Division.of(loader, world_size())
     if Division(*position.division or now) == now:
         return position
-    used = position._replace(taken=position.taken - repeats, before_last=None, digests={})
-    return fitted(used, loader, now, "state.epoch()" if repeats else "state.data()")
+    used = position._replace(taken=position.taken - repeats, is_last_unused=False, digests={})
+    return fitted(used, loader, now, call)

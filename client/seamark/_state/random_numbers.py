@@ -1,7 +1,8 @@
-"""Random numbers that depend only on a seed, the step and the rank, so that a repeated step gives the same result."""
+"""The states of generators, and seeds that depend only on the step and the rank. Both make a step repeatable."""
 
 from __future__ import annotations
 
+import array
 import random
 import struct
 import sys
@@ -62,10 +63,10 @@ def get_random_numbers() -> dict[str, Any]:
 
 
 def put_back_random_numbers(states: dict[str, Any]) -> None:
-    """Undoes what was drawn since `get_random_numbers`."""
-    torch.set_rng_state(states["torch"])
-    random.setstate(states["random"])
-    np.random.set_state(states["numpy"])
+    """Undoes what was drawn since `get_random_numbers`. A generator that has no entry stays as it is."""
+    for name, set_to in (("torch", torch.set_rng_state), ("random", random.setstate), ("numpy", np.random.set_state)):
+        if name in states:
+            set_to(states[name])
     if "cuda" in states and torch.cuda.is_available():
         for device, state in states.get("other GPUs", {}).items():
             if device < torch.cuda.device_count():
@@ -73,6 +74,62 @@ def put_back_random_numbers(states: dict[str, Any]) -> None:
         # After a fault, a rank may have a GPU with another number.
         own = gpu.own()
         torch.cuda.set_rng_state(states["cuda"], "cuda" if own is None else own)
+
+
+def drawn_from(before: dict[str, Any]) -> dict[str, Any]:
+    """Of these states, those of the generators that have moved on since."""
+    now = get_random_numbers()
+
+    def is_same(state: Any, other: Any) -> bool:
+        return bool(torch.equal(state, other) if isinstance(state, torch.Tensor) else state == other)
+
+    return {name: state for name, state in before.items() if name != "other GPUs" and not is_same(state, now[name])}
+
+
+def global_generators() -> dict[str, Any]:
+    """The objects behind the functions of torch, numpy and ``random``."""
+    return {"torch": torch.default_generator, "random": random.seed.__self__, "numpy": np.random.get_state.__self__}  # type: ignore[attr-defined]
+
+
+def is_generator(kind: type) -> bool:
+    """Whether `state_of` knows this class."""
+    known = torch.Generator, random.Random, np.random.RandomState, np.random.Generator
+    return issubclass(kind, known) and not issubclass(kind, random.SystemRandom)
+
+
+def state_of(generator: Any) -> Any:
+    """The state of a generator, as plain data with few values."""
+    if isinstance(generator, torch.Generator):
+        return generator.get_state().numpy().tobytes()
+    if isinstance(generator, random.Random):
+        version, words, gauss = generator.getstate()
+        return version, array.array("I", words).tobytes(), gauss
+    is_new = isinstance(generator, np.random.Generator)
+    return _without_arrays(generator.bit_generator.state if is_new else generator.get_state(legacy=False))
+
+
+def set_state(generator: Any, state: Any) -> None:
+    """Gives a generator such a state."""
+    if isinstance(generator, torch.Generator):
+        generator.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
+    elif isinstance(generator, random.Random):
+        generator.setstate((state[0], tuple(array.array("I", state[1])), state[2]))
+    elif isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = _with_arrays(state)
+    else:
+        generator.set_state(_with_arrays(state))
+
+
+def _without_arrays(state: Any) -> Any:
+    if isinstance(state, dict):
+        return {key: _without_arrays(value) for key, value in state.items()}
+    return (state.dtype.str, state.tobytes()) if isinstance(state, np.ndarray) else state
+
+
+def _with_arrays(state: Any) -> Any:
+    if isinstance(state, dict):
+        return {key: _with_arrays(value) for key, value in state.items()}
+    return np.frombuffer(state[1], state[0]).copy() if isinstance(state, tuple) else state
 
 
 def set_random_numbers(seed: int, step: int, rank: int) -> None:

@@ -32,6 +32,9 @@ OFFSETS = " offsets"
 OPTIMIZED = " parameters"
 """Behind the name of an optimizer: the model and the name of each of its parameters, in order."""
 
+LARGE_VARIABLES = "large tensors of the variables"
+"""The key of those that are too large for ``Metadata.variables``, of which each part has that of all its ranks."""
+
 WITHOUT_MODEL = " without a model"
 """Behind the name of an optimizer: its parameters that no model has."""
 
@@ -58,8 +61,11 @@ class Position(NamedTuple):
         rank: whose position it is.
         division: the fields of a ``positions.Division``.
         random_numbers: without a seed, the states of the generators at the begin of the epoch.
-        before_last: their states before the last batch, if that batch has to be given again. Under "previous" it has
-            those before the batch before, because Accelerate loads one batch ahead.
+        before_last: None, except in the positions that ``legacy`` reads.
+        draws: without a seed, by ``taken``, the generators before the latest batches that have drawn from them.
+        is_last_unused: whether the last batch has to be given again.
+        counters: the loader's counters and own generators at the begin of the epoch (``loaders/counters.py``).
+        passes: those over DataLoaders that the epoch has made (``loaders/passes.py``).
     """
 
     epoch: int = 0
@@ -73,6 +79,10 @@ class Position(NamedTuple):
     division: tuple[Any, ...] = ()
     random_numbers: dict[str, Any] | None = None
     before_last: dict[str, Any] | None = None
+    draws: dict[int, dict[str, Any]] = {}  # noqa: RUF012
+    is_last_unused: bool = False
+    counters: dict[str, Any] | None = None
+    passes: tuple[int, dict[int, dict[str, Any]]] | None = None
 
 
 class Metadata(TypedDict, total=False):
@@ -93,6 +103,8 @@ class Metadata(TypedDict, total=False):
     """The rank, the number of ranks, and the states of that rank's global generators, unless Seamark seeds them."""
     own_positions: list[PackedPosition]
     """This rank's position in each loader of ``data()``."""
+    workers: list[tuple[Any, ...]]
+    """The persistent workers of all other loaders (``loaders/process_loaders.py``)."""
 
     # --- on the disk ---
     parts: list[Shard]
@@ -111,14 +123,18 @@ class Metadata(TypedDict, total=False):
     """By the full names of parameters, the gradients that the next step adds to."""
     buckets: list[list[list[int]]]
     """For each DistributedDataParallel, the numbers of the parameters in its buckets."""
-    attributes: dict[str, str]
-    """The numbers that modules have as attributes, if they have changed. They are named, and not restored."""
+    variables: dict[str, Any]
+    """What has changed in the script's variables, and in the objects beside their states (``variables``)."""
+    levels: list[dict[str, Any]]
+    """The script's own loops that are running, from the outside in (``integrations/own_loops``)."""
+    logs: dict[str, int]
+    """The sizes of the text files that the script is writing."""
     position_in_the_epoch: PackedPosition | None
     """That of the loader whose batches are the steps."""
     place: tuple[Any, ...]
     """The fields of a ``LoopPlace``."""
     begin_of_the_epoch: dict[str, Any] | None
-    """The generators and small objects with which the epoch began, and checksums of what it has computed then."""
+    """The generators and small objects with which the epoch began, and under "entry" those of its inner loop."""
     loop: tuple[bool, dict[str, Any]]
     """Whether a framework's training has ended, and the counters of its loop."""
     frozen_weights: tuple[Any, ...] | None
@@ -129,6 +145,8 @@ class Metadata(TypedDict, total=False):
     """The fields of ``Seeds``."""
     positions: tuple[int, list[list[PackedPosition]]] | None
     """A step, and each rank's positions at its begin."""
+    workers_of_ranks: list[list[tuple[Any, ...]]]
+    """By rank, its ``workers``."""
     of_each_rank: dict[str, list[torch.Tensor | None]]
     """By name and rank, the bytes of the small objects that differ by rank."""
     stopped_in_the_commit: bool

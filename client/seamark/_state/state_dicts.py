@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter, defaultdict
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
@@ -80,7 +82,8 @@ def load_exactly(optimizer: torch.optim.Optimizer, state: Any, *, types: bool, d
         types, devices: whether the tensors of the state have the right ones.
     """
     state = for_optimizer(state, optimizer)
-    optimizer.load_state_dict(state)
+    with _same_containers(optimizer):
+        optimizer.load_state_dict(state)
 
     def exact(loaded: Any, given: Any, parameter: torch.Tensor) -> Any:
         if isinstance(loaded, dict) and isinstance(given, dict):
@@ -99,6 +102,19 @@ def load_exactly(optimizer: torch.optim.Optimizer, state: Any, *, types: bool, d
     for index, parameter in zip(indexes, parameters_of(optimizer), strict=False):
         if index in state["state"] and parameter in optimizer.state:
             exact(optimizer.state[parameter], state["state"][index], parameter)
+
+
+@contextlib.contextmanager
+def _same_containers(optimizer: torch.optim.Optimizer) -> Iterator[None]:
+    """torch replaces the groups and the state, which a wrapper or a variable of the script may have too."""
+    is_plain = type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict
+    state, groups = optimizer.state, optimizer.param_groups
+    yield
+    if is_plain and optimizer.state is not state:
+        for before, loaded in ((state, optimizer.state), *zip(groups, optimizer.param_groups, strict=True)):
+            before.clear()
+            before.update(loaded)
+        optimizer.state, optimizer.param_groups = state, groups
 
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[nn.Parameter]:

@@ -15,19 +15,20 @@ from torch.utils.data import DataLoader
 
 from seamark._base.exceptions import RestartAbort
 from seamark._state.ddp_state import DdpState, is_hook_state
-from seamark._state.encoding import pack
+from seamark._state.encoding import Prepacked, from_bytes, pack, to_bytes
 from seamark._state.gradients import Gradients
 from seamark._state.layout import SMALL
+from seamark._state.loaders.process_loaders import expect_workers, running_workers, watch_loaders
 from seamark._state.loop_state import LoopState
-from seamark._state.random_numbers import get_random_numbers
+from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
 from seamark._state.schema import BUFFERS, PackedState, entries, metadata
 from seamark._state.state_dicts import copied, from_builtin, to_builtin, unprepared
 from seamark._state.stateful import Value, as_value
 from seamark._state.training_state import TrainingState
+from seamark._state.variables.variables import Variables
 from seamark._torch.ddp import find_earlier_wrappers
 from seamark._torch.group import gather, own_rank, world_size
-from seamark._torch.modules import has_reducer
-from seamark._torch.tensors import local, on_gpu, tree_leaves
+from seamark._torch.tensors import local, on_gpu, tensors_in, tree_leaves
 
 HOOKS = "state of DDP's communication hook"
 
@@ -52,11 +53,14 @@ class TrackedState(LoopState):
         _reshard(objects)
         hooks = Value(lambda: self._ddp.state_dict(), lambda saved: self._ddp.load_state_dict(saved))
         self.state = TrainingState({**objects, HOOKS: hooks}, given_by="track() got", left_out=left_out)
-        self.state.also_restored += given.values()
         optimizers = (thing for thing in tree_leaves(dict(given)) if isinstance(thing, torch.optim.Optimizer))
         self.gradients = Gradients(self.state, [thing for thing in optimizers if hasattr(thing, "optim")])
         self._ddp = DdpState(self.state)
-        self.attributes = ModuleAttributes(self.state)
+        self.variables: Variables | None = None
+        """After `keep_variables`."""
+        watch_loaders()
+        self._whole = {id(thing): thing for thing in (*given.values(), *objects.values()) if _is_whole(thing)}
+        self._of_torch = {HOOKS, *(name for name, thing in objects.items() if _has_torch_state(thing))}
         find_earlier_wrappers()
         self._described: dict[str, dict[str, Any]] = {
             "objects": {name: _kind_of(thing) for name, thing in objects.items()},
@@ -69,12 +73,33 @@ class TrackedState(LoopState):
         self._ddp.find_wrappers()
         _reshard(self.state.objects)
         for name, model in self.state.models():
+            known = self.state.parameters[name]
             present = [key for key in map(id, model.parameters()) if key not in self._left_out]
-            if present != list(map(id, self.state.parameters[name].values())):
+            # The variables have the layers that were added since the first loop began.
+            if present != list(map(id, known.values())) and (self.variables is None or self.state.is_sharded):
                 raise RestartAbort(
                     f"{name} has other parameters than seamark.track() has seen: call track() after fully_shard(), and "
                     "after all other code that adds or replaces layers"
                 )
+        if self.variables:
+            self.variables.begin_loop()
+
+    def is_whole(self, thing: object) -> bool:
+        """Whether the packed state has all that is in an object, so that the variables need not look into it."""
+        return id(thing) in self._whole
+
+    def keep_variables(self, variables: Variables) -> None:
+        """From now on, snapshots have what changes beside the states. Call it before the first update."""
+        state, self.variables = self.state, variables
+        models = [model for _, model in state.models()]
+        weights = [
+            *state.all_parameters(),
+            *(each for model in models for each in (*model.parameters(), *model.buffers())),
+        ]
+        plain = [optimizer.state for _, optimizer in state.optimizers() if _has_torch_state(optimizer)]
+        of_parameters = [entry for found in plain for entry in found.values()]
+        variables.baseline.leave_out_attribute((layer for model in models for layer in model.modules()), "training")
+        variables.leave_to_state(weights, [*plain, *of_parameters, *tensors_in(of_parameters), *self._whole.values()])
 
     def after_step(self) -> None:
         self.gradients.after_step()
@@ -88,13 +113,16 @@ class TrackedState(LoopState):
         return self.state.packed(planned, is_committed=False) | entries(
             gradients=self.gradients.packed(),
             buckets=self._ddp.buckets(),
-            attributes=self.attributes.changed(),
             objects=self._as_json,
         )
 
     def for_snapshot(self, planned: PackedState | None = None) -> PackedState:
         generators = own_rank(), world_size(), get_random_numbers()
-        return self.packed(planned) | entries(generators=generators) | self._position()
+        packed = self.packed(planned)
+        if self.variables:
+            others = [packed[name] for name in self.state.names_of_states() if name not in self._of_torch]
+            packed |= self.variables.packed(lambda: _tensors_of(others))
+        return packed | entries(generators=generators, workers=running_workers()) | self._position()
 
     def check_fit(self, saved: Mapping[str, Any], where: str) -> None:
         """Ends the job if a packed state is of other objects. All ranks call this together."""
@@ -103,6 +131,16 @@ class TrackedState(LoopState):
 
     def load(self, saved: Mapping[str, Any], where: str) -> None:
         """Takes over a packed state, and keeps none of its tensors. All ranks call this together."""
+        self._ddp.find_wrappers()
+        _reshard(self.state.objects)
+        expect_workers(metadata(saved).get("workers"))
+        if self.variables:
+            is_other_rank = metadata(saved).get("generators", ())[:2] != (own_rank(), world_size())
+            self.variables.load(saved, lambda: self._load_objects(saved, where), is_other_rank=is_other_rank)
+        else:
+            self._load_objects(saved, where)
+
+    def _load_objects(self, saved: Mapping[str, Any], where: str) -> None:
         self.state.settings.reset_flags()
         self._ddp.load_buckets(metadata(saved).get("buckets", []))
         try:
@@ -114,12 +152,36 @@ class TrackedState(LoopState):
 
     def preview(self, saved: Mapping[str, Any]) -> None:
         """Takes over the weights, dicts and lists, for the script's code before the loop that goes on."""
+        _reshard(self.state.objects)
         self.state.load_models(saved, {name: saved[name + BUFFERS] for name, _ in self.state.models()})
         for name, thing in self.state.objects.items():
             if isinstance(thing, dict | list) and (value := as_value(thing)):
                 value.load_state_dict(self.state.on_devices(name, copied(saved[name]), saved))
 
-    def small(self) -> dict[str, Any]:
+    def moment(self) -> dict[str, Any]:
+        """A copy of all that is small, for the script's code between two loops. It runs again after a fault."""
+        self.state.settings.keep()
+        return {
+            "rank": own_rank(),
+            "generators": get_random_numbers(),
+            "objects": self._small(),
+            "flags": self.state.settings.changed_flags(),
+            "workers": running_workers(),
+            "variables": self.variables and to_bytes(self.variables.small()),
+        }
+
+    def go_back(self, moment: Mapping[str, Any], later: Mapping[str, Any]) -> None:
+        """Takes it over, after `preview`. The later state has the variables that were too large for it."""
+        self._load_small(moment["objects"])
+        # Release 0.3.0 has saved none of the next three.
+        self.state.settings.set_flags(moment.get("flags", {}))
+        expect_workers(moment.get("workers"))
+        if moment["rank"] == own_rank():
+            if self.variables and moment.get("variables"):
+                self.variables.go_back(from_bytes(moment["variables"]), later)
+            put_back_random_numbers(moment["generators"])
+
+    def _small(self) -> dict[str, Any]:
         """Copies of the small objects, and of the optimizers' settings."""
         found, paths = {}, {}
         for name, thing in self._small_objects().items():
@@ -128,8 +190,7 @@ class TrackedState(LoopState):
                 found[name], paths[name] = copied(state), on_gpu(state)
         return found | entries(on_a_GPU=paths)
 
-    def load_small(self, saved: Mapping[str, Any]) -> None:
-        """Takes them over."""
+    def _load_small(self, saved: Mapping[str, Any]) -> None:
         for name, thing in self._small_objects().items():
             # The script may have added a group to an optimizer, and the whole state is loaded later in any case.
             with contextlib.suppress(KeyError, ValueError):
@@ -169,28 +230,6 @@ class TrackedState(LoopState):
                     yield f"a rank had {list(found.shape)} of {name}, and has {list(local(parameter).shape)} now"
 
 
-class ModuleAttributes:
-    """The numbers that the modules of the tracked models have as plain attributes, such as a counter.
-
-    They are not restored, because some describe a cache that a new process does not have.
-    """
-
-    def __init__(self, state: TrainingState) -> None:
-        self._first = [
-            (f"{path}.{name}", vars(module), name, value)
-            for owner, model in state.models()
-            for path, module in model.named_modules(prefix=owner)
-            if not has_reducer(module)
-            for name, value in vars(module).items()
-            if type(value) in (int, float, bool) and name != "training" and name[0] != "_" and "cache" not in name
-        ]
-
-    def changed(self) -> dict[str, str]:
-        """By their full names, those with another value than at first."""
-        now = ((path, values.get(name), first) for path, values, name, first in self._first)
-        return {path: repr(value) for path, value, first in now if type(value) in (int, float, bool) and value != first}
-
-
 def unsavable(state: Mapping[str, Any]) -> str:
     """What a packed state has beside tensors and plain data, and where; empty if there is nothing."""
     try:
@@ -207,6 +246,23 @@ def does_not_fit(where: str, difference: str) -> RestartAbort:
         f"the saved state in {where} does not fit this script: {difference}. Continue with the script that has saved "
         "it, or start again in another directory"
     )
+
+
+def _has_torch_state(thing: object) -> bool:
+    """Whether it is an optimizer whose ``state_dict`` is known to have all of its ``state``."""
+    return getattr(type(thing), "state_dict", None) is torch.optim.Optimizer.state_dict
+
+
+def _is_whole(thing: Any) -> bool:
+    is_of_torch = type(thing).__module__.startswith("torch.") and isinstance(thing, LRScheduler | torch.amp.GradScaler)
+    is_plain = as_value(thing) is not None and not any(hasattr(leaf, "state_dict") for leaf in tree_leaves(thing))
+    return is_of_torch or is_plain or isinstance(thing, torch.Tensor)
+
+
+def _tensors_of(states: list[Any]) -> list[torch.Tensor]:
+    """Those in parts of a packed state."""
+    found = (leaf.tensors if isinstance(leaf, Prepacked) else [leaf] for leaf in tree_leaves(states))
+    return [leaf for leaves in found for leaf in leaves if isinstance(leaf, torch.Tensor)]
 
 
 def _kind_of(thing: object) -> str:

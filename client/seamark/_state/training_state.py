@@ -44,8 +44,6 @@ class TrainingState:
     def __init__(self, objects: Mapping[str, Any], given_by: str = BUILD, left_out: Container[int] = ()) -> None:
         _check(objects, given_by)
         self.objects = dict(objects)
-        self.also_restored: list[object] = []
-        """Objects of the script that one of these stands for."""
         self.settings = Settings(self.objects)
         self._first_tensors = FirstTensors(self.objects)
         self._stateful = {
@@ -241,6 +239,10 @@ class TrainingState:
             for name, thing in (self._stateful | self._in_modules).items()
             if name not in but and not isinstance(thing, torch.optim.Optimizer | LRScheduler)
         }
+
+    def names_of_states(self) -> list[str]:
+        """The keys of a packed state that have the result of a ``state_dict``."""
+        return [*self._stateful, *self._in_modules]
 
     def memory(self) -> dict[str, dict[str, torch.Tensor]]:
         """The memory of the parameters, by their keys in a packed state."""

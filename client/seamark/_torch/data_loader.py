@@ -1,23 +1,168 @@
-"""The fetcher and the workers of a ``DataLoader``."""
+"""Hooks in the iterators and workers of torch's ``DataLoader``. What they do is decided in ``_state/loaders``."""
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
-from typing import Any
+import copy
+import itertools
+import threading
+from collections.abc import Callable
+from typing import Any, Protocol
 
-from torch.utils.data._utils.fetch import _MapDatasetFetcher
+import torch
+from torch.utils.data import DataLoader
+from torch.utils.data._utils import fetch, worker
+from torch.utils.data.dataloader import (
+    _BaseDataLoaderIter,
+    _MultiProcessingDataLoaderIter,
+    _SingleProcessDataLoaderIter,
+)
 
-from seamark._base.patching import replaced
+from seamark._base.patching import patch
+
+PRIVATE_ITERATOR = "_iterator"
+"""The attribute in which a loader keeps its persistent workers."""
+_WATCHER = "_seamark_watcher"
+_OWN_ITERATORS = (_SingleProcessDataLoaderIter, _MultiProcessingDataLoaderIter)
+
+_beginning = threading.local()
 
 
-def not_loading(dataset: object) -> AbstractContextManager[None]:
-    """In this block, a loader without workers runs its sampler, but gives None for each batch of this data set."""
-    fetch = _MapDatasetFetcher.fetch
-    return replaced(
-        _MapDatasetFetcher, fetch=lambda self, indexes: None if self.dataset is dataset else fetch(self, indexes)
-    )
+class Watcher(Protocol):
+    """Is called in place of three methods of an iterator, which it gets as its last argument."""
+
+    def next_batch(self, iterator: Any, original: Callable[[Any], Any]) -> Any:
+        """Returns the next batch."""
+
+    def next_indices(self, iterator: Any, original: Callable[[Any], Any]) -> Any:
+        """Returns the sampler's next indices, which go to a worker if there are any."""
+
+    def receive(self, iterator: Any, original: Callable[[Any], Any]) -> Any:
+        """Returns the number of an order, and a worker's answer to it."""
 
 
-def has_started_workers(loader: Any) -> bool:
-    """Whether a loader has persistent workers from an earlier pass."""
-    return getattr(loader, "persistent_workers", False) and getattr(loader, "_iterator", None) is not None
+def watch_loaders(begin: Callable[[Any, Callable[[Any], Any]], Any], of_other_kind: Callable[[Any], None]) -> None:
+    """Call it once.
+
+    Args:
+        begin: takes the place of ``DataLoader.__iter__``, which it gets with the loader.
+        of_other_kind: gets the data set of each loader that starts persistent workers in a way of its own.
+    """
+    iterate = DataLoader.__iter__
+
+    class AfterSeed:
+        """The constructor sets this attribute right after the seed. A wrapper around it would get torch's warnings."""
+
+        def __set__(self, iterator: Any, is_persistent: bool) -> None:
+            vars(iterator)["_persistent_workers"] = is_persistent
+            loader, watcher, seed = getattr(_beginning, "loader", None) or (None, None, None)
+            if loader is None or loader.dataset is not iterator._dataset or type(iterator) not in _OWN_ITERATORS:
+                if is_persistent:
+                    of_other_kind(iterator._dataset)
+                return
+            setattr(iterator, _WATCHER, watcher)
+            if seed is not None:
+                iterator._base_seed = seed
+
+    patch(DataLoader, "__iter__", lambda loader: begin(loader, iterate))
+    _BaseDataLoaderIter._persistent_workers = AfterSeed()
+    _hand_to_watcher(_BaseDataLoaderIter, "__next__", "next_batch")
+    _hand_to_watcher(_BaseDataLoaderIter, "_next_index", "next_indices")
+    _hand_to_watcher(_MultiProcessingDataLoaderIter, "_get_data", "receive")
+
+
+def _hand_to_watcher(kind: type, name: str, method: str) -> None:
+    original = getattr(kind, name)
+
+    def watched(iterator: Any) -> Any:
+        watcher = watcher_of(iterator)
+        return original(iterator) if watcher is None else getattr(watcher, method)(iterator, original)
+
+    patch(kind, name, watched)
+
+
+def watcher_of(iterator: Any) -> Any:
+    """That of its present pass; None if the pass began without one."""
+    return getattr(iterator, _WATCHER, None)
+
+
+def begin_pass(loader: Any, iterate: Callable[[Any], Any], watcher: Watcher, seed: int | None) -> Any:
+    """Returns the iterator of a new pass. Workers that start for it get this seed, unless it is None."""
+    if (running := persistent_iterator(loader)) is not None:
+        setattr(running, _WATCHER, watcher)
+    before, _beginning.loader = getattr(_beginning, "loader", None), (loader, watcher, seed)
+    try:
+        return iterate(loader)
+    finally:
+        _beginning.loader = before
+
+
+def persistent_iterator(loader: Any) -> Any:
+    """The iterator whose workers an earlier pass has left; None if there is none."""
+    return getattr(loader, PRIVATE_ITERATOR, None) if getattr(loader, "persistent_workers", False) else None
+
+
+def start_workers(loader: Any, watcher: Watcher, seed: int) -> Any:
+    """Starts persistent workers, but uses neither the sampler nor any generator. Returns their iterator."""
+    empty = copy.copy(loader)
+    vars(empty).update(generator=torch.Generator(), sampler=(), batch_sampler=() if loader._auto_collation else None)
+    loader._iterator = iterator = begin_pass(empty, type(loader)._get_iterator, watcher, seed)
+    iterator._index_sampler = loader._index_sampler
+    return iterator
+
+
+def stop_workers(loader: Any) -> None:
+    """Ends persistent workers, so that the next pass starts new ones."""
+    if (running := persistent_iterator(loader)) is not None:
+        running._shutdown_workers()
+        loader._iterator = None
+
+
+def seed_of(iterator: Any) -> int:
+    """The number from which its workers have their seeds."""
+    return int(iterator._base_seed)
+
+
+def pass_over_indices(iterator: Any, count: int, following: int) -> None:
+    """Drops the sampler's next indices. Workers get orders in turn, and the next one has the number ``following``."""
+    for _ in itertools.islice(iterator._sampler_iter, count):
+        pass
+    if workers := iterator._num_workers:
+        iterator._worker_queue_idx_cycle = itertools.islice(itertools.cycle(range(workers)), following % workers, None)
+
+
+def send(iterator: Any, number: int, message: object) -> None:
+    """Puts a message behind the orders of a worker."""
+    iterator._index_queues[number].put(message)
+
+
+def unanswered(iterator: Any) -> dict[int, int]:
+    """By the number of an order that the iterator has got no answer to, its worker."""
+    return {order: task[0] for order, task in iterator._task_info.items() if len(task) == 1}
+
+
+def receive(iterator: Any) -> Any:
+    """Waits for the next answer of any worker, and does not tell the iterator."""
+    return _MultiProcessingDataLoaderIter._get_data.__wrapped__(iterator)
+
+
+def end_of_stream(number: int) -> Any:
+    """The answer with which a worker says that its stream has ended."""
+    return worker._IterableDatasetStopIteration(number)
+
+
+def wrap_answers(wrap: Callable[[Callable[[], Any]], Any], at_end: Callable[[int], Any]) -> None:
+    """In a worker: ``wrap`` is called with what loads a batch, and ``at_end`` in place of `end_of_stream`."""
+
+    def wrap_fetch(kind: Any) -> None:
+        original = kind.fetch
+
+        def wrapped(fetcher: Any, indices: Any) -> Any:
+            # A data set may use a loader of its own, whose fetcher has another data set.
+            is_the_workers = fetcher.dataset is worker.get_worker_info().dataset
+            return wrap(lambda: original(fetcher, indices)) if is_the_workers else original(fetcher, indices)
+
+        patch(kind, "fetch", wrapped)
+
+    wrap_fetch(fetch._MapDatasetFetcher)
+    wrap_fetch(fetch._IterableDatasetFetcher)
+    worker._IterableDatasetStopIteration = at_end

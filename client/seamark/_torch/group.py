@@ -17,6 +17,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from seamark._base.patching import patch
 from seamark._torch import communicators, nccl
 
 DESCRIPTION = "seamark"
@@ -136,3 +137,21 @@ def connect_ahead(parameters: Iterable[Any], given_up: Callable[[], bool]) -> No
         if group in nccl.groups() and group.size() > 1:
             first_collective = functools.partial(dist.all_reduce, number, group=group)
             communicators.connect(nccl.backend_of(group), number.device, first_collective, given_up)
+
+
+def default_store() -> Any:
+    """That of the default process group."""
+    return dist.distributed_c10d._get_default_store()
+
+
+def after_each_default_group(then: Callable[[Any, int], None]) -> None:
+    """From now on, ``init_process_group`` calls a function with the store and the number of ranks."""
+    c10d = dist.distributed_c10d
+    original = c10d._update_default_pg
+
+    def update(group: Any) -> None:
+        original(group)
+        if isinstance(group, dist.ProcessGroup) and dist.get_backend(group) != "fake":
+            then(default_store(), group.size())
+
+    patch(c10d, "_update_default_pg", update)

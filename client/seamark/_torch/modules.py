@@ -6,10 +6,16 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import Any
 
+from torch import nn
+
 STATE_METADATA = "_metadata"
 """The attribute of a module's ``state_dict`` with version numbers, which ``load_state_dict`` reads."""
 SUBMODULES = "_modules"
 """The attribute of a module with its children by name."""
+STRUCTURE = frozenset({SUBMODULES, "_parameters", "_buffers"})
+"""The attributes with all that a module has registered."""
+INTERNALS = frozenset(name for name in vars(nn.Module()) if "hook" in name) - {"_forward_hooks", "_forward_pre_hooks"}
+"""Its other private attributes, but for the hooks that can change what it computes."""
 
 own_buffers: Callable[[Any], dict[str, Any]] = attrgetter("_buffers")
 """The dict in which a module keeps them. Unlike ``named_buffers``, it has those that are None, and can be changed."""
@@ -18,7 +24,7 @@ non_persistent_buffers: Callable[[Any], set[str]] = attrgetter("_non_persistent_
 
 def registered_names(thing: object) -> set[str]:
     """The names of its own parameters, buffers and children, if it is a module."""
-    return {name for kind in ("_parameters", "_buffers", SUBMODULES) for name in getattr(thing, kind, ())}
+    return {name for kind in STRUCTURE for name in getattr(thing, kind, ())}
 
 
 def name_of_wrapped(thing: object) -> str:

@@ -34,6 +34,17 @@ def is_sharded(value: object) -> bool:
     return hasattr(value, "_local_tensor")
 
 
+def has_memory(tensor: Any) -> bool:
+    """False for a parameter whose memory FSDP has freed, and for one that is not made yet."""
+    if torch.nn.parameter.is_lazy(tensor):
+        return False
+    own = getattr(tensor, "_local_tensor", tensor)
+    try:
+        return bool(own.untyped_storage().nbytes() or not own.numel())
+    except (RuntimeError, NotImplementedError):  # a sparse tensor, or one inside of torch.func
+        return False
+
+
 def addresses_of(tensors: list[Any]) -> list[int]:
     """Where the memory of each tensor, or of its shard, begins."""
     return [getattr(tensor, "_local_tensor", tensor).data_ptr() for tensor in tensors]

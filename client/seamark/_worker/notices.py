@@ -14,7 +14,7 @@ from typing import Any
 from seamark._base.environment import WorkerEnvironment
 from seamark._base.exceptions import MissingEnvironmentError
 from seamark._base.passwords import without_passwords
-from seamark._base.shortening import shortened
+from seamark._base.shortening import NOTE_IN_LOG, WHOLE_LIST, shortened
 from seamark.protocol import legacy
 
 log = logging.getLogger("seamark")
@@ -31,14 +31,22 @@ _failing: set[str] = set()
 
 
 @functools.cache
-def tell_user(text: str) -> None:
+def tell_user(text: str, whole_list: tuple[str, ...] = ()) -> None:
     """Say something on the terminal, and log it as a warning. The agent has it when this returns.
 
     A text is printed once in a job, however many processes tell it. A job has room for only a few dozen texts, so don't
-    tell a new one at each step.
+    tell a new one at each step. If the text has only `some` of a list, ``seamark why`` shows the whole one.
     """
-    _warn(text)
-    hand_over(legacy.worker_report, notice=without_passwords(text))
+    rest = WHOLE_LIST + ", ".join(whole_list) if len(whole_list) > MOST_NAMES else ""
+    if not hand_over(legacy.worker_report, notice=without_passwords(text + rest)):
+        _warn(text)
+        return
+    # The rank's log gets it in a form that ``seamark run`` knows, and so does not print a second time.
+    with contextlib.suppress(OSError, ValueError):
+        print(f"{NOTE_IN_LOG}{text}\n", end="", file=sys.stderr, flush=True)
+    for handler in _handlers():
+        if getattr(handler, "stream", None) not in (sys.stderr, sys.stdout) and log.isEnabledFor(logging.WARNING):
+            handler.handle(log.makeRecord(log.name, logging.WARNING, __file__, 0, "%s", (text,), None))
 
 
 def print_line(text: str) -> None:
@@ -117,11 +125,14 @@ def _sendable(text: str) -> str:
 def _warn(text: str) -> None:
     """Logs a warning, and writes it to stderr, the terminal of a job without daemons, if the logging does not."""
     log.warning("%s", text)
-    handlers: list[object] = [*log.handlers, *(logging.root.handlers if log.propagate else [])]
-    streams = [handler for handler in handlers or [logging.lastResort] if isinstance(handler, logging.StreamHandler)]
+    streams = [handler for handler in _handlers() or [logging.lastResort] if isinstance(handler, logging.StreamHandler)]
     levels = [handler.level for handler in streams if handler.stream is sys.stderr]
     if not (log.isEnabledFor(logging.WARNING) and any(level <= logging.WARNING for level in levels)):
         print_line(text)
+
+
+def _handlers() -> list[logging.Handler]:
+    return [*log.handlers, *(logging.root.handlers if log.propagate else [])]
 
 
 def _send_save(**save: Any) -> None:

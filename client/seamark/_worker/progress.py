@@ -329,6 +329,10 @@ class ProgressPage:
             at_ping, self.at_ping = self.at_ping, None
             at_ping()
 
+    def count_batch(self) -> None:
+        """Count a batch that is loaded on the way back to a position. It shows progress, but is no moment to save."""
+        self._words[_PINGS] += 1
+
     def saved(self, step: int) -> None:
         """Note that the state of this step is saved or committed."""
         self.saved_step = step

@@ -79,6 +79,11 @@ def current_call() -> Call:
     return call
 
 
+def is_in_wrapped_function() -> bool:
+    """Whether a function of ``seamark.Wrapper`` runs."""
+    return bool(_process.running)
+
+
 @contextmanager
 def running(call: Call) -> Iterator[None]:
     """Within the block, `current_call` is this call."""

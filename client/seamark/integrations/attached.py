@@ -32,17 +32,22 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from typing import Any, Self
 
+import numpy as np
 import torch
-from torch.utils.data import DataLoader
+from torch import nn
 
+from seamark._base.user_code import is_users_class
 from seamark._engine.save_schedule import FOR_AUTO_RESUME
 from seamark._engine.training_run import TrainingRun, explained
 from seamark._engine.trainings import remove_saved_states
 from seamark._state.loaders.batches import Batch, Epoch
 from seamark._state.loop_position import LoopPosition
+from seamark._state.random_numbers import is_generator
 from seamark._state.schema import entries, metadata
 from seamark._state.tracked_state import TrackedState, unsavable
-from seamark._torch.data_loader import not_loading
+from seamark._state.variables.baseline import Baseline
+from seamark._state.variables.kinds import CONTAINERS
+from seamark._state.variables.variables import Variables
 from seamark._torch.group import gather, own_rank
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import current_call
@@ -171,6 +176,7 @@ class AttachedTraining:
                 )
         self._state = state
         self._running.enter_context(run.running(state))
+        state.keep_variables(Variables(_baseline_of(state, holders)))
         self._note_end(has_ended=False)
         if name and own_rank() == 0:
             tell_user(f"auto-resume is attached to {name}")
@@ -192,8 +198,8 @@ class AttachedTraining:
 
     def position_in(self, loader: object) -> tuple[int, int]:
         """Before `load`: the number of the interrupted epoch as the loader counts it, and its batches that are done."""
-        position = self._pending.position_in(loader) if self._pending else None
-        return (position.epoch, position.taken - bool(position.before_last)) if position else (0, 0)
+        position = self._pending.position_in(loader, "the trainer") if self._pending else None
+        return (position.epoch, position.taken - position.is_last_unused) if position else (0, 0)
 
     def load(self, *, is_last: bool = True) -> None:
         """Gives the objects and the generators the saved state.
@@ -202,7 +208,7 @@ class AttachedTraining:
         """
         if self._pending:
             with explained():
-                self._pending.load((), None, None)
+                self._pending.load()
             self._call.stamp("state_ready")
             if is_last:
                 self._attributes.name_losses()
@@ -215,8 +221,8 @@ class AttachedTraining:
 
         Call `before_step` when the first batch of a step has been taken: that batch comes again after a fault.
         """
-        self._position.epoch = batches = _QuickEpoch(loader, number, own_rank(), "the trainer")
-        again = self._pending.go_to_batch(batches) if self._pending else []
+        self._position.epoch = batches = Epoch(loader, number, own_rank(), "the trainer")
+        again = self._pending.go_to_batch(batches, "the trainer") if self._pending else []
         self.load()
         return itertools.chain((again.pop() for _ in again[:]), batches)
 
@@ -278,14 +284,19 @@ class AttachedTraining:
             _remove_at_exit(os.getpid())
 
 
-class _QuickEpoch(Epoch[Batch]):
-    """On its way to a position, it lets only the sampler work, and loads just the first and the last batches."""
+def _baseline_of(state: TrackedState, holders: Mapping[str, Holder]) -> Baseline:
+    """The attributes of the layers and optimizers. The framework's own objects are the business of its hooks."""
+    objects = state.state.objects
+    roots = {name: thing for name, thing in objects.items() if isinstance(thing, nn.Module | torch.optim.Optimizer)}
+    held = {id(holder.thing) for holder in holders.values()}
 
-    def _passing(self) -> AbstractContextManager[None]:
-        # A worker's random numbers depend on all that it has loaded. Other loaders may look into their batches.
-        loader: Any = getattr(self.loader, "stands_for", self.loader)
-        is_standard = isinstance(loader, DataLoader) and type(loader).__name__ in ("DataLoader", "DataLoaderShard")
-        return not_loading(loader.dataset) if is_standard and not loader.num_workers else contextlib.nullcontext()
+    def is_closed(thing: Any) -> bool:
+        kind = type(thing)
+        if issubclass(kind, (nn.Module, torch.optim.Optimizer, torch.Tensor, np.ndarray, *CONTAINERS)):
+            return kind.__module__.startswith("deepspeed.")
+        return id(thing) in held or not (is_users_class(kind) or is_generator(kind))
+
+    return Baseline(None, roots, is_closed, wrappers=held)
 
 
 def _refuse_together(problem: str) -> None:

@@ -19,7 +19,7 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
-from seamark._checks.loop_source import is_of_script
+from seamark._base.user_code import is_users_function
 from seamark._state.state_dicts import unprepared
 from seamark._state.stateful import as_value
 from seamark._torch.tensors import local
@@ -137,7 +137,7 @@ class AttributeState:
 
 def _is_of_scripts_class(value: object) -> bool:
     kind = type(value)
-    return any(map(is_of_script, vars(kind).values())) and hasattr(value, "__dict__")
+    return any(map(is_users_function, vars(kind).values())) and hasattr(value, "__dict__")
 
 
 class _Reading(NamedTuple):

@@ -1,4 +1,4 @@
-"""``seamark run --auto-resume``: attaches snapshots to the frameworks that a script imports.
+"""``seamark run --auto-resume``: attaches snapshots to the frameworks that a script imports, or to its own loops.
 
 A worker calls `install` before its script. This module imports neither torch nor a framework, because the script may
 set variables that these read when they are imported.
@@ -17,6 +17,7 @@ import zlib
 from seamark._base.after_import import AfterImport
 from seamark._base.environment import AUTO_RESUME
 from seamark._worker.notices import tell_user
+from seamark.integrations.own_loops import hooks
 
 FRAMEWORKS = {
     "transformers.trainer": "seamark.integrations.transformers_loop",
@@ -26,11 +27,13 @@ FRAMEWORKS = {
 }
 """By the module that has a framework's trainer, the module whose ``attach()`` has to follow its import."""
 NOTHING = (
-    "--auto-resume has found no Trainer of transformers, Lightning or torchtitan, so the script trains as without it: "
-    "for a loop of your own, use seamark.track"
+    "--auto-resume has found no training, so the script runs as without it. It needs a Trainer of transformers, "
+    "Lightning or torchtitan, or a for or while loop in the script's own files in which a torch.optim.Optimizer steps, "
+    "in the main thread and after init_process_group. SEAMARK_OWN_PACKAGES names installed packages that count too"
 )
 
-_has_found = False
+_found: set[bool] = set()
+"""For each kind of training that was found, whether it is that of a framework."""
 
 
 def is_on() -> bool:
@@ -43,19 +46,23 @@ def install() -> None:
     _seed_as_at_first(zlib.crc32(f"{os.environ[AUTO_RESUME]} {os.environ.get('RANK')}".encode()))
     for trainer, own in FRAMEWORKS.items():
         AfterImport(trainer, functools.partial(attach, own)).install()
-    AfterImport("torch", _watch_optimizers).install()
-    atexit.register(_tell_if_nothing_is_found, os.getpid())
+    hooks.install()
+    atexit.register(_at_exit, os.getpid())
 
 
-def note_found() -> None:
+def note_found(*, is_trainer: bool = True) -> None:
     """Notes that a training was found, and that the user has been told what becomes of it."""
-    global _has_found
-    _has_found = True
+    _found.add(is_trainer)
 
 
-def leave_alone(reason: str) -> None:
+def has_found_trainer() -> bool:
+    """Whether a framework trains, so that the script's own loops are left alone."""
+    return True in _found
+
+
+def leave_alone(reason: str, *, is_trainer: bool = True) -> None:
     """Tells the user why a training gets no snapshots."""
-    note_found()
+    note_found(is_trainer=is_trainer)
     tell_user(f"this training runs as without auto-resume, because {reason}")
 
 
@@ -64,7 +71,8 @@ def attach(module: str) -> None:
     try:
         importlib.import_module(module).attach()
     except (ImportError, AttributeError) as error:
-        leave_alone(f"Seamark does not know this version of its framework ({error})")
+        # The script may only import the framework, and train in a loop of its own.
+        leave_alone(f"Seamark does not know this version of its framework ({error})", is_trainer=False)
 
 
 def _seed_as_at_first(seed: int) -> None:
@@ -77,19 +85,13 @@ def _seed_as_at_first(seed: int) -> None:
     AfterImport("torch", lambda: sys.modules["torch"].default_generator.manual_seed(seed)).install()
 
 
-def _watch_optimizers() -> None:
-    from torch.optim.optimizer import register_optimizer_step_post_hook
-
-    from seamark._torch.hooks import never_compiled
-
-    pid = os.getpid()
-    register_optimizer_step_post_hook(never_compiled(lambda *_: _tell_if_nothing_is_found(pid)))
-
-
-def _tell_if_nothing_is_found(pid: int) -> None:
-    if _has_found or os.getpid() != pid or hasattr(sys, "last_value"):
-        return
-    note_found()
+def tell_that_nothing_is_found() -> None:
+    """Does so once, unless the script uses ``track`` or ``call.live``."""
     trainings = sys.modules.get("seamark._engine.trainings")
-    if not (trainings and trainings.has_trainings()):
+    if not _found and not (trainings and trainings.has_trainings()):
         tell_user(NOTHING)
+
+
+def _at_exit(pid: int) -> None:
+    if os.getpid() == pid and not hasattr(sys, "last_value"):
+        tell_that_nothing_is_found()

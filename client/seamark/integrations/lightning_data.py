@@ -17,7 +17,7 @@ import torch
 
 from seamark._base.patching import replaced, wrapped
 from seamark._state.random_numbers import get_random_numbers, mixed_seed, put_back_random_numbers
-from seamark._torch.data_loader import has_started_workers
+from seamark._torch.data_loader import persistent_iterator
 from seamark.integrations.lightning_loop import (
     combined_loader_of,
     fetcher_of,
@@ -61,7 +61,6 @@ class Loaders:
             "made": dict(self._made),
             "begun": self._begun,
             "generators": [generator.get_state() for generator in self._generators(*self._loops)],
-            "has_workers": list(map(has_started_workers, self._of("validation"))),
         }
 
     def make_again(self, saved: Mapping[str, Any]) -> None:
@@ -70,8 +69,9 @@ class Loaders:
             if self._made.get(name, (None,))[0] != epoch:
                 put_back_random_numbers(random_numbers)
                 make_loaders(self._trainer, self._loops[name], epoch)
-        for loader, had_workers in zip(self._of("validation"), saved["has_workers"], strict=False):
-            if had_workers and not has_started_workers(loader):
+        # Only release 0.3.0 has saved this. Now each snapshot has the workers of all loaders.
+        for loader, had_workers in zip(self._of("validation"), saved.get("has_workers", ()), strict=False):
+            if had_workers and persistent_iterator(loader) is None:
                 # Only their start draws a random number.
                 iter(loader)
 
@@ -95,7 +95,7 @@ class Loaders:
             "random_numbers": get_random_numbers(),
             "generators": [generator.get_state() for generator in self._generators("training")],
             "epochs": [sampler.epoch for sampler in self._samplers_with_epoch()],
-            "has_workers": any(map(has_started_workers, self._of("training"))),
+            "has_workers": any(persistent_iterator(loader) is not None for loader in self._of("training")),
         }
 
     def _begin_again(self, begun: Mapping[str, Any]) -> None:

@@ -151,6 +151,7 @@ class Live:
                     self._commit((), skips=True)
                 self._checks.end_step(step)
                 self._kept.own.keep(Moment.BEGIN, self.step)
+                self._kept.workers.keep(self.step)
                 self._run.end_step(self._kept, is_last=self.step == until)
             if first == 0 and skipped == until > 0:
                 raise RuntimeError(
@@ -238,8 +239,8 @@ class Live:
         Call it before the first step, on all ranks, with the same loaders in the same order.
 
         Args:
-            loader: each rank's own loader. One whose ``state_dict`` restores its order continues at once. With another
-                one, the batches of the epoch are loaded again and left out.
+            loader: each rank's own loader. It continues at once if its data set has indices, or if its ``state_dict``
+                restores its order. Of another one, the batches of the epoch are loaded again and left out.
         """
         if self._kept.open_step >= 0:
             raise RuntimeError("call live.data() before the first step")
@@ -279,6 +280,7 @@ class Live:
             self.accelerate_rules.before_commit(self.step)
         self._kept.seeding.name_difference()
         self._kept.positions.keep(self.step + 1)
+        self._kept.workers.keep(self.step + 1)
         self._kept.own.keep(Moment.VOTE, self.step)
         if self._is_full_check():
             # A flipped bit would be taken for a difference that the script wants.

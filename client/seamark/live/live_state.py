@@ -20,7 +20,7 @@ from seamark._checks.commits import Updates
 from seamark._checks.reachable import shared_with
 from seamark._engine.training_run import Found, Peers, TrainingRun
 from seamark._state.encoding import pack
-from seamark._state.loaders.positions import Positions
+from seamark._state.loaders.positions import KeptWorkers, Positions
 from seamark._state.loop_state import CommittedState
 from seamark._state.own_state import Moment, OwnState
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
@@ -92,6 +92,8 @@ class LiveState(CommittedState):
         found = run.restore(self, max_overhead=max_overhead, bad_steps=bad_steps, peers=peers)
         why = plan.why if plan.step is not None else f"{plan.why}: {self._start_from(found, agreed.committed)}"
         self._training.mark(self.step, has_ended=self._training.has_ended)
+        if self.step:
+            self.workers.go_back(self.step)
         if self._rank == 0 and (restarted or self.step or run.has_left_out):
             log.warning("step %d: %s (%.2f s)", self.step, why, time.monotonic() - began)
 
@@ -106,6 +108,7 @@ class LiveState(CommittedState):
         self._is_savable: bool = kept is not None and kept._is_savable
         """Whether the state can be sent and saved: it consists of tensors and plain data."""
         self.positions: Positions = Positions(memory, kept.positions if kept else None)
+        self.workers: KeptWorkers = KeptWorkers(memory, kept.workers if kept else None)
         own = Introduction(
             memory=kept.report() if kept else InMemory(),
             committed=self._training.noted_steps(of_host=True),
@@ -225,6 +228,8 @@ class LiveState(CommittedState):
                 f"{error}): continue with the program that has saved it, or name another directory in call.live()"
             ) from error
         saved = metadata(found.state)
+        if of_ranks := saved.get("workers_of_ranks", [saved["workers"]] if "workers" in saved else []):
+            self.workers.keep(found.step, of_ranks[self._rank % len(of_ranks)])
         if not found.is_snapshot:
             self.positions.saved = saved.get("positions")
         else:
@@ -283,16 +288,19 @@ class LiveState(CommittedState):
 
     def for_snapshot(self, planned: PackedState | None = None) -> PackedState:
         state = self.packed(planned) | entries(
-            own_positions=self.positions.packed(self.step), stopped_in_the_commit=self.stops
+            own_positions=self.positions.packed(self.step),
+            workers=self.workers.at(self.step) or [],
+            stopped_in_the_commit=self.stops,
         )
         if self.seeding.seed is None:
             state |= entries(generators=(self._rank, len(self.parts), get_random_numbers()))
         return state
 
     def of_all_ranks(self) -> PackedState:
+        workers = gather(self.workers.at(self.step) or [])
         return entries(
             positions=self.positions.save(self.step), of_each_rank=self.own.to_save(), stopped_in_the_commit=self.stops
-        )
+        ) | (entries(workers_of_ranks=workers) if any(workers) else {})
 
     def own_part(self) -> PackedState:
         state = self.packed()

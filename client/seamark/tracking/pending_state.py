@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
-from types import FrameType
-from typing import Any, NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from seamark._base.exceptions import RestartAbort
-from seamark._checks.loop_source import ForStatement
-from seamark._checks.reachable import variables_of
-from seamark._checks.untracked import name_lost_attributes, name_new_count, name_what_begins_anew
 from seamark._engine.training_run import Found, TrainingRun
 from seamark._state.loaders.batches import Batch, Batches, Epoch
 from seamark._state.loop_position import LoopPlace, unpacked_position
@@ -24,21 +20,11 @@ from seamark._worker.notices import tell_user
 log = logging.getLogger("seamark.track")
 
 
-class LoopSite(NamedTuple):
-    """The script's ``for`` statement, and the variables that it sees."""
-
-    where: tuple[str, int]
-    variables: dict[str, Any]
-
-    @classmethod
-    def of(cls, frame: FrameType) -> LoopSite:
-        return cls((frame.f_code.co_filename, frame.f_lineno), variables_of(frame))
-
-
 class PendingState:
     """All ranks make it, and call its methods, together.
 
     Attributes:
+        saved: Seamark's own entries in it.
         place: where the state was saved. One of ``call.live`` is taken for one of the first loop.
 
     Raises:
@@ -47,59 +33,66 @@ class PendingState:
 
     def __init__(self, found: Found, objects: TrackedState, run: TrainingRun) -> None:
         self._step, self._state, source, _ = found
-        self._saved = metadata(self._state if isinstance(self._state, dict) else {})
-        self._objects = objects
+        self.saved = metadata(self._state if isinstance(self._state, dict) else {})
+        self._objects, self._has_weights = objects, False
         self._where = run.training.directory if source == "disk" else "the memory of the hosts"
-        if not found.is_snapshot and "parts" not in self._saved:
+        if not found.is_snapshot and "parts" not in self.saved:
             raise RestartAbort(
                 f"{self._where} has a checkpoint of step {self._step} that track() has not written: give track() a "
                 "directory of its own"
             )
         objects.check_fit(self._state, self._where)
-        self.place = LoopPlace(*self._saved.get("place", (1,)))
+        self.place = LoopPlace(*self.saved.get("place", (1,)))
         if own_rank() == 0 and run.continues_earlier_run:
             wanted = objects.state.settings.first
-            name_continuation(self._step, self._where, wanted, self._saved.get("first_settings", {}))
+            name_continuation(self._step, self._where, wanted, self.saved.get("first_settings", {}))
         elif own_rank() == 0:
             log.warning("step %d: continued from %s", self._step, self._where)
 
     def pass_loop(self) -> None:
         """A loop makes no step, because it was over when the state was saved. The code after it gets the weights."""
-        self._objects.preview(self._state)
+        self.go_back_to(None)
         if own_rank() == 0:
             tell_user(
                 "the training goes on in a later loop. The earlier ones make no step, and the code after them runs "
                 "again with the later weights. For epochs, write: for epoch in state.epochs(N)"
             )
 
-    def enter_epoch(self, site: LoopSite) -> dict[str, Any] | None:
-        """Prepares the code at the begin of the interrupted epoch. Returns what `EpochBegin` has saved."""
-        self._name_losses(site, has_counted=self.place.epoch > 0)
-        self._objects.preview(self._state)
-        return self._saved.get("begin_of_the_epoch")
+    def go_back_to(self, moment: Mapping[str, Any] | None) -> None:
+        """Prepares code that runs again before the loop goes on. It gets the later weights, and this moment."""
+        if not self._has_weights:
+            self._has_weights = True
+            self._objects.preview(self._state)
+        if moment:
+            self._objects.go_back(moment, self._state)
 
-    def go_to_batch(self, epoch: Epoch[Batch]) -> list[Batch]:
+    def go_back_to_variables(self, small: Mapping[str, Any]) -> None:
+        """The same with only what ``Variables.small`` has returned."""
+        self.go_back_to(None)
+        if self._objects.variables:
+            self._objects.variables.go_back(small, self._state)
+
+    def go_to_batch(self, epoch: Epoch[Batch], call: str) -> list[Batch]:
         """Brings a loader to its position. Returns the batch of the interrupted step, if it has to come again."""
-        position = self.position_in(epoch.loader)
+        position = self.position_in(epoch.loader, call)
         return epoch.go_before_last(position, on_all_ranks) if position else []
 
-    def position_in(self, loader: object) -> Position | None:
+    def position_in(self, loader: object, call: str) -> Position | None:
         """That in the interrupted epoch, for the present ranks."""
-        packed = self._saved.get("position_in_the_epoch")
-        return unpacked_position(packed, loader, repeats=1) if packed else None
+        packed = self.saved.get("position_in_the_epoch")
+        return unpacked_position(packed, loader, repeats=1, call=call) if packed else None
 
-    def load(self, loaders: Sequence[Batches[Any]], epoch: Epoch[Any] | None, site: LoopSite | None) -> None:
+    def load(self, loaders: Sequence[Batches[Any]] = ()) -> None:
         """Gives the objects, the loaders of ``state.data`` and the generators their states."""
         # call.live() saves the positions of all ranks.
-        _, by_rank = self._saved.get("positions") or (0, [[]])
-        saved = self._saved.get("own_positions") or by_rank[own_rank() % len(by_rank)]
+        _, by_rank = self.saved.get("positions") or (0, [[]])
+        saved = self.saved.get("own_positions") or by_rank[own_rank() % len(by_rank)]
         if len(saved) < len(loaders):
             tell_user(f"the state of step {self._step} has no position in a loader of state.data(): it starts again")
         for batches, position in zip(loaders, saved, strict=False):
-            batches.go_to(unpacked_position(position, batches.loader, repeats=0), on_all_ranks)
+            batches.go_to(unpacked_position(position, batches.loader, repeats=0, call="state.data()"), on_all_ranks)
         self._objects.load(self._state, self._where)
-        name_lost_attributes(self._saved.get("attributes", {}), self._objects.attributes.changed())
-        _, ranks, generators = self._saved.get("generators", (0, world_size(), None))
+        _, ranks, generators = self.saved.get("generators", (0, world_size(), None))
         # A further rank keeps those that the script has seeded, or it would draw the same numbers as another.
         if generators and own_rank() < ranks:
             put_back_random_numbers(generators)
@@ -108,16 +101,3 @@ class PendingState:
                 f"the state of {ranks} ranks is divided among {world_size()} now, so from step {self._step} on the "
                 "result differs from that of an undisturbed run"
             )
-        if site:
-            self._name_losses(site, has_counted=epoch is None or epoch.taken > 1)
-
-    def _name_losses(self, site: LoopSite, *, has_counted: bool) -> None:
-        if own_rank() != 0:
-            return
-        loop, cure = (
-            ForStatement(*site.where),
-            "keep them in a dict that track() gets; take batches from state.data()",
-        )
-        name_what_begins_anew(loop, site.variables, self._objects.state, cure)
-        if has_counted:
-            name_new_count(loop)

@@ -21,21 +21,26 @@ from typing import Any, Generic, TypeVar, cast
 
 import torch.distributed as dist
 
+from seamark._checks.loop_source import ForStatement
 from seamark._checks.reachable import variables_of
-from seamark._checks.untracked import UntrackedVariables
+from seamark._checks.untracked import name_repeated_effects
 from seamark._engine import save_schedule
 from seamark._engine.training_run import TrainingRun, explained
 from seamark._state.loaders.batches import Batch, Batches, Epoch
 from seamark._state.loop_position import LoopPlace, LoopPosition
 from seamark._state.tracked_state import TrackedState, unsavable
+from seamark._state.variables.baseline import Baseline
+from seamark._state.variables.scopes import Scopes
+from seamark._state.variables.variables import Variables
 from seamark._torch.group import own_rank
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import current_call
 from seamark._worker.state_settings import StateSettings
-from seamark.tracking.epoch_begin import EpochBegin
-from seamark.tracking.pending_state import LoopSite, PendingState
+from seamark.tracking.pending_state import PendingState
 
 T = TypeVar("T")
+Site = tuple[str, int]
+"""The file and the line of a ``for`` statement."""
 
 
 def track(
@@ -67,9 +72,9 @@ def track(
         max_overhead: the share of the time that snapshots may take. Beyond it, some steps get none. None: no limit.
         bad_steps: a step that puts NaN or inf into the weights is computed again. If it does so again, "stop" ends the
             job, and "skip" leaves its update out. "off" checks nothing. By default SEAMARK_BAD_STEPS, or else "stop".
-        objects: all that changes in training: models, optimizers, anything else with a ``state_dict``, tensors, random
-            number generators, and dicts and lists, such as ``totals={"best": math.inf}``. The global generators of
-            torch, numpy and ``random`` are always kept.
+        objects: the models and optimizers, which then go the fast way. Also anything else with a ``state_dict``,
+            tensors, random number generators, dicts and lists. What else the loop changes in the script's variables is
+            kept without being named, and so are the global generators of torch, numpy and ``random``.
 
     Raises:
         TypeError: an object can't be saved.
@@ -120,6 +125,7 @@ class Tracked:
         bad_steps: str | None,
     ) -> None:
         self._call, self._position = current_call(), LoopPosition()
+        self._given = objects
         self._objects = TrackedState(objects, self._position.packed)
         self._check_savable()
         self._run = run = TrainingRun(self._call, save_schedule.FOR_TRACK(save_every))
@@ -128,10 +134,7 @@ class Tracked:
         self._pending = found and PendingState(found, self._objects, run)
         """The state that the script has not come to yet."""
         self.batch_index = 0
-        self._epochs_frame: FrameType | None = None
-        """That of the script's function, inside of `epochs`."""
-        self._epoch_begin: EpochBegin | None = None
-        self._untracked: UntrackedVariables | None = None
+        self._is_in_epochs = False
 
     @property
     def step(self) -> int:
@@ -142,7 +145,7 @@ class Tracked:
 
     def steps(self, until: int) -> Turns[int]:
         """Like ``range(until)``, but it begins at `step`. When the loop ends, its state is on the disk."""
-        site = LoopSite.of(sys._getframe(1))
+        site = _site_of(sys._getframe(1))
 
         def left(_: object = None) -> range:
             return range(self.step, until)
@@ -160,15 +163,15 @@ class Tracked:
 
         When the loop ends, its state is on the disk.
         """
-        frame = sys._getframe(1)
-        return Turns(lambda: self._epochs(count, LoopSite.of(frame), frame), lambda: count)
+        site = _site_of(sys._getframe(1))
+        return Turns(lambda: self._epochs(count, site), lambda: count)
 
     def epoch(self, loader: Iterable[Batch]) -> Turns[Batch]:
         """The batches of one pass over a loader, each as a step. It begins with the batch that was interrupted.
 
-        To get there, a loader without a ``state_dict`` loads the earlier batches of the epoch again.
+        To get there, only a stream without a ``state_dict`` loads the earlier batches of the epoch again.
         """
-        site, batches = LoopSite.of(sys._getframe(1)), functools.partial(self._batches, loader)
+        site, batches = _site_of(sys._getframe(1)), functools.partial(self._batches, loader)
         return Turns(lambda: self._loop(batches, site, saves=False), lambda: len(cast(Sized, loader)))
 
     def data(self, loader: Iterable[Batch]) -> Batches[Batch]:
@@ -186,10 +189,10 @@ class Tracked:
         return self._position.loaders[-1]
 
     def _loop(
-        self, items_from: Callable[[PendingState | None], Iterable[T]], site: LoopSite, *, saves: bool
+        self, items_from: Callable[[PendingState | None], Iterable[T]], site: Site, *, saves: bool
     ) -> Iterator[T]:
         """A loop whose items are steps. ``items_from`` gets the saved state, if this loop is the interrupted one."""
-        is_outer = self._epochs_frame is None
+        is_outer = not self._is_in_epochs
         with self._running(is_outer=is_outer):
             saved = self._pending
             if saved and (self._position.place.outer, self._position.place.inner) < (
@@ -199,35 +202,31 @@ class Tracked:
                 saved.pass_loop()
                 return
             items = items_from(saved)
-            self._load(site)
-            untracked, first = self._look_at(site), self.step
+            self._load(site, has_counted=self._position.epoch is None or self._position.epoch.taken > 1)
+            first = self.step
             for item in items:
                 if self.step == self._run.first_step + 1:
                     self._check_savable()
                 self._run.before_step(self._objects)
                 yield item
                 self._run.after_step(self._objects)
-                done = self.step - self._run.first_step
-                if done & (done - 1) == 0 or self.step == first + 1:
-                    untracked.name_changes()
+                if self.step == self._run.first_step + 1 and self._objects.variables:
+                    own = [self._position.epoch, *self._position.loaders]
+                    but = [id(batches.loader) for batches in own if batches]
+                    self._objects.variables.name_iterators(but, "take batches from state.data() or state.epoch()")
             if self.step == first and saved and saves and is_outer:
                 self._name_end(f"{self.step} steps")
             if self.step > first:
-                untracked.name_changes()
                 self._end_loop(saves=saves, is_outer=is_outer)
 
-    def _look_at(self, site: LoopSite) -> UntrackedVariables:
-        """Takes note of the script's variables at the begin of a loop."""
-        if self._epochs_frame and self._epoch_begin:
-            site.variables.update(variables_of(self._epochs_frame) | site.variables)
-            self._position.epoch_begin = self._epoch_begin.before_loop(self._position.place.inner, site.variables)
-        if self._untracked:
-            # A schedule may make its step between two loops.
-            self._untracked.name_changes()
-        self._untracked = UntrackedVariables(self._objects.state, site.variables)
-        # The script may want to free what its variables have now.
-        site.variables.clear()
-        return self._untracked
+    def _begin_inner_loop(self, loader: object, saved: PendingState | None) -> None:
+        """The loader may be made from what the epoch's code has computed, which now had the later weights."""
+        assert self._objects.variables is not None
+        with self._objects.variables.with_object("the loader", loader):
+            if saved and (entry := (saved.saved.get("begin_of_the_epoch") or {}).get("entry")):
+                saved.go_back_to(entry)
+            if begin := self._position.epoch_begin:
+                self._position.epoch_begin = {**begin, "entry": self._objects.moment()}
 
     def _name_end(self, length: str) -> None:
         if own_rank() == 0 and self._call.restarts == 0:
@@ -236,8 +235,8 @@ class Tracked:
                 "already. To start again, remove that directory or name another one"
             )
 
-    def _epochs(self, count: int, site: LoopSite, frame: FrameType) -> Iterator[int]:
-        if self._epochs_frame:
+    def _epochs(self, count: int, site: Site) -> Iterator[int]:
+        if self._is_in_epochs:
             raise RuntimeError("state.epochs() can't be inside of another state.epochs()")
         with self._running(is_outer=True):
             first, begin = 0, None
@@ -248,30 +247,32 @@ class Tracked:
                     return
                 first = saved.epoch
                 if saved.inner and first < count:
-                    begin = self._pending.enter_epoch(site)
+                    _name_repeated_effects(site, has_counted=first > 0)
+                    begin = self._pending.saved.get("begin_of_the_epoch")
+                    self._pending.go_back_to(begin)
                 else:
-                    self._load(site)
+                    self._load(site, has_counted=True)
                 if first >= count:
                     self._name_end(f"{first} epochs")
-            site.variables.clear()
-            self._epochs_frame = frame
+            self._is_in_epochs = True
             for epoch in range(first, count):
                 self._position.place = LoopPlace(self._position.place.outer, epoch)
-                self._epoch_begin, begin = EpochBegin(self._objects, variables_of(frame), begin), None
+                self._position.epoch_begin, begin = begin or self._objects.moment(), None
                 yield epoch
                 self._run.count_step(self._objects)
-                self._load(site)
+                self._load(site, has_counted=True)
             if first < count:
                 self._position.place, self._position.epoch_begin = LoopPlace(self._position.place.outer, count), None
                 self._end_loop(saves=True, is_outer=True)
 
     def _batches(self, loader: Iterable[Batch], saved: PendingState | None) -> Iterator[Batch]:
         """Those of `epoch`. A loader comes back to its position at once, before the generators get their states."""
-        number = self._position.place.epoch if self._epochs_frame else self._position.place.outer - 1
+        self._begin_inner_loop(loader, saved)
+        number = self._position.place.epoch if self._is_in_epochs else self._position.place.outer - 1
         self._position.epoch = batches = Epoch(loader, number, own_rank())
         if saved and saved.place.has_ended:
             return iter(())
-        again = saved.go_to_batch(batches) if saved else []
+        again = saved.go_to_batch(batches, "state.epoch()") if saved else []
 
         def numbered() -> Iterator[Batch]:
             for batch in itertools.chain((again.pop() for _ in again[:]), batches):
@@ -289,20 +290,28 @@ class Tracked:
         own = self._position.place
         try:
             with self._run.running(self._objects):
+                if self._objects.variables is None:
+                    self._objects.keep_variables(Variables(Baseline(Scopes(), self._given, self._objects.is_whole)))
                 yield
         finally:
             # If a variable holds the loop, it is closed late, perhaps while the next one runs.
             if (self._position.place.outer, 0 if is_outer else self._position.place.inner) == (own.outer, own.inner):
                 self._run.count_step(self._objects)
-                # So the workers of its loader end, as they would without Seamark.
-                self._position.epoch = None
+                self._close_epoch()
                 if is_outer:
-                    self._epochs_frame = self._epoch_begin = self._position.epoch_begin = None
+                    self._is_in_epochs, self._position.epoch_begin = False, None
                     self._run.leave()
+
+    def _close_epoch(self) -> None:
+        """So the workers of its loader end, as they would without Seamark."""
+        if epoch := self._position.epoch:
+            self._position.epoch = None
+            epoch.close()
 
     def _end_loop(self, *, saves: bool, is_outer: bool) -> None:
         self._run.agree_on_end(self._objects)
-        self._position.epoch, place = None, self._position.place
+        self._close_epoch()
+        place = self._position.place
         if is_outer:
             self._position.place = place._replace(has_ended=True)
             self._run.finish(self._objects, saves=saves)
@@ -314,9 +323,22 @@ class Tracked:
         if problem := unsavable(self._objects.packed()):
             raise TypeError(f"seamark.track() can't save {problem}")
 
-    def _load(self, site: LoopSite) -> None:
+    def _load(self, site: Site, *, has_counted: bool) -> None:
         """Gives the objects the state that was found, if they don't have it yet."""
         pending, self._pending = self._pending, None
         if pending:
-            pending.load(self._position.loaders, self._position.epoch, site)
+            pending.load(self._position.loaders)
+            _name_repeated_effects(site, has_counted=has_counted)
             self._call.stamp("state_ready")
+
+
+def _site_of(frame: FrameType) -> Site:
+    return frame.f_code.co_filename, frame.f_lineno
+
+
+def _name_repeated_effects(site: Site, *, has_counted: bool) -> None:
+    if own_rank() == 0:
+        frame: FrameType | None = sys._getframe()
+        while frame and frame.f_code.co_filename != site[0]:
+            frame = frame.f_back
+        name_repeated_effects(ForStatement(*site), variables_of(frame) if frame else {}, has_counted=has_counted)

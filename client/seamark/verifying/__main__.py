@@ -14,6 +14,9 @@ from types import ModuleType
 from typing import TYPE_CHECKING
 
 from seamark._base.after_import import AfterImport
+from seamark.integrations import auto_resume
+from seamark.integrations.own_loops import hooks
+from seamark.integrations.own_loops.index import INDEX
 from seamark.verifying.guard import FileGuard
 from seamark.verifying.records import RunFiles
 
@@ -40,6 +43,9 @@ def main(directory: str, script: str, *arguments: str) -> None:
     ).install()
     AfterImport("deepspeed", AfterImport("torch", lambda: probes[0].watch_deepspeed()).install).install()
     sys.argv = [script, *arguments]
+    if auto_resume.is_on():
+        # Otherwise the name of its directory would come from this module's arguments, and differ from run to run.
+        INDEX.open(sys.argv)
     # The script stays ``__main__`` after its end, as under Python: its files may refer to its classes.
     module = sys.modules["__main__"] = ModuleType("__main__")
     try:
@@ -49,7 +55,8 @@ def main(directory: str, script: str, *arguments: str) -> None:
             if not sys.flags.safe_path:
                 sys.path[0] = os.path.dirname(os.path.realpath(script))
             module.__file__ = script
-            exec(compile(Path(script).read_bytes(), script, "exec", dont_inherit=True), vars(module))
+            code = compile(source := Path(script).read_bytes(), script, "exec", dont_inherit=True)
+            exec(hooks.with_hooks(code, source, "__main__") if auto_resume.is_on() else code, vars(module))
     except SystemExit as end:
         if end.code:
             raise

@@ -123,13 +123,21 @@ def pairs(reference: Trace, run: Trace) -> Iterator[Pair]:
                 yield Pair(f"file {path}{key and f' ({key})'}", expected.get(key), (found or {}).get(key))
 
 
-def first_difference(reference: Trace, run: Trace, tolerance: Tolerance) -> Pair | None:
-    """The earliest object that is further from the reference than the tolerance allows."""
+def differences(reference: Trace, run: Trace, tolerance: Tolerance) -> list[Pair]:
+    """For each object that is further from the reference than the tolerance allows, its first time. Earliest first."""
 
     def time(pair: Pair) -> tuple[float, ...]:
         return (pair.step.kills, pair.step.number, not pair.is_restored) if pair.step else (math.inf,)
 
-    return min((pair for pair in pairs(reference, run) if not tolerance.allows(pair)), key=time, default=None)
+    first: dict[str, Pair] = {}
+    for pair in sorted((pair for pair in pairs(reference, run) if not tolerance.allows(pair)), key=time):
+        first.setdefault(pair.name, pair)
+    return list(first.values())
+
+
+def first_difference(reference: Trace, run: Trace, tolerance: Tolerance) -> Pair | None:
+    """The earliest of these."""
+    return next(iter(differences(reference, run, tolerance)), None)
 
 
 def tolerance_of(reference: Trace, second: Trace) -> Tolerance:

@@ -142,6 +142,13 @@ def _parameters(models: Mapping[str, Any], optimizer: Optimizer) -> tuple[dict[i
     return names, {name: parameter for name, parameter in pairs if names[id(parameter)] == name}
 
 
+def gradients_of(optimizer: Optimizer) -> str:
+    """A digest of the gradients that it has just used; empty if it has none."""
+    gradients = (parameter.grad for group in optimizer.param_groups for parameter in group["params"])
+    digests = [_value("parameter", gradient).exact for gradient in gradients if gradient is not None]
+    return xxhash.xxh3_64_hexdigest(" ".join(digests).encode()) if digests else ""
+
+
 def written_files(work: str, cwd: str) -> dict[str, Values]:
     """The results in the files that the script has written, by their paths from ``cwd``. Text is often a log."""
     found = {}

@@ -26,7 +26,7 @@ from seamark._worker.call import Call
 from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.verifying.comparison import locate
 from seamark.verifying.guard import FileGuard
-from seamark.verifying.objects import Objects, written_files
+from seamark.verifying.objects import Objects, gradients_of, written_files
 from seamark.verifying.records import Kill, Moment, ProbePlan, RunFiles, Step, Stop, Values
 
 MEETING = 5.0
@@ -147,7 +147,8 @@ class Probe:
         if not self._is_located:
             reference = RunFiles(Path(self._plan.reference)).steps(self._rank)
             self._step, self._is_located = locate(before, reference, self._plan.kills[self._kills - 1].step), True
-        self._files.add(self._rank, Step(self._step, self._kills, before, after))
+        name = type(optimizer).__name__
+        self._files.add(self._rank, Step(self._step, self._kills, before, after, gradients_of(optimizer), name))
         if self._kills and not self._step:
             self._stop(Stop("again"))
         self._step += 1

@@ -41,12 +41,16 @@ class Step(Struct):
     Attributes:
         number: from 0, as in the run without kills.
         kills: that have happened before it.
+        gradients: a digest of those that the optimizer got, to tell where a difference comes from.
+        optimizer: the name of its class.
     """
 
     number: int
     kills: int
     before: Values
     after: Values
+    gradients: str = ""
+    optimizer: str = ""
 
 
 class Kill(Struct, frozen=True):

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Literal, NamedTuple, TypeAlias
 
+from seamark._base.shortening import without_whole_list
 from seamark.protocol.codec import Reason
 from seamark.protocol.legacy import FIRST
 from seamark.protocol.messages import (
@@ -423,7 +424,7 @@ def _jobs(report: Report, coordinator: CoordinatorStatus, waiting: Mapping[str, 
             report.datasets.append(DatasetRow(job.job, dataset, bad=dataset.quarantined + dataset.failed > 0))
     for job in active:
         for note in filter(None, dict.fromkeys([*job.notes, job.notice])):
-            report.add("note", f"job {job.job}: {note}", job.job)
+            report.add("note", f"job {job.job}: {without_whole_list(note)}", job.job)
         details = coordinator.details.get(job.job, JobDetails())
         if slow := details.slowness:
             report.add("note" if has_changed(slow) else "remark", f"job {job.job}: {describe_slowness(slow)}", job.job)

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from seamark._torch.tensors import local
+from seamark._torch.tensors import has_memory, local
 
 ELEMENTS = 2_048
 """About so many elements of a tensor count, evenly spread. All of them would take as long as a step."""
@@ -22,8 +22,10 @@ VALUES = 256
 def digest_of_batch(batch: object) -> int:
     """A checksum of some of the tensors, arrays, numbers and texts in a batch. Checkpoints have it, so it stays."""
     digest = 0
-    for piece in _pieces(batch, VALUES):
-        digest = zlib.crc32(piece, digest)
+    # A batch may be any object of the script, and what can't be read does not count.
+    with contextlib.suppress(Exception):
+        for piece in _pieces(batch, VALUES):
+            digest = zlib.crc32(piece, digest)
     return digest
 
 
@@ -32,7 +34,7 @@ def _pieces(value: Any, room: int) -> Iterator[bytes]:
     if isinstance(value, torch.Tensor):
         # Sparse and nested tensors don't give their elements like this, and don't count.
         with contextlib.suppress(RuntimeError, TypeError):
-            own = local(value.detach())
+            own = local(value.detach()) if has_memory(value) else torch.empty(0)
             some = own.reshape(-1)[:: _stride(own.numel())].cpu().contiguous()
             yield ctypes.string_at(address, some.nbytes) if (address := some.data_ptr()) else b""
     elif numpy and isinstance(value, numpy.ndarray | numpy.generic):
@@ -42,7 +44,7 @@ def _pieces(value: Any, room: int) -> Iterator[bytes]:
         yield repr(value[:: _stride(len(value))]).encode()
     elif isinstance(value, int | float):
         yield repr(value).encode()
-    elif room > 0:
+    elif room > 0 and not isinstance(value, torch.nn.Module):
         contents = _contents(value)
         # Few enough that each has room for contents of its own.
         contents = contents[:: len(contents) // max(room // 8, 8) + 1]

@@ -1,12 +1,14 @@
 """The batches of a rank, epoch after epoch, and its position in them.
 
 No loader is trusted to come back to a position. It has to give the last batches before it once more, and these are
-compared with what it gave the first time.
+compared with what it gave the first time. The quick ways come first: the loader's own state, or ``passes``.
 """
 
 from __future__ import annotations
 
 import copy
+import itertools
+import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, Generic, TypeVar
@@ -15,8 +17,18 @@ import torch
 from torch.utils.data import IterableDataset
 
 from seamark._state import legacy
+from seamark._state.loaders import replay
 from seamark._state.loaders.batch_digest import digest_of_batch
-from seamark._state.random_numbers import get_random_numbers, mixed_seed, own_random_numbers, put_back_random_numbers
+from seamark._state.loaders.counters import counters_of, put_back_counters
+from seamark._state.loaders.passes import Passes
+from seamark._state.loaders.process_loaders import watch_loaders
+from seamark._state.random_numbers import (
+    drawn_from,
+    get_random_numbers,
+    mixed_seed,
+    own_random_numbers,
+    put_back_random_numbers,
+)
 from seamark._state.schema import Position
 from seamark._worker.notices import tell_user
 
@@ -24,15 +36,14 @@ Batch = TypeVar("Batch")
 
 COMPARED = 4
 """At least so many batches lie between a state of the loader and a position that is reached from it."""
-PREVIOUS = "previous"
 
 
 class Batches(Generic[Batch]):
     """The batches of a loader, epoch after epoch. Made by `Tracked.data` and `Live.data`.
 
     Args:
-        loader: a DataLoader, or any other iterable. One with a ``state_dict`` that restores its order continues at
-            once; of others, this rank loads the batches of the epoch again and leaves them out.
+        loader: a DataLoader, or any other iterable. After a fault it continues at once if its data set has indices, or
+            if it has a ``state_dict`` that restores its order. Of others, the batches of the epoch are loaded again.
         position: where to begin; None for the first batch.
         seed: with the rank, it decides the random numbers that the loader draws for each batch; None leaves them alone.
         rank: this rank.
@@ -49,6 +60,7 @@ class Batches(Generic[Batch]):
         on_all_ranks: Callable[[bool], bool] = bool,
         call: str = "live.data()",
     ) -> None:
+        watch_loaders()
         self._call = call
         self._loader = loader
         self._seed = seed
@@ -56,6 +68,9 @@ class Batches(Generic[Batch]):
         self._generator = _generator_of(loader)
         self._position = Position()
         self._batches: Iterator[Batch] | None = None
+        self._passes = self._new_passes()
+        self._seconds = 0.0
+        """The time that this rank has waited for the batches of the epoch."""
         if position is not None:
             self.go_to(position, on_all_ranks)
 
@@ -70,9 +85,10 @@ class Batches(Generic[Batch]):
         if self._generator is not None and position.generator is None:
             position = position._replace(generator=self._generator.initial_seed() % 2**63)
         position = legacy.with_states(position)
-        self._position, self._batches = position, None
+        self._position = position._replace(taken=self._position.taken, draws={}, digests={})
         before = get_random_numbers() if self._seed is None else None
-        self._return_to(position, on_all_ranks)
+        if self._return_to(position, on_all_ranks):
+            self._position = self._position._replace(draws=position.draws, digests=position.digests)
         if before:
             put_back_random_numbers(before)
 
@@ -95,16 +111,19 @@ class Batches(Generic[Batch]):
         except StopIteration:
             if not self._position.taken:
                 raise ValueError(f"{self._loader!r} gives no batches") from None
-        self._position = self._position._replace(
-            epoch=self._position.epoch + 1, taken=0, states={}, digests={}, random_numbers=None
+        before = self._position
+        self._position = Position(
+            before.epoch + 1, 0, before.total, generator=before.generator, rank=before.rank, division=before.division
         )
-        self._batches = None
+        self._batches, self._passes, self._seconds = None, Passes(), 0.0
         return next(self)
 
     def skip(self, count: int) -> None:
         """Leaves out so many batches."""
-        for _ in range(count):
+        progress = replay.ReplayProgress(self._name, count)
+        for taken in range(count):
             next(self)
+            progress.after(taken + 1)
 
     def position(self) -> Position:
         """Where the next batch begins."""
@@ -113,109 +132,149 @@ class Batches(Generic[Batch]):
         if self._batches is not None and _has_state(self._loader) and (not latest or taken >= latest + COMPARED):
             kept = {count: state for count, state in states.items() if count in (0, latest)}
             self._position = self._position._replace(states={**kept, taken: self._state()})
-        return self._position
+        seconds = max([self._seconds, *(found.busy_seconds for found in self._passes)])
+        if seconds > replay.LONG_REPLAY and not (self._passes.are_skipping or _has_state(self._loader)):
+            replay.name_long_replay(self._name)
+        return self._position._replace(passes=self._passes.packed())
+
+    def _new_passes(self) -> Passes:
+        return Passes()
 
     def _state(self) -> Any:
         # The loader may go on changing what it has returned.
         return copy.deepcopy(self._loader.state_dict())  # type: ignore[attr-defined]
 
-    def _return_to(self, wanted: Position, on_all_ranks: Callable[[bool], bool]) -> None:
-        """Brings the loader to a position in the fastest way that gives the same batches, or says that none does."""
-        states, name = wanted.states, type(getattr(self._loader, "dataset", self._loader)).__name__
-        near = max((count for count in states if count <= wanted.taken - COMPARED), default=min(states, default=0))
-        has_choice = _has_state(self._loader) and wanted.taken > 0
+    @property
+    def _inner(self) -> object:
+        """The script's own object, if the loader is one of Seamark's that stands for it."""
+        is_seamarks = type(self._loader).__module__.startswith("seamark.")
+        return getattr(self._loader, "value", self._loader) if is_seamarks else self._loader
 
-        def reaches(until: int, start: tuple[int, Any] | None, *, is_last: bool = False) -> bool:
+    @property
+    def _name(self) -> str:
+        own = type(getattr(self._loader, "dataset", self._inner)).__name__
+        return f"the loader of {next((found.dataset_name for found in self._passes), own)} in {self._call}"
+
+    # --- the way back --------------------------------------------------------------------------------------
+
+    def _return_to(self, wanted: Position, on_all_ranks: Callable[[bool], bool]) -> bool:
+        """Brings the loader to a position in the fastest way that gives the same batches, or says that none does."""
+        states, has_state = wanted.states, _has_state(self._loader) and wanted.taken > 0
+        near = max((count for count in states if count <= wanted.taken - COMPARED), default=min(states, default=0))
+        # itertools.cycle hands out the batches of its first pass for good, so they have to be real.
+        may_skip = bool(wanted.passes) and not near and type(self._inner) is not itertools.cycle
+
+        def reaches(until: int, start: tuple[int, Any] | None, *, skips: bool = False, is_last: bool = False) -> bool:
             try:
                 if start is not None:
-                    self._rewind(*start)
+                    self._rewind(*start, wanted, skips=skips)
                 return self._advance(until, wanted)
             except Exception:
-                # Some loaders can't load each of their own states.
-                if is_last:
+                # Some loaders can't load each of their own states, and some wrappers can't use a batch twice.
+                if is_last or not (has_state or self._passes.has_skipped) or not self._can_begin_again():
                     raise
                 return False
 
-        is_same = reaches(wanted.taken, (near, states[near] if near else None), is_last=not has_choice)
+        is_same = reaches(wanted.taken, (near, states[near] if near else None), skips=may_skip)
         if on_all_ranks(is_same):
-            return
+            return True
+        has_choice, name = (has_state or self._passes.has_skipped) and self._can_begin_again(), self._name
+        is_needed = near > 0 or not is_same
         # A loader may still have the state that it got above, and then needs that of the epoch's begin.
-        for state in (None, states.get(0)):
+        for state, is_tried in ((None, has_choice), (states.get(0), has_state)):
             # If the first batch differs already, it is not worth the time to load the others.
             stages = (1, (0, state)), (wanted.taken, None)
-            if all(on_all_ranks(reaches(*stage) if has_choice else is_same) for stage in stages):
-                if near:
-                    tell_user(
-                        f"the state of the loader of {name} does not restore its batches, so after each restart "
-                        f"{self._call} takes the time to load the earlier batches of the epoch again"
-                    )
-                return
+            if all(on_all_ranks(reaches(*stage) if is_tried else is_same) for stage in stages):
+                if has_choice and is_needed:
+                    why = "its state does not restore its batches" if near else "its batches depend on the earlier ones"
+                    tell_user(f"after each restart, {name} takes the time to load its epoch again, because {why}")
+                return True
         if has_choice:
-            is_same = reaches(wanted.taken, (near, states.get(near)), is_last=True)
+            is_same = reaches(wanted.taken, (near, states.get(near)), skips=may_skip, is_last=True)
         if not is_same:
             tell_user(
-                f"the loader of {name} in {self._call} gives other batches than before the restart: the result "
-                "differs from that of an undisturbed run, and samples of this epoch may be repeated or left out. To "
-                f"avoid that, {self._cure()}"
+                f"{name} gives other batches than before the restart: the result differs from that of an undisturbed "
+                f"run, and samples of this epoch may be repeated or left out. To avoid that, {self._cure(wanted)}"
             )
+        return False
 
-    def _cure(self) -> str:
-        if getattr(self._loader, "persistent_workers", False):
-            return "set persistent_workers=False: such workers keep their random numbers from epoch to epoch"
+    def _can_begin_again(self) -> bool:
+        return getattr(self._loader, "can_begin_again", not isinstance(self._loader, Iterator)) is True
+
+    def _cure(self, wanted: Position) -> str:
+        if not all(found.is_in_order for found in self._passes):
+            return "leave out in_order=False"
+        if any(found.is_persistent for found in self._passes) or getattr(self._loader, "persistent_workers", False):
+            return "set persistent_workers=False: such workers keep their own copy of the data set from pass to pass"
         if self._seed is None and self._call.startswith("live"):
             return "leave out seed=None in call.live()"
-        if (
-            self._seed is None
-            and not isinstance(self, Epoch)
-            and hasattr(self._loader, "base_dataloader")
-            and not getattr(self._loader, "num_workers", 0)
-        ):
-            return "augment in a worker (num_workers=1): Accelerate loads each batch a step before it is used"
-        return "keep the data as it is, and shuffle and augment with the global generators of torch, numpy or random"
+        if len(wanted.draws) >= COMPARED:
+            return "shuffle only at the begin of an epoch, or with a generator that is an attribute of the sampler"
+        return "make a new pass over the same data in each epoch, seed all generators, and load in no other thread"
 
-    def _rewind(self, taken: int, state: Any) -> None:
+    def _rewind(self, taken: int, state: Any, wanted: Position, *, skips: bool) -> None:
         """Gives the loader the state that it had after so many batches. With None it begins the epoch by itself."""
-        self._batches, self._position = None, self._position._replace(taken=taken)
-        if state is None:
-            self._start_persistent_workers()
-        else:
+        if self._can_begin_again():
+            self._batches, self._passes, self._position = None, self._new_passes(), self._position._replace(taken=taken)
+        self._passes.go_back_to(None if taken else wanted.passes, skips=skips)
+        if state is not None:
             self._loader.load_state_dict(copy.deepcopy(state))  # type: ignore[attr-defined]
+        elif not wanted.passes:
+            self._start_persistent_workers()
 
-    def _advance(self, until: int, before: Position) -> bool:
+    def _advance(self, until: int, wanted: Position) -> bool:
         """Leaves out batches until so many of the epoch are taken. Returns whether they are those of before."""
-        is_same = True
+        is_same, progress = True, replay.ReplayProgress(self._name, wanted.taken)
+        # Only these need a closer look, and the two last ones tell a pass how far its wrapper loads ahead.
+        notable = sorted({1, until - 1, until, *wanted.draws, *wanted.digests})
         try:
-            while self._position.taken < until:
-                left, last = before.taken - self._position.taken, before.before_last or {}
-                if states := {1: last, 2: last.get(PREVIOUS)}.get(left):
-                    put_back_random_numbers(states)
-                with self._passing() if left > 2 and self._position.taken else nullcontext():
-                    self._next_in_epoch()
-                digest = self._position.digests[self._position.taken]
-                is_same = is_same and before.digests.get(self._position.taken, digest) == digest
+            while (taken := self._position.taken) < until:
+                if taken and self._batches is not None and (self._seed is None or self._passes.are_skipping):
+                    self._pass_over(next(count for count in notable if count > taken) - 1, progress)
+                put_back_random_numbers(wanted.draws.get(self._position.taken + 1, {}))
+                self._next_in_epoch()
+                progress.after(taken := self._position.taken)
+                is_real = taken == until or not self._passes.has_skipped
+                # A long run of passes begins with one whose generators are not saved. Digests of 0.3.0 may be 0.
+                if is_real and (taken == until or not wanted.passes or 0 in wanted.passes[1]):
+                    is_same = is_same and wanted.digests.get(taken) in (None, 0, self._position.digests[taken])
         except StopIteration:
-            is_same = not before.digests
-        self._position = self._position._replace(taken=until, total=before.total)
-        return is_same
+            is_same = not wanted.digests
+        self._position = self._position._replace(taken=until, total=wanted.total)
+        return (until < wanted.taken or self._passes.arrive()) and is_same
 
-    def _passing(self) -> AbstractContextManager[None]:
-        """Around a batch that is only taken to get past it."""
-        return nullcontext()
+    def _pass_over(self, until: int, progress: replay.ReplayProgress) -> None:
+        assert self._batches is not None
+        began = time.monotonic()
+        with self._passes.taking(is_one_batch=False), self._random_numbers(self._position.taken):
+            for taken in range(self._position.taken, until):
+                next(self._batches)
+                progress.after(taken + 1)
+        self._position = self._position._replace(taken=until)
+        self._seconds += time.monotonic() - began
+
+    # --- the batches ---------------------------------------------------------------------------------------
 
     def _next_in_epoch(self) -> Batch:
-        batch = self._begin_epoch() if self._batches is None else self._take(self._batches)
+        began = time.monotonic()
+        with self._passes.taking():
+            # The generators at the begin of an epoch are kept in any case.
+            generators = get_random_numbers() if self._seed is None and self._batches is not None else {}
+            batch = self._begin_epoch() if self._batches is None else self._take(self._batches)
+        self._seconds += time.monotonic() - began
         before = self._position
-        taken = before.taken + 1
-        self._position = before._replace(taken=taken, total=before.total + 1, digests=self._digests(taken, batch))
+        taken, draws, oldest = before.taken + 1, before.draws, before.taken + 1 - 2 * COMPARED
+        if generators and (drawn := drawn_from(generators)):
+            # A wrapper or a sampler may have drawn for a batch several steps before it is used.
+            ahead = max([COMPARED - 2, *(found.loaded_ahead for found in self._passes)])
+            draws = {**draws, taken: drawn}
+            if len(draws) > ahead + 2:
+                oldest = max(oldest, min(min(draws) + ahead, taken - 1))
+                del draws[min(draws)]
+        digests = {count: digest for count, digest in before.digests.items() if count == 1 or count > oldest}
+        digests[taken] = digest_of_batch(batch)
+        self._position = before._replace(taken=taken, total=before.total + 1, digests=digests, draws=draws)
         return batch
-
-    def _digests(self, taken: int, batch: Batch) -> dict[int, int]:
-        """The digests with that of a new batch."""
-        known = self._position.digests
-        digests = {count: digest for count, digest in known.items() if count == 1 or count > taken - 2 * COMPARED}
-        # Without a seed, the steps draw between two batches, so an augmentation can't be repeated. The order can.
-        is_repeatable = self._seed is not None or taken == 1 or self._is_stream
-        return digests | {taken: digest_of_batch(batch) if is_repeatable else 0}
 
     def _set_epoch(self, epoch: int) -> None:
         parts = [getattr(self._loader, name, None) for name in ("dataset", "sampler", "batch_sampler")]
@@ -225,24 +284,33 @@ class Batches(Generic[Batch]):
                 set_epoch(epoch)
 
     def _begin_epoch(self) -> Batch:
+        with self._random_numbers(0):
+            batches = self._open()
+            if not self._position.taken:
+                # A sampler without a generator takes its seed with the first batch.
+                return next(batches)
+        return self._take(batches)
+
+    def _open(self) -> Iterator[Batch]:
+        """Makes the iterator of the epoch."""
         epoch = self._position.epoch
         self._set_epoch(epoch)
+        if self._position.counters is None:
+            self._position = self._position._replace(counters=counters_of(self._loader))
+        elif not self._position.taken:
+            put_back_counters(self._loader, self._position.counters)
         if self._seed is None:
             self._repeat_shuffle()
-        with self._random_numbers(0):
-            if self._seed is not None and self._generator is not None:
-                # Not mixed with the rank: some samplers need the same order on all ranks.
-                self._generator.manual_seed(mixed_seed(self._position.generator or 0, epoch, 0))
-            self._batches = iter(self._loader)
-            if not self._position.taken:
-                if _has_state(self._loader) and not self._position.states:
-                    # Without this entry, a later state would count as the first one, and not be compared.
-                    self._position = self._position._replace(states={0: None})
-                    with suppress(Exception):  # some loaders have no state before their first batch
-                        self._position = self._position._replace(states={0: self._state()})
-                # A sampler without a generator takes its seed with the first batch.
-                return next(self._batches)
-        return self._take(self._batches)
+        elif self._generator is not None:
+            # Not mixed with the rank: some samplers need the same order on all ranks.
+            self._generator.manual_seed(mixed_seed(self._position.generator or 0, epoch, 0))
+        self._batches = iter(self._loader)
+        if not self._position.taken and _has_state(self._loader) and not self._position.states:
+            # Without this entry, a later state would count as the first one, and not be compared.
+            self._position = self._position._replace(states={0: None})
+            with suppress(Exception):  # some loaders have no state before their first batch
+                self._position = self._position._replace(states={0: self._state()})
+        return self._batches
 
     def _repeat_shuffle(self) -> None:
         """Remembers the generators at the begin of an epoch, or sets them as they were when it began first."""
@@ -251,13 +319,8 @@ class Batches(Generic[Batch]):
             if self._generator is not None and "loader" in states:
                 self._generator.set_state(states["loader"])
         else:
-            states = {name: state for name, state in get_random_numbers().items() if name != "cuda"}
-            states |= {} if self._generator is None else {"loader": self._generator.get_state()}
+            states = get_random_numbers() | ({} if self._generator is None else {"loader": self._generator.get_state()})
             self._position = self._position._replace(random_numbers=states)
-
-    @property
-    def _is_stream(self) -> bool:
-        return isinstance(getattr(self._loader, "dataset", None), IterableDataset)
 
     def _take(self, batches: Iterator[Batch]) -> Batch:
         with self._random_numbers(self._position.taken):
@@ -272,10 +335,11 @@ class Batches(Generic[Batch]):
         return own_random_numbers(mixed_seed(epoch, batch, 0) if batch else epoch)
 
     def _start_persistent_workers(self) -> None:
-        """Their start draws a random number. In the epoch of a restart, that would change how the sampler shuffles."""
+        """Their start draws a random number. For a position without passes, that would change the sampler's order."""
         # Without a seed, the first epoch has drawn that number the first time too.
         is_needed = self._seed is not None or self._position.epoch > 0
-        if is_needed and getattr(self._loader, "persistent_workers", False) and not self._is_stream:
+        is_stream = isinstance(getattr(self._loader, "dataset", None), IterableDataset)
+        if is_needed and getattr(self._loader, "persistent_workers", False) and not is_stream:
             with self._random_numbers(-1):
                 iter(getattr(self._loader, "base_dataloader", self._loader))
 
@@ -290,7 +354,7 @@ class Epoch(Batches[Batch]):
     def __init__(self, loader: Iterable[Batch], number: int, rank: int, call: str = "state.epoch()") -> None:
         super().__init__(loader, None, None, rank, call=call)
         # A loader of Accelerate counts its epochs itself, and shuffles by that number.
-        self._position = Position(epoch=getattr(loader, "iteration", number))
+        self._position = Position(epoch=getattr(loader, "iteration", number), is_last_unused=True)
         self._last: list[Batch] = []
 
     @property
@@ -298,25 +362,44 @@ class Epoch(Batches[Batch]):
         """The number of batches so far."""
         return self._position.taken
 
+    @property
+    def last_digest(self) -> int:
+        """That of the last batch; 0 if it was only counted."""
+        return self._position.digests.get(self.taken, 0)
+
+    @property
+    def has_data_loader(self) -> bool:
+        """Whether the batches so far have come from a DataLoader."""
+        return any(self._passes)
+
+    def iterator(self) -> Iterator[Batch]:
+        """The loader's own, which is made now if there is none. Whoever takes from it has to call `count`."""
+        with self._passes.taking(is_one_batch=False):
+            return self._open() if self._batches is None else self._batches
+
+    def count(self, taken: int) -> None:
+        """Notes that so many batches are taken, of which the latest ones can't be compared."""
+        self._position = self._position._replace(taken=taken)
+
+    def close(self) -> None:
+        """Call it when the loop is left. From then on its persistent workers count among those of the process."""
+        self._batches, self._passes = None, Passes()
+
     def go_before_last(self, position: Position, on_all_ranks: Callable[[bool], bool]) -> list[Batch]:
         """Does what `go_to` does. Returns the batch that was taken last, if the position has it as not used yet."""
         if hasattr(self._loader, "iteration"):
             self._loader.iteration = position.epoch
-        self.go_to(position, on_all_ranks)
-        return self._last[:] if position.before_last else []
+        self.go_to(position._replace(is_last_unused=True), on_all_ranks)
+        last, self._last = self._last, []
+        return last if position.is_last_unused else []
 
     def __next__(self) -> Batch:
-        previous = {name: state for name, state in (self._position.before_last or {}).items() if name != PREVIOUS}
-        self._position = self._position._replace(before_last={**get_random_numbers(), PREVIOUS: previous})
-        return self._next_in_epoch()
+        return super()._next_in_epoch()
 
     def _next_in_epoch(self) -> Batch:
+        # Only the way back comes here.
         self._last = [super()._next_in_epoch()]
         return self._last[0]
-
-    def _digests(self, taken: int, batch: Batch) -> dict[int, int]:
-        # Only the first and the last batch are loaded with the same random numbers again.
-        return {1: self._position.digests.get(1, 0), taken: digest_of_batch(batch)}
 
     def _set_epoch(self, epoch: int) -> None:
         """That is left to the script, as without Seamark."""

@@ -7,6 +7,7 @@ If the number of ranks has changed, they continue after as many samples as befor
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import pickle
 from collections.abc import Iterable
@@ -17,6 +18,7 @@ from torch.utils.data import IterableDataset
 
 from seamark._state import legacy
 from seamark._state.loaders.batches import Batch, Batches
+from seamark._state.loaders.process_loaders import expect_workers, running_workers, watch_loaders
 from seamark._state.random_numbers import mixed_seed
 from seamark._state.schema import Position
 from seamark._torch.group import gather, host_group, on_all_ranks
@@ -168,9 +170,45 @@ class Positions:
         return dict(pickle.loads(header)) if header else {}
 
 
+class KeptWorkers:
+    """The persistent workers of this rank's other loaders, at the begin of the latest steps. Arguments as above."""
+
+    def __init__(self, memory: HostMemory | None, before: KeptWorkers | None) -> None:
+        watch_loaders()
+        self._area = memory.area(f"workers {dist.get_rank()}") if memory else None
+        header = self._area.read_header() if self._area and not before else b""
+        self._since: dict[int, list[tuple[Any, ...]]] = (
+            before._since if before else pickle.loads(header) if header else {}
+        )
+        """By the step from which on they are so."""
+
+    def at(self, step: int) -> list[tuple[Any, ...]] | None:
+        """None if this host does not know them."""
+        return self._since.get(max((first for first in self._since if first <= step), default=-1))
+
+    def keep(self, step: int, saved: list[tuple[Any, ...]] | None = None) -> None:
+        """Notes that this step begins with the present workers, or with saved ones."""
+        if (now := running_workers() if saved is None else saved) != self.at(step):
+            before = self.at(step - 1)
+            self._since = ({} if before is None else {step - 1: before}) | {step: now}
+            with contextlib.suppress(OSError):
+                if self._area:
+                    self._area.write_header(pickle.dumps(self._since))
+
+    def go_back(self, step: int) -> None:
+        """Has the loaders go on with those of a step. All ranks call this together."""
+        own = self.at(step)
+        if not on_all_ranks(own is not None):
+            # Those of another rank at least draw no number when they start.
+            told = gather(own if dist.get_rank() in (0, dist.get_world_size() - 1) else None)
+            own = next((found for found in (own, *told) if found is not None), None)
+        self._since = {} if own is None else {step: own}
+        expect_workers(own)
+
+
 def _counts(position: Position) -> Position:
     """A position without what is true only for its own rank's batches."""
-    return position._replace(states={}, digests={})
+    return position._replace(states={}, digests={}, draws={}, counters=None, passes=None)
 
 
 def _batch_size(loader: object) -> int | None:
@@ -187,17 +225,18 @@ def fitted(position: Position, loader: Any, now: Division, call: str = "live.dat
     dataset = getattr(loader, "dataset", None)
     used = position.taken * before.samples
     taken, repeated = divmod(used, now.samples)
+    counts = _counts(position)._replace(counters=position.counters)
     if before.in_turns and now.in_turns:
         if used >= len(loader.dataset):
             taken, repeated = len(loader), 0
         result = f"{repeated or 'no'} samples are repeated, and none is left out"
-        found = _counts(position)._replace(taken=taken)
+        found = counts._replace(taken=taken)
     else:
         if position.states and (dataset is None or isinstance(dataset, IterableDataset)):
             # To load a stream again may take days, and some can divide their state among other ranks.
-            found = position._replace(digests={})
+            found = counts._replace(states=position.states)
         else:
-            found = _counts(position)._replace(taken=taken)
+            found = counts._replace(taken=taken)
         unit = "samples" if _batch_size(loader) else "batches"
         result = f"up to {used} {unit} are repeated, and up to {max(used, found.taken * now.samples)} are left out"
     change = f"the number of ranks has changed from {before.ranks} to {now.ranks}"

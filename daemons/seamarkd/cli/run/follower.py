@@ -21,7 +21,7 @@ from rich.text import Text
 
 from seamark._base.environment import save_timeout
 from seamark._base.passwords import without_passwords
-from seamark._base.shortening import listed
+from seamark._base.shortening import listed, without_whole_list
 from seamark._base.timers import next_beat
 from seamark.protocol.legacy import takes_new_fields
 from seamark.protocol.messages import (
@@ -254,7 +254,7 @@ class Follower:
         for note in status.notes:
             if note not in self._notes:
                 self._notes.add(note)
-                self._print(f"note: {note}")
+                self._print(f"note: {without_whole_list(note)}")
         if warning := self._restart_warning.take(status):
             self._print(styled((warning, "yellow")))
 

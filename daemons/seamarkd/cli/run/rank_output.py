@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 
+from seamark._base.shortening import NOTE_IN_LOG
 from seamark.protocol.messages import JobStatus
 from seamarkd.agent.host.log_reading import Piece
 from seamarkd.cli.run.nonblocking_output import drain_stderr, write_all
@@ -22,6 +23,8 @@ from seamarkd.cli.run.rank_logs import Log, RankLogs
 from seamarkd.cli.run.shown_ranks import STDERR, STDOUT, ShownRanks
 from seamarkd.common.jobs import ENDED, LATE
 
+NOTE = re.compile(NOTE_IN_LOG.encode() + rb".*\n")
+"""The command prints each note once, whichever ranks have told it."""
 POLL = 0.1
 POLL_PER_LOG = 0.002
 """Further seconds between two looks at the logs, for each of them."""
@@ -156,7 +159,7 @@ class RankOutput:
         for stream, (begin, end) in zip(itertools.cycle((STDOUT, STDERR)), parts):
             prefix = self._shown.prefix(log.rank, stream)
             if prefix is not None and begin < end:
-                writer, text = (stream, log.rank, prefix), piece.data[begin:end]
+                writer, text = (stream, log.rank, prefix), NOTE.sub(b"", piece.data[begin:end])
                 if self._lines[stream] is self.screen:
                     text, self._held[writer] = self.tracebacks.split(self._held.get(writer, b"") + text)
                 self._write(*writer, text)

@@ -43,6 +43,8 @@ class History(Struct):
     """The present time by the clock of the decisions."""
     dates: dict[int, float] = {}
     """By the number of the incident: its Unix time, if that is known."""
+    notes: list[str] = []
+    """What the ranks have told the user."""
 
 
 def history_of(target: Target, config: Path | None, copies: Path | None = None) -> History:
@@ -67,7 +69,7 @@ def _from_coordinator(source: Source, target: Target) -> History:
             lambda n: DecisionsRequest(n, job, target.dataset, target.shard), Decisions, STATUS_TIMEOUT
         )
     summary = f"{status.state.lower()}: {status.sentence}"
-    return History(summary, incidents.incidents, shards.decisions, shards.now, dates_of(incidents))
+    return History(summary, incidents.incidents, shards.decisions, shards.now, dates_of(incidents), status.notes)
 
 
 def _from_database(source: Source, target: Target) -> History:
@@ -81,4 +83,4 @@ def _from_database(source: Source, target: Target) -> History:
         if source.is_copy and record.state not in ENDED:
             # The job may still run on another host.
             summary += f" when its records were copied, {now - record.copied_at:.0f} s ago"
-        return History(summary, database.incidents(target.job), decisions, now, record.incident_dates)
+        return History(summary, database.incidents(target.job), decisions, now, record.incident_dates, record.notes)

@@ -69,8 +69,8 @@ def why(
 ) -> int:
     """Shows what failed in a job, and how long each restart took.
 
-    It also shows how failed shards were retried. The job may still be running. Without an argument, it is the
-    standalone job that was started last.
+    It also shows how failed shards were retried, and the notes of the ranks with their whole lists. The job may still
+    be running. Without an argument, it is the standalone job that was started last.
 
     \b
     Examples:
@@ -98,19 +98,21 @@ def why(
         write_trace(trace, target.job, history.incidents)
         click.echo(f"{trace}: open it at https://ui.perfetto.dev", err=True)
     if as_json:
-        records = {"incidents": history.incidents, "decisions": history.decisions}
+        records = {"incidents": history.incidents, "decisions": history.decisions, "notes": history.notes}
         click.echo(printable_json(msgspec.json.format(msgspec.json.encode(with_all_fields(records))).decode()))
         return 0
     # Importing rich takes a seventh of the time of this command, and --json does not need it.
     from rich.console import Console
 
-    from seamarkd.cli.show.why_output import show_decisions, show_incidents
+    from seamarkd.cli.show.why_output import show_decisions, show_incidents, show_notes
 
     console = Console()
     if not target.dataset:
         incidents = [on_one_clock(incident) for incident in history.incidents]
         show_incidents(console, target.job, history.summary, incidents, every_rank=number is not None)
     show_decisions(console, target, history.decisions, history.now)
+    if not target.dataset and number is None:
+        show_notes(console, history.notes)
     return 0
 
 

@@ -6,6 +6,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from seamark._base.shortening import WHOLE_LIST
 from seamark.protocol.messages import Failure, Incident, ShardDecision
 from seamarkd.cli.show.history import Target
 from seamarkd.common.jobs import first_line
@@ -46,6 +47,14 @@ def show_decisions(console: Console, target: Target, decisions: list[ShardDecisi
         cells = (when, where, rank, decision.reason)
         table.add_row(*(Text(printable(cell)) for cell in cells))
     console.print(table)
+
+
+def show_notes(console: Console, notes: list[str]) -> None:
+    """Prints what the ranks have told the user, with the lists that the terminal has cut short."""
+    if notes:
+        console.print()
+    for note in notes:
+        console.print(Text(printable("note: " + note.replace(WHOLE_LIST, ". All of them: "))), soft_wrap=True)
 
 
 def show_incidents(console: Console, job: str, summary: str, incidents: list[Incident], *, every_rank: bool) -> None:

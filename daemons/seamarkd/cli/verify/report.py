@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from seamark._base.shortening import listed, shortened
-from seamark.verifying.comparison import Pair, Tolerance, first_difference, lengths, pairs, resumed_at, typical_step
+from seamark.verifying.comparison import Pair, Tolerance, differences, lengths, pairs, resumed_at, typical_step
 from seamark.verifying.records import Kill, Trace, ValueDigest
 
 ROUNDING = 1e-5
@@ -38,10 +38,11 @@ def judge(reference: Trace, run: Trace, planned: Sequence[Kill], failure: list[s
             "Seed torch, numpy and random. On a GPU, also call torch.use_deterministic_algorithms(True).",
         ]
         return Verdict(lines, kills=0)
-    done, difference = len(run.kills), first_difference(reference, run, tolerance)
+    done, differing = len(run.kills), differences(reference, run, tolerance)
+    difference = next(iter(differing), None)
     is_again = run.stop is not None and run.stop.why == "again"
     if difference and difference.step and not (is_again and difference.step.kills == done):
-        return Verdict(_difference(difference), kills=difference.step.kills, may_be_chance=True)
+        return Verdict(_differences(differing, reference), kills=difference.step.kills, may_be_chance=True)
     if is_again:
         lines = [
             "NO RESUME: after the kill, the training began again with the parameters of its first step.",
@@ -57,7 +58,7 @@ def judge(reference: Trace, run: Trace, planned: Sequence[Kill], failure: list[s
             text = f"DIFFERENT: rank {rank} ends after {found.get(rank, 0)} steps with kills, and {length} without."
             return Verdict([text, "Does the script restore the number of its step?"], may_be_chance=True)
     if difference:
-        return Verdict(_difference(difference), may_be_chance=True)
+        return Verdict(_differences(differing, reference), may_be_chance=True)
     if done < len(planned) or any(steps[-1].kills < done for steps in run.ranks.values() if steps):
         return Verdict(
             ["NOT SHOWN: not each kill has happened and was followed by a step. Let all ranks train longer."]
@@ -79,16 +80,28 @@ def kill_lines(run: Trace, verdict: Verdict) -> list[str]:
     return lines
 
 
-def _difference(pair: Pair) -> list[str]:
+def _differences(differing: Sequence[Pair], reference: Trace) -> list[str]:
+    """Whether the weights are equal, what else differs, and where to look."""
+    weights = [pair for pair in differing if (value := pair.expected or pair.found) and value.kind == "parameter"]
+    others = [pair.name for pair in differing if pair not in weights]
+    if step := weights[0].step if weights else None:
+        lines = [f"DIFFERENT: the weights differ from step {step.number} on."]
+        lines += [f"These differ too: {listed(others, NAMES_SHOWN)}."] if others else []
+    else:
+        lines = [f"DIFFERENT: the weights stay equal, but not these: {listed(others, NAMES_SHOWN)}."]
+    return [*lines, _first(differing[0]), _likely_cause(differing[0], reference)]
+
+
+def _first(pair: Pair) -> str:
     found, expected = _text(pair.found), _text(pair.expected)
     how = f"is {found} with kills, and {expected} without"
     if found == expected:
         how = f"differs by {pair.distance:.1g} of its size"
     where = f" (rank {pair.rank}, step {pair.step.number})" if pair.step else ""
-    return [f"DIFFERENT: {pair.name} {how}{where}.", _likely_cause(pair)]
+    return f"First to differ: {pair.name} {how}{where}."
 
 
-def _likely_cause(pair: Pair) -> str:
+def _likely_cause(pair: Pair, reference: Trace) -> str:
     value = pair.expected or pair.found
     if pair.step is None:
         return "Does a variable that a restart resets, such as the best loss, decide what is saved?"
@@ -100,6 +113,11 @@ def _likely_cause(pair: Pair) -> str:
         return "So little often comes from another order of sums. Does DDP have find_unused_parameters=True?"
     if value and value.kind in ("buffer", "other model"):
         return "It changes in training: is it saved and restored?"
+    twins = (step for step in reference.ranks.get(pair.rank, ()) if pair.step and step.number == pair.step.number)
+    if value and value.kind == "parameter" and pair.step.gradients in {twin.gradients or None for twin in twins}:
+        return f"The gradients were equal, so {pair.step.optimizer} has a state that is not saved and restored."
+    if value and value.kind == "tracked object":
+        return "It was restored. Is it computed from a variable that a restart resets, or from the time?"
     return "Parameters and optimizers were restored. Are the data, the random numbers and the schedules?"
 
 

@@ -201,14 +201,19 @@ class Unloadable(Stream):
         raise IndexError("no such shard")
 
 
-class OwnGenerator(list):
-    def __init__(self, seed: int | None) -> None:
+class Counting(list):
+    """Each sample depends on how many were loaded before. An iterator hides that number."""
+
+    def __init__(self, first: int | None) -> None:
         super().__init__(MANY)
-        self.numbers, self.loaded = random.Random(seed), 0
+        self.numbers, self.loaded = (
+            itertools.count(random.SystemRandom().getrandbits(20) if first is None else first),
+            [],
+        )
 
     def __getitem__(self, index: int) -> float:
-        self.loaded += 1
-        return index + self.numbers.random()
+        self.loaded.append(index)
+        return index + next(self.numbers) / 2**21
 
 
 def run(make: Callable[[], Iterable[object]], steps: int, *faults: int) -> list[object]:
@@ -252,10 +257,9 @@ def test_a_loader_with_a_good_state_loads_only_a_few_batches_again(caplog) -> No
 
 
 DIFFERENT = {
-    "persistent_workers=False": lambda: DataLoader(Augmented(MANY), 2, num_workers=1, persistent_workers=True),
-    "set persistent_workers": lambda: DataLoader(Shuffled(), num_workers=1, persistent_workers=True),
-    "global generators": lambda: DataLoader(OwnGenerator(1), 2),
-    "generators of torch": lambda: StatefulDataLoader(OwnGenerator(None), 2),
+    "persistent_workers=False": lambda: DataLoader(Counting(1), 2, num_workers=1, persistent_workers=True),
+    "seed all generators": lambda: DataLoader(Counting(1), 2),
+    "the same data in each epoch": lambda: StatefulDataLoader(Counting(None), 2),
 }
 
 
@@ -269,14 +273,14 @@ def test_a_loader_that_gives_other_batches_after_a_fault_is_named(cure: str, mak
 
 @pytest.mark.filterwarnings("ignore")
 def test_an_epoch_is_not_loaded_again_if_its_first_batch_differs() -> None:
-    sets: list[OwnGenerator] = []
+    sets: list[Counting] = []
 
     def make() -> StatefulDataLoader:
-        sets.append(OwnGenerator(None))
+        sets.append(Counting(None))
         return StatefulDataLoader(sets[-1])
 
     assert [int(sample) for (sample,) in run(make, 36, 35)] == MANY[:36]
-    assert sets[-1].loaded <= 18
+    assert len(sets[-1].loaded) <= 18
 
 
 @pytest.mark.filterwarnings("ignore")

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import collections
 import copy
 import math
 import os
+import queue
 import random
 import threading
-import time
 from pathlib import Path
 
 import numpy as np
@@ -182,20 +183,64 @@ def with_data(state, made, fault):
         backward(made, next(batches) + first), fault(), update(made)
 
 
+def with_plain_variables(state, made, fault):
+    total, best, recent, previous = 0.0, None, collections.deque(maxlen=2), torch.zeros(4, 3)
+    for step in state.steps(8):
+        previous = previous / 2 + torch.randn(4, 3)
+        recent.append(backward(made, previous).item())
+        total += sum(recent)
+        if step % 3 == 1:
+            best = {key: value.clone() for key, value in made["model"].state_dict().items()}
+        fault(), update(made)
+    return total, best["0.weight"].tolist()
+
+
+def with_untracked_objects(state, made, fault):
+    critic = nn.Linear(1, 1)
+    other = torch.optim.Adam(critic.parameters())
+    forgotten = torch.optim.lr_scheduler.ExponentialLR(made["optimizer"], 0.5)
+    for _ in state.epochs(2):
+        target = copy.deepcopy(made["model"]).eval()
+        for inputs in state.epoch(DataLoader(Samples(), 4)):
+            critic(made["model"](inputs + target(inputs).detach())).square().mean().backward()
+            fault(), update(made), other.step(), other.zero_grad()
+            made["model"][2].p *= 0.9
+        forgotten.step()
+    return critic.weight.tolist()
+
+
+def with_a_curriculum(state, made, fault):
+    samples = torch.randn(12, 3)
+    for _ in state.epochs(3):
+        order = made["model"].eval()(samples)[:, 0].argsort().tolist()
+        for inputs in state.epoch(DataLoader(torch.utils.data.Subset(samples, order), 4)):
+            made["model"].train()
+            backward(made, inputs), fault(), update(made)
+
+
+def growing(state, made, fault):
+    for step in state.steps(8):
+        if step in (2, 5):
+            made["model"].append(nn.Linear(1, 1))
+            made["optimizer"].add_param_group({"params": made["model"][-1].parameters(), "lr": 0.05})
+        backward(made), fault(), update(made)
+
+
 def result(script, track, fault_at=-1, directory=None, **options):
     """The script's result, and how often it has come to a place of a fault."""
-    calls = []
+    # A list would come back after the fault, as the script's other variables do.
+    calls = queue.SimpleQueue()
 
     def fault():
-        calls.append(None)
-        if len(calls) - 1 == fault_at:
+        calls.put(None)
+        if calls.qsize() - 1 == fault_at:
             raise Fault
 
     new_process()
     made = build()
     returned = script(track(directory, **options, **made), made, fault)
     weights = [tensor.tolist() for tensor in made["model"].state_dict().values()]
-    return (returned, weights, made["totals"], torch.rand(1).item()), len(calls)
+    return (returned, weights, made["totals"], torch.rand(1).item()), calls.qsize()
 
 
 @pytest.mark.filterwarnings("ignore:Detected call of")
@@ -212,6 +257,10 @@ def result(script, track, fault_at=-1, directory=None, **options):
         two_loops_in_an_epoch,
         by_plain_epochs,
         with_data,
+        with_plain_variables,
+        with_untracked_objects,
+        with_a_curriculum,
+        growing,
     ],
 )
 def test_a_fault_at_any_step_gives_the_bits_of_the_plain_script(memory, caplog, script) -> None:
@@ -224,23 +273,21 @@ def test_a_fault_at_any_step_gives_the_bits_of_the_plain_script(memory, caplog, 
         found, rest = result(script, seamark.track)
         assert found == expected, fault_at
         assert rest <= places - fault_at + 1, "more than one finished step was repeated"
-    # These two variables belong to the test.
-    told = {note[:36] for note in notes(caplog).splitlines() if "first values again: made, calls." not in note}
+    told = {note[:36] for note in notes(caplog).splitlines()}
     passes_loops = script in (two_stages, two_loops_in_an_epoch, by_plain_epochs)
     assert told == ({"the training goes on in a later loop"} if passes_loops else set())
 
 
 @pytest.mark.filterwarnings("ignore:This DataLoader will create")
 @pytest.mark.parametrize("persistent_workers", [False, True])
-def test_workers_of_a_loader_give_the_same_batches_or_the_user_is_told(memory, caplog, persistent_workers) -> None:
+def test_workers_of_a_loader_give_the_same_batches(memory, caplog, persistent_workers) -> None:
     def script(*arguments):
         by_epochs(*arguments, num_workers=1, persistent_workers=persistent_workers)
 
     with pytest.raises(Fault):
         result(script, seamark.track, 5)
-    is_same = result(script, seamark.track)[0] == result(script, Plain)[0]
-    assert is_same != persistent_workers
-    assert ("set persistent_workers=False" in notes(caplog)) == persistent_workers
+    assert result(script, seamark.track)[0] == result(script, Plain)[0]
+    assert notes(caplog) == ""
 
 
 def simple(until, after_step=lambda step: None):
@@ -366,50 +413,15 @@ def test_gradients_that_the_script_deletes_take_no_memory(memory) -> None:
     assert described[3].entries[" gradients"].contents == []
 
 
-def test_what_is_not_tracked_is_named_in_the_first_step(caplog) -> None:
-    model, optimizer, schedule, _ = build().values()
-    critic = nn.Linear(1, 1)
-    other = torch.optim.Adam(critic.parameters())
-    for step in seamark.track(None, optimizer=optimizer).steps(2):
-        if step == 1:
-            break
-        critic(model(torch.randn(4, 3))).sum().backward()
-        optimizer.step(), other.step(), schedule.step()
-    for named in ("model, a Sequential", "critic, a Linear", "other, an Adam", "schedule, a StepLR"):
-        assert f"the loop changes {named}, that is not tracked" in notes(caplog)
-
-
-def test_variables_and_counters_that_begin_anew_are_named(memory, caplog) -> None:
+def test_a_count_by_enumerate_is_named(memory, caplog) -> None:
     def script(state, made, fault):
-        total = 0.0
         for number, inputs in enumerate(state.epoch(DataLoader(Samples(), 4))):
-            total += backward(made, inputs).item() * number
-            fault(), update(made)
+            backward(made, inputs * number), fault(), update(made)
 
     with pytest.raises(Fault):
         result(script, seamark.track, 2)
     result(script, seamark.track)
-    assert "have their first values again: total," in notes(caplog)
     assert "enumerate() counts from 0 again" in notes(caplog)
-
-
-def test_what_an_epoch_computes_from_the_weights_and_what_it_forgets_is_named(memory, caplog) -> None:
-    def script(state, made, fault):
-        forgotten = torch.optim.lr_scheduler.ExponentialLR(made["optimizer"], 0.5)
-        for _ in state.epochs(2):
-            target, began = copy.deepcopy(made["model"]), time.time()
-            for inputs in state.epoch(DataLoader(Samples(), 4)):
-                backward(made, inputs + target(inputs).detach()), fault(), update(made)
-                made["model"][2].p *= 0.9
-            forgotten.step()
-        return began
-
-    with pytest.raises(Fault):
-        result(script, seamark.track, 4)
-    assert "the loop changes forgotten, an ExponentialLR, that is not tracked" in notes(caplog)
-    result(script, seamark.track)
-    assert "the code before its loop has given target another value than the first time" in notes(caplog)
-    assert "these attributes have their first values again: model.2.p." in notes(caplog)
 
 
 def test_a_finished_training_says_so(tmp_path: Path, caplog) -> None:

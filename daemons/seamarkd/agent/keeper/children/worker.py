@@ -33,6 +33,9 @@ AUTO_RESUME = "SEAMARK_AUTO_RESUME"
 CHECKPOINT_DIR = "SEAMARK_CHECKPOINT_DIR"
 CHECKPOINT_SECONDS = "SEAMARK_CHECKPOINT_SECONDS"
 
+OWN_LOOPS = "seamark.integrations.own_loops.hooks"
+"""It is loaded if the job has ``--auto-resume``, and its Seamark is new enough."""
+
 KEEPER_DIRECTORY = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 
 
@@ -105,11 +108,13 @@ class Worker:
         if self.import_log is not None:
             with contextlib.suppress(Exception):
                 Recorder(self.import_log)
+        hooks = sys.modules.get(OWN_LOOPS)
         try:
-            if self.module:
-                self._run_module(main)
-            else:
-                self._run_script(main)
+            with hooks.running_script(self.argv) if hooks else contextlib.nullcontext():
+                if self.module:
+                    self._run_module(main)
+                else:
+                    self._run_script(main)
         except BaseException:
             hide_keeper_frames()
             raise
@@ -140,7 +145,8 @@ class Worker:
         loader = importlib.machinery.SourceFileLoader("__main__", path)
         cached = {"__cached__": None} if sys.version_info < (3, 15) else {}
         prepare_main(main, {"__file__": path, "__loader__": loader, **cached})
-        exec(compile(source, path, "exec", dont_inherit=True), main.__dict__)
+        code, hooks = compile(source, path, "exec", dont_inherit=True), sys.modules.get(OWN_LOOPS)
+        exec(hooks.with_hooks(code, source, "__main__") if hooks else code, main.__dict__)
 
 
 def bind_to(cpus: Sequence[int]) -> None:
@@ -171,7 +177,7 @@ def prepare_checkpoints() -> None:
 
 
 def prepare_auto_resume() -> None:
-    """Let Seamark attach snapshots to the frameworks that the script imports, if the job asks for that."""
+    """Let Seamark attach snapshots to the script's trainer or its own loops, if the job asks for that."""
     if AUTO_RESUME in os.environ:
         try:
             importlib.import_module("seamark.integrations.auto_resume").install()

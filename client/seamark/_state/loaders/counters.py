@@ -1,0 +1,87 @@
+"""What a loader keeps from pass to pass: the epoch in its sampler, a wrapper's count of passes, its own generators."""
+
+from __future__ import annotations
+
+import contextlib
+import weakref
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from torch import nn
+from torch.utils.data import DataLoader, Dataset, Sampler
+
+from seamark._state.random_numbers import is_generator, set_state, state_of
+from seamark._state.variables.kinds import SCALARS, Kind, attributes_of, kind_of
+from seamark._torch.modules import registered_names
+
+MOST_OBJECTS = 300
+"""The search ends after so many, the nearest first."""
+MOST_ITEMS = 32
+"""A longer list holds samples, and no transformations or further data sets."""
+
+_first_numbers: dict[int, dict[str, Any]] = {}
+"""By the id of a living loader, the numbers that it had when it was first seen."""
+
+
+def generators_in(thing: object) -> dict[str, Any]:
+    """By their paths, the generators of random numbers in an object and its parts."""
+    return {path: value for path, _, _, value in _attributes_in(thing) if is_generator(type(value))}
+
+
+def counters_of(loader: object) -> dict[str, Any]:
+    """The states of its generators, and the numbers that have changed. The others may be settings of this process."""
+    numbers, first = _numbers_in(loader)
+    changed = {path: value for path, (_, _, value) in numbers.items() if first.get(path) != value}
+    return changed | {path: (state_of(generator),) for path, generator in generators_in(loader).items()}
+
+
+def put_back_counters(loader: object, saved: Mapping[str, Any]) -> None:
+    """Takes over what `counters_of` has returned, perhaps in another process."""
+    numbers, first = _numbers_in(loader)
+    for path, (attributes, name, value) in numbers.items():
+        attributes[name] = saved.get(path, first.get(path, value))
+        if path in saved:
+            # The script may have set it before the loader was first seen, which the next process need not do.
+            first.pop(path, None)
+    for path, generator in generators_in(loader).items():
+        if isinstance(saved.get(path), tuple):
+            set_state(generator, *saved[path])
+
+
+def _numbers_in(loader: object) -> tuple[dict[str, tuple[dict[str, Any], str, Any]], dict[str, Any]]:
+    found = {path: place for path, *place in _attributes_in(loader) if type(place[-1]) in (int, float, bool)}
+    numbers = {path: (attributes, name, value) for path, (attributes, name, value) in found.items() if name}
+    first = _first_numbers.get(id(loader), {path: value for path, (_, _, value) in numbers.items()})
+    if id(loader) not in _first_numbers:
+        with contextlib.suppress(TypeError):  # a list has no weak references, and counts nothing
+            weakref.finalize(loader, _first_numbers.pop, id(loader), None)
+            _first_numbers[id(loader)] = first
+    return numbers, first
+
+
+def _attributes_in(root: object) -> Iterator[tuple[str, Any, Any, Any]]:
+    """The path of each, the dict that has it, its name and its value. An item of a list has no name."""
+    found: list[tuple[str, Any]] = [("", root)]
+    seen = {id(root)}
+    for path, thing in found:
+        attributes = attributes_of(thing)
+        inner = [(f"{path}.{name}", name, value) for name, value in list(attributes.items())]
+        if type(thing) in (list, tuple, dict) and len(thing) <= MOST_ITEMS:
+            items = thing.values() if type(thing) is dict else thing
+            inner = [(f"{path}[{index}]", "", value) for index, value in enumerate(list(items))]
+        for inner_path, name, value in inner:
+            yield inner_path, attributes, name, value
+            if id(value) not in seen and len(found) < MOST_OBJECTS and _is_part_of_loader(value):
+                seen.add(id(value))
+                found.append((inner_path, value))
+
+
+def _is_part_of_loader(thing: object) -> bool:
+    kind = type(thing)
+    if kind in SCALARS or issubclass(kind, type) or kind_of(thing) is not Kind.OPEN:
+        return False
+    if issubclass(kind, nn.Module):
+        # The transformations of torchvision are modules.
+        return not registered_names(thing)
+    # An object with a state of its own, such as a curriculum, is restored with the training.
+    return issubclass(kind, DataLoader | Dataset | Sampler) or not hasattr(kind, "state_dict")

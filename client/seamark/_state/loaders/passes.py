@@ -1,0 +1,323 @@
+"""One pass over a DataLoader, and the way back into it that loads no earlier sample.
+
+The real loaders behind an iterable are found by one rule: they are those that run while a batch is taken from it.
+
+On the way back, a loader loads its first batch, and hands that one out again in place of the following ones. So each
+wrapper around it counts as it did before. Meanwhile the sampler's indices are dropped, and the workers get the
+generators that they had before the last batches, which are really loaded.
+"""
+
+from __future__ import annotations
+
+import array
+import contextlib
+import itertools
+import os
+import sys
+import threading
+import weakref
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from torch.utils.data import IterableDataset
+
+from seamark._state.encoding import from_bytes, to_bytes
+from seamark._state.loaders.batch_digest import digest_of_batch
+from seamark._state.loaders.counters import counters_of, generators_in
+from seamark._state.loaders.workers import Generators, States, Workers
+from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
+from seamark._torch import data_loader
+
+FEWEST_SKIPPED = 4
+"""Fewer batches are loaded again. Their stand-ins would not show whether a wrapper keeps them."""
+REMEMBERED = 8
+"""So many batches back reach the generators of a pass that no `Passes` has taken on yet."""
+
+Saved = tuple[int, dict[int, dict[str, Any]]]
+"""How many passes have begun, and by their numbers those that still count."""
+
+_thread = threading.local()
+# A worker is forked while a batch is taken.
+os.register_at_fork(after_in_child=lambda: vars(_thread).clear())
+
+
+def taking_passes() -> Passes | None:
+    """Those of the iterable from which this thread takes a batch now."""
+    return getattr(_thread, "passes", None)
+
+
+def kind_of_loader(loader: Any) -> str:
+    """A text that is equal for the same loader in another process."""
+    size = ""
+    with contextlib.suppress(Exception):
+        size = "" if isinstance(loader.dataset, IterableDataset) else str(len(loader.dataset))
+    return f"{type(loader.dataset).__name__} {size} {loader.batch_size} {loader.num_workers}"
+
+
+class Pass:
+    """The `data_loader.Watcher` of one pass. It refers neither to the loader nor to its iterator, which end as usual.
+
+    Args:
+        loader: is about to begin the pass.
+        workers: those that it has, or is about to start.
+        running: the seed and the generators of persistent workers that have served an earlier pass.
+
+    Attributes:
+        handed: the number of batches that the iterator has returned.
+        first_real: on the way back to the present position, the batches from this one on have to be loaded.
+        busy_seconds: the time in which a worker has loaded batches, on average.
+    """
+
+    def __init__(self, loader: Any, workers: Workers, running: tuple[int, dict[int, States]] | None) -> None:
+        self.workers, self.kind = workers, kind_of_loader(loader)
+        self.dataset_name = type(loader.dataset).__name__
+        self.is_in_order = getattr(loader, "in_order", True)
+        self.can_skip = not isinstance(loader.dataset, IterableDataset) and self.is_in_order
+        self.is_persistent = bool(loader.persistent_workers)
+        self.handed = self.first_real = self._issued = self.seed = 0
+        self.busy_seconds, self.has_ended = 0.0, False
+        self.owner: Callable[[], Passes | None] = lambda: None
+        self._begin = {"random": get_random_numbers(), "counters": counters_of(loader), "running": running}
+        self._packed_begin = b""
+        self._in_this_process = Generators({} if workers.count else generators_in(loader.dataset))
+        self._generators: dict[int, States] = dict(workers.latest)
+        """By worker, before the batch `first_real`."""
+        self._later: dict[int, tuple[int, States]] = {}
+        """By the number of a batch from there on: its worker, and the generators after it."""
+        self._orders: dict[int, int] = {}
+        """By the same numbers, a digest of the indices."""
+        self._ahead = self._first_take = 0
+        self._saved: Mapping[str, Any] | None = None
+        self._jump = self._gap = range(0)
+        """The batches that may be left out, and those that were."""
+
+    # --- in place of the iterator's methods ----------------------------------------------------------------
+
+    def next_batch(self, iterator: Any, original: Callable[[Any], Any]) -> Any:
+        """See `data_loader.Watcher`."""
+        if (passes := self.owner()) is None and (passes := taking_passes()):
+            passes.take_on(self, iterator)
+        if not self.workers.count:
+            self._skip_if_due(iterator)
+        if self.handed in self._gap and passes:
+            self.handed += 1
+            return passes.stand_in(self.kind)
+        try:
+            batch = original(iterator)
+        except StopIteration:
+            self.has_ended = True
+            raise
+        except Exception:
+            # The script may catch the error of a sample, and go on with the next batch.
+            self.handed += 1
+            raise
+        if not self.workers.count:
+            self._later[self.handed] = 0, self._in_this_process.states()
+        self.handed += 1
+        if passes is None:
+            self._forget_until(self.handed - REMEMBERED)
+        elif self._jump:
+            passes.offer_stand_in(self.kind, batch)
+        return batch
+
+    def next_indices(self, iterator: Any, original: Callable[[Any], Any]) -> Any:
+        """See `data_loader.Watcher`."""
+        self.workers.ask_for_reports(iterator)
+        if not self._issued and not self.workers.count:
+            # Without workers, a sampler takes its seed with the first batch, which may be steps later.
+            put_back_random_numbers(from_bytes(self._saved["begin"]).get("first", {}) if self._saved else {})
+            self._begin["first"], self._packed_begin = get_random_numbers(), b""
+        if self.workers.count:
+            self._skip_if_due(iterator)
+        indices = original(iterator)
+        if self.can_skip:
+            self._orders[self._issued] = _digest_of_indices(indices)
+        self._issued += 1
+        return indices
+
+    def receive(self, iterator: Any, original: Callable[[Any], Any]) -> Any:
+        """See `data_loader.Watcher`."""
+        order, answer, report = self.workers.receive(iterator, original)
+        if report:
+            self.busy_seconds += report.seconds / self.workers.count
+            number = order + (len(self._gap) if order >= self._gap.start else 0)
+            if self.can_skip and number >= self.first_real:
+                self._later[number] = report.worker, report.states
+        return order, answer
+
+    # --- the position --------------------------------------------------------------------------------------
+
+    @property
+    def loaded_ahead(self) -> int:
+        """The number of batches from `first_real` on whose indices the sampler has given."""
+        return self._issued - self.first_real
+
+    def after_take(self, before: int) -> None:
+        """Call it when the iterable around the loader has given a batch. So many were handed out before."""
+        if count := self.handed - before:
+            # A wrapper that loads ahead needs more batches for its first one than for later ones.
+            self._first_take = self._first_take or self.handed
+            self._forget_until(before - min(max(self._first_take - count, 0), REMEMBERED))
+
+    def _forget_until(self, first_real: int) -> None:
+        for number in range(self.first_real, first_real):
+            self._orders.pop(number, None)
+            if found := self._later.pop(number, None):
+                self._generators[found[0]] = found[1]
+        self.first_real = max(self.first_real, first_real)
+
+    def packed(self) -> dict[str, Any]:
+        """As plain data."""
+        self._packed_begin = self._packed_begin or to_bytes(self._begin)
+        return {
+            "begin": self._packed_begin,
+            "seed": self.seed,
+            "first real": self.first_real,
+            "generators": dict(self._generators),
+            "orders": dict(self._orders),
+        }
+
+    # --- the way back --------------------------------------------------------------------------------------
+
+    def go_back_to(self, saved: Mapping[str, Any] | None, length: int, *, skips: bool) -> None:
+        """Prepares it. Without a saved position, the pass had ended after so many batches."""
+        self._saved = saved
+        if skips and self.can_skip:
+            # One batch is loaded first, for a stand-in.
+            self._jump = range(self.handed + 1, saved["first real"] if saved else length)
+
+    def _skip_if_due(self, iterator: Any) -> None:
+        gap = range(self._issued, self._jump.stop)
+        if self._issued in self._jump and len(gap) >= FEWEST_SKIPPED:
+            data_loader.pass_over_indices(iterator, len(gap), gap.stop)
+            self._gap, self._issued, self.first_real = gap, gap.stop, gap.stop
+            self._generators, self._later, self._orders = dict(self._saved["generators"] if self._saved else {}), {}, {}
+            self.workers.tell(iterator, self._generators)
+            self._in_this_process.put_back(self._generators.get(0, {}))
+
+    def arrive(self) -> bool:
+        """Ends the way back. Returns whether the sampler has given the indices of the first time."""
+        orders, self._saved, self._jump = self._saved["orders"] if self._saved else {}, None, range(0)
+        return all(self._orders.get(number, digest) == digest for number, digest in orders.items())
+
+
+class Passes:
+    """The passes that an iterable makes in one epoch, numbered in the order in which they begin.
+
+    Attributes:
+        has_skipped: whether a batch was left out on the way back.
+        is_in_snapshots: whether each snapshot has these passes. The script may drop an iterator of its own.
+    """
+
+    def __init__(self, *, is_in_snapshots: bool = True) -> None:
+        self._count, self.is_in_snapshots = 0, is_in_snapshots
+        self._open: dict[int, tuple[Pass, weakref.ref[Any]]] = {}
+        self._saved: Saved = 0, {}
+        self._skips = self.has_skipped = False
+        self._stand_ins: dict[str, Any] = {}
+        self._uses: dict[str, int] = {}
+
+    def __iter__(self) -> Iterator[Pass]:
+        return (found for found, _ in self._open.values())
+
+    @property
+    def are_skipping(self) -> bool:
+        """Whether it can come back to a position without loading what lies before."""
+        return bool(self._open) and all(found.can_skip for found in self)
+
+    @contextlib.contextmanager
+    def taking(self, *, is_one_batch: bool = True) -> Iterator[None]:
+        """Around the code that takes from the iterable."""
+        before = {number: found.handed for number, (found, _) in self._open.items()}
+        outer, _thread.passes = taking_passes(), self
+        try:
+            yield
+        finally:
+            _thread.passes = outer
+        for number, (found, iterator) in list(self._open.items()):
+            is_over = found.has_ended or data_loader.watcher_of(iterator()) is not found
+            if is_over and found.handed == before.get(number):
+                del self._open[number]
+            elif is_one_batch:
+                found.after_take(before.get(number, 0))
+
+    def take_on(self, found: Pass, iterator: Any) -> None:
+        """Adds a pass that has begun."""
+        self.prepare(found, iterator)
+        self.add(found, iterator)
+
+    def prepare(self, found: Pass, sized: Any) -> None:
+        """The first half of that, which has to precede the first indices."""
+        found.owner = weakref.ref(self)
+        self._prepare(self._count, found, sized)
+
+    def add(self, found: Pass, iterator: Any) -> None:
+        """The second half."""
+        self._open[self._count] = found, weakref.ref(iterator)
+        self._count += 1
+
+    def packed(self) -> Saved | None:
+        """As plain data; None if the iterable has no DataLoader."""
+        return (
+            (self._count, {number: found.packed() for number, (found, _) in self._open.items()})
+            if self._count
+            else None
+        )
+
+    # --- the way back --------------------------------------------------------------------------------------
+
+    def go_back_to(self, saved: Saved | None, *, skips: bool) -> None:
+        """From now on, the passes begin as they did the first time. If they skip, their batches are not all real."""
+        self._saved, self._skips, self.has_skipped = saved or (0, {}), skips, False
+        for number, (found, iterator) in self._open.items():
+            self._prepare(number, found, iterator())
+
+    def _prepare(self, number: int, found: Pass, sized: Any) -> None:
+        if number < self._saved[0]:
+            found.go_back_to(self._saved[1].get(number), _length(sized) if found.can_skip else 0, skips=self._skips)
+
+    @property
+    def next_saved(self) -> Mapping[str, Any] | None:
+        """The saved position of the pass that begins next."""
+        return self._saved[1].get(self._count)
+
+    def in_place_of_pass(self, loader: Any) -> Iterator[Any] | None:
+        """Stand-ins for a whole pass that had ended before the position; None if the pass has to begin."""
+        kind = kind_of_loader(loader)
+        if self._count >= self._saved[0] or self.next_saved or kind not in self._stand_ins or not _length(loader):
+            return None
+        self._count += 1
+        return map(self.stand_in, itertools.repeat(kind, _length(loader)))
+
+    def offer_stand_in(self, kind: str, batch: Any) -> None:
+        """Keeps the first batch of a loader."""
+        self._stand_ins.setdefault(kind, batch)
+
+    def stand_in(self, kind: str) -> Any:
+        """That batch once more."""
+        self._uses[kind] = self._uses.get(kind, 0) + 1
+        self.has_skipped = True
+        return self._stand_ins[kind]
+
+    def arrive(self) -> bool:
+        """Ends the way back. Returns False if the indices differ, or a wrapper has kept the stand-ins for later."""
+        uses = ((kind, count) for kind, count in self._uses.items() if count >= FEWEST_SKIPPED)
+        # The dict and the argument refer to a stand-in too.
+        are_kept = any(sys.getrefcount(self._stand_ins[kind]) - 2 >= count for kind, count in uses)
+        self._saved, self._stand_ins, self._uses = (0, {}), {}, {}
+        return all([found.arrive() for found in self]) and not are_kept  # noqa: C419 - each has to arrive
+
+
+def _length(sized: Any) -> int:
+    try:
+        return len(sized)
+    except TypeError:  # a sampler need not have one
+        return 0
+
+
+def _digest_of_indices(indices: Any) -> int:
+    try:
+        return zlib.crc32(array.array("q", indices)) if type(indices) is list else digest_of_batch(indices)
+    except (TypeError, OverflowError):
+        return digest_of_batch(indices)

@@ -1,0 +1,172 @@
+"""All DataLoaders of the process, also those for evaluation.
+
+Persistent workers draw a random number when they start, and never again. And their own generators run on from pass to
+pass. So a snapshot has the workers that were running, and a new process starts them in that state at their next pass.
+"""
+
+from __future__ import annotations
+
+import functools
+import gc
+import weakref
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
+
+from torch.utils.data import DataLoader
+
+from seamark._state.encoding import from_bytes
+from seamark._state.loaders.batch_digest import digest_of_batch
+from seamark._state.loaders.counters import put_back_counters
+from seamark._state.loaders.passes import Pass, kind_of_loader, taking_passes
+from seamark._state.loaders.workers import States, Workers
+from seamark._state.random_numbers import put_back_random_numbers
+from seamark._state.variables.kinds import attributes_of
+from seamark._torch import data_loader
+from seamark._worker.notices import tell_user
+
+
+class SavedWorkers(NamedTuple):
+    """The persistent workers of one loader. ``kind`` and ``digest`` tell it from the other loaders."""
+
+    kind: str
+    digest: int
+    seed: int
+    generators: dict[int, States]
+
+
+class _Known:
+    """A loader with persistent workers."""
+
+    def __init__(self, loader: Any) -> None:
+        self.loader, self.name = weakref.ref(loader), _name_of(loader)
+        self.counted: tuple[int, int] = 0, 0
+        """The id of its pass, and the batches of that, at the last snapshot."""
+        self.is_stale = False
+        """Whether a state was loaded since its last batch, so that its workers are not those of the training."""
+
+    def progress(self) -> tuple[int, int]:
+        found = data_loader.watcher_of(data_loader.persistent_iterator(self.loader()))
+        return id(found), found.handed if found else 0
+
+    def has_owner(self) -> bool:
+        """Whether the position of a loop has its present pass."""
+        found = data_loader.watcher_of(data_loader.persistent_iterator(self.loader()))
+        return found is not None and (passes := found.owner()) is not None and passes.is_in_snapshots
+
+
+_known: dict[int, _Known] = {}
+_unclaimed: list[SavedWorkers] = []
+"""Those of a loaded state whose loaders have not begun a pass since."""
+
+
+@functools.cache
+def watch_loaders() -> None:
+    """From now on, each pass over a DataLoader has a `Pass`."""
+    data_loader.watch_loaders(_begin_pass, _name_other_kind)
+    for loader in _living_loaders():
+        if data_loader.persistent_iterator(loader) is not None and type(loader).__iter__ is DataLoader.__iter__:
+            _know(loader)
+
+
+def running_workers() -> list[tuple[Any, ...]]:
+    """The value of ``Metadata.workers``."""
+    found = []
+    for known in list(_known.values()):
+        before, known.counted = known.counted, known.progress()
+        if known.is_stale and known.counted != before:
+            # The script goes on with a pass that it has begun itself.
+            known.is_stale, _ = False, _claim(known)
+        iterator = data_loader.persistent_iterator(known.loader())
+        if iterator is None or known.is_stale or known.has_owner():
+            continue
+        watcher = data_loader.watcher_of(iterator)
+        # To wait for a loader from which each step takes a batch would undo its loading ahead.
+        if watcher and (known.counted == before or known.counted[0] != before[0]):
+            watcher.workers.settle(iterator)
+        found.append((*known.name, data_loader.seed_of(iterator), dict(watcher.workers.latest) if watcher else {}))
+    return [*found, *map(tuple, _unclaimed)]
+
+
+def expect_workers(saved: Iterable[tuple[Any, ...]] | None) -> None:
+    """Takes that value over. It is None in the states of earlier releases."""
+    if saved is not None:
+        _unclaimed[:] = [SavedWorkers(*each) for each in saved]
+        for known in list(_known.values()):
+            known.is_stale, known.counted = not known.has_owner(), known.progress()
+
+
+def _begin_pass(loader: Any, iterate: Callable[[Any], Any]) -> Any:
+    passes = taking_passes()
+    if passes and (stand_ins := passes.in_place_of_pass(loader)) is not None:
+        return stand_ins
+    saved = passes.next_saved if passes else None
+    begin = from_bytes(saved["begin"]) if saved else None
+    if loader.persistent_workers:
+        _prepare_workers(loader, begin)
+    if begin:
+        put_back_counters(loader, begin["counters"])
+        put_back_random_numbers(begin["random"])
+    workers, running = Workers(loader.num_workers), None
+    if (iterator := data_loader.persistent_iterator(loader)) is not None:
+        if earlier := data_loader.watcher_of(iterator):
+            workers = earlier.workers
+            workers.settle(iterator)
+            workers.forget_pass()
+        running = data_loader.seed_of(iterator), dict(workers.latest)
+    found = Pass(loader, workers, running)
+    if passes:
+        passes.prepare(found, loader)
+    iterator = data_loader.begin_pass(loader, iterate, found, saved["seed"] if saved else None)
+    if data_loader.watcher_of(iterator) is found:
+        found.seed = data_loader.seed_of(iterator)
+        if passes:
+            passes.add(found, iterator)
+    return iterator
+
+
+def _prepare_workers(loader: Any, begin: dict[str, Any] | None) -> None:
+    """After a state was loaded, replaces the loader's workers by those that it had, if any."""
+    is_new, known = id(loader) not in _known, _know(loader)
+    if not (begin or known.is_stale or is_new):
+        return
+    claimed, known.is_stale = _claim(known), False
+    if begin or claimed or not is_new:
+        data_loader.stop_workers(loader)
+    if running := begin["running"] if begin else claimed and claimed[2:]:
+        starting = Pass(loader, Workers(loader.num_workers), None)
+        starting.workers.tell(data_loader.start_workers(loader, starting, running[0]), running[1])
+
+
+def _claim(known: _Known) -> SavedWorkers | None:
+    alike = [saved for saved in _unclaimed if saved.kind == known.name[0]]
+    if alike and all(saved.digest != known.name[1] for saved in alike):
+        # A data set may have the name of a temporary file. But the test's loader must not take the validation's.
+        others = {_name_of(loader) for loader in _living_loaders() if loader.persistent_workers}
+        alike = [saved for saved in alike if saved[:2] not in others]
+    if claimed := min(alike, key=lambda saved: saved.digest != known.name[1], default=None):
+        _unclaimed.remove(claimed)
+    return claimed
+
+
+def _know(loader: Any) -> _Known:
+    if id(loader) not in _known:
+        _known[id(loader)] = _Known(loader)
+        weakref.finalize(loader, _known.pop, id(loader), None)
+    return _known[id(loader)]
+
+
+def _name_of(loader: Any) -> tuple[str, int]:
+    return kind_of_loader(loader), digest_of_batch(attributes_of(loader.dataset) or loader.dataset)
+
+
+def _living_loaders() -> list[Any]:
+    # Not isinstance, which would run the code of lazy proxies.
+    return [found for found in gc.get_objects() if issubclass(type(found), DataLoader) and "collate_fn" in vars(found)]
+
+
+def _name_other_kind(dataset: object) -> None:
+    if taking_passes() is None:
+        tell_user(
+            f"the loader of {type(dataset).__name__} is not torch's own, so no snapshot has its persistent workers, "
+            "and a fault may change the result: set persistent_workers=False for it"
+        )

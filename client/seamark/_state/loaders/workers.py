@@ -1,0 +1,138 @@
+"""The generators in the workers of a loader. Each worker hands them back with each batch, and can be told new ones."""
+
+from __future__ import annotations
+
+import queue
+import time
+from collections import deque
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from torch.utils.data import get_worker_info
+
+from seamark._state.loaders.counters import generators_in
+from seamark._state.random_numbers import global_generators, set_state, state_of
+from seamark._torch import data_loader
+
+States = dict[str, Any]
+"""By name, the states of the generators that were used. Most workers use none or one."""
+
+
+class Generators:
+    """Some generators, from the moment on at which this object is made."""
+
+    def __init__(self, generators: Mapping[str, Any]) -> None:
+        self._generators = generators
+        self._first = {name: state_of(generator) for name, generator in generators.items()}
+
+    def states(self) -> States:
+        """Their present states."""
+        now = ((name, state_of(generator)) for name, generator in self._generators.items())
+        return {name: state for name, state in now if state != self._first[name]}
+
+    def put_back(self, states: States) -> None:
+        """Takes over the states of generators that began in the same way."""
+        for name, generator in self._generators.items():
+            set_state(generator, states.get(name, self._first[name]))
+
+
+class Answer(NamedTuple):
+    """What a worker sends in place of a batch. torch's thread for ``pin_memory`` finds the batch in it."""
+
+    batch: Any
+    report: Report
+
+
+class Report:
+    """The generators of a worker after a batch or at the end of its stream, and the seconds that the batch took."""
+
+    def __init__(self, seconds: float, *, has_ended: bool = False) -> None:
+        assert _own is not None
+        self.worker, self.states = get_worker_info().id, _own.states()
+        self.seconds, self.has_ended = seconds, has_ended
+
+
+class Workers:
+    """What the main process knows of the workers of one iterator. Persistent ones serve several passes.
+
+    Attributes:
+        latest: by worker, its generators after the last answer that has arrived.
+    """
+
+    def __init__(self, count: int) -> None:
+        self.count = count
+        self.latest: dict[int, States] = {}
+        self._ended: set[int] = set()
+        self._arrived: deque[tuple[Any, Any]] = deque()
+        self._is_reporting = False
+
+    def ask_for_reports(self, iterator: Any) -> None:
+        """Call it before their first order."""
+        for number in range(0 if self._is_reporting else self.count):
+            data_loader.send(iterator, number, _Message(None))
+        self._is_reporting = True
+
+    def tell(self, iterator: Any, states: Mapping[int, States]) -> None:
+        """Sets their generators, when they have done the orders that they have."""
+        self.latest = dict(states)
+        for number in range(self.count):
+            data_loader.send(iterator, number, _Message(states.get(number, {})))
+
+    def receive(self, iterator: Any, original: Callable[[Any], Any]) -> tuple[Any, Any, Report | None]:
+        """The number of an order, what torch expects as the answer to it, and the worker's report."""
+        order, answer = self._arrived.popleft() if self._arrived else self._noted(*original(iterator))
+        if not isinstance(answer, Answer):
+            return order, answer, None
+        report = answer.report
+        return order, data_loader.end_of_stream(report.worker) if report.has_ended else answer.batch, report
+
+    def settle(self, iterator: Any) -> None:
+        """Waits for the batches that are loaded ahead, after which `latest` is what the next pass begins with."""
+        waiting = data_loader.unanswered(iterator)
+        while any(
+            waiting[order] not in self._ended for order in waiting.keys() - {order for order, _ in self._arrived}
+        ):
+            self._arrived.append(self._noted(*data_loader.receive(iterator)))
+
+    def forget_pass(self) -> None:
+        """Drops the batches that the last pass has not used."""
+        self._arrived.clear()
+        self._ended.clear()
+
+    def _noted(self, order: Any, answer: Any) -> tuple[Any, Any]:
+        if isinstance(answer, Answer):
+            self.latest[answer.report.worker] = answer.report.states
+            if answer.report.has_ended:
+                self._ended.add(answer.report.worker)
+        return order, answer
+
+
+# --- in a worker -------------------------------------------------------------------------------------------
+
+_own: Generators | None = None
+
+
+class _Message:
+    """It acts when a worker unpickles it, so it also reaches workers that were spawned, or that run already."""
+
+    def __init__(self, states: States | None) -> None:
+        self._states = states
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _take_message, (self._states,)
+
+
+def _take_message(states: States | None) -> None:
+    global _own
+    if _own is None:
+        _own = Generators(global_generators() | generators_in(get_worker_info().dataset))
+        data_loader.wrap_answers(_answer, lambda _: Answer(None, Report(0.0, has_ended=True)))
+    if states is not None:
+        _own.put_back(states)
+    # The worker takes this for a timeout, and goes on waiting for an order.
+    raise queue.Empty
+
+
+def _answer(load: Callable[[], Any]) -> Answer:
+    began = time.monotonic()
+    return Answer(load(), Report(time.monotonic() - began))

@@ -1,0 +1,354 @@
+"""What the variables lead to when a loop begins, and which of these objects have other contents since.
+
+Each object has a *path*: the name of a scope, and then the part and the key of each step. It leads to the same object
+in the baseline of another process.
+"""
+
+from __future__ import annotations
+
+import itertools
+import sys
+import types
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, Dataset
+
+from seamark._base.user_code import is_users_class, is_users_function, is_users_module
+from seamark._state.variables import kinds
+from seamark._state.variables.kinds import ATTRIBUTES, ITEMS, SCALARS, SEQUENCE, Kind
+from seamark._state.variables.scopes import Scopes, Variables
+from seamark._state.variables.watches import MOST_SMALL, DataWatch, LongWatch, Watches, is_small
+from seamark._torch.data_loader import PRIVATE_ITERATOR
+from seamark._torch.modules import INTERNALS, STRUCTURE, SUBMODULES, has_reducer
+from seamark._torch.tensors import is_sharded
+
+LONG = 256
+"""The items of a longer container are not followed, unless they are up to `MOST_TENSORS` tensors or layers."""
+MOST_TENSORS = 4_000
+MOST_OBJECTS = 50_000
+MOST_IN_LIBRARY = 500
+"""So many are opened below an object of a library. What lies deeper is that library's own business."""
+DEEPEST = 20
+"""Steps from a variable. Those into a layer of a model don't count."""
+
+Path = tuple[Any, ...]
+MISSING: Any = object()
+
+
+class Node:
+    """An object of the baseline, or a scope.
+
+    Attributes:
+        get: returns the object; None if the script has freed it.
+        holders: by part.
+        is_data_set: whether it is one, or is reached through one.
+        room: below an object of a library, a list with the number of objects that may still be opened there.
+    """
+
+    __slots__ = ("_path", "_step", "depth", "get", "holders", "is_data_set", "parent", "room")
+
+    def __init__(self, thing: Any, parent: Node | None, step: Path) -> None:
+        self.get: Callable[[], Any] = lambda: thing
+        self.parent, self._step = parent, step
+        self._path: Path = ()
+        self.holders: dict[str, Holder] = {}
+        self.room: list[int] | None = parent.room if parent else None
+        is_layer = issubclass(type(thing), nn.Module) or step[-1] == SUBMODULES
+        self.depth: int = parent.depth + (not is_layer) if parent else 0
+        self.is_data_set: bool = issubclass(type(thing), Dataset) or (parent is not None and parent.is_data_set)
+
+    @property
+    def path(self) -> Path:
+        """One of the shortest."""
+        self._path = self._path or (*(self.parent.path if self.parent else ()), *self._step)
+        return self._path
+
+
+class Holder:
+    """One part of an object, or the variables of a scope.
+
+    Attributes:
+        first: its first contents, with a `Node` in the place of each object that has one.
+        ignored: the keys whose values don't count.
+        always: the keys that count as changed, because a loaded state had them.
+    """
+
+    __slots__ = ("always", "first", "ids", "ignored", "node", "part")
+
+    def __init__(self, node: Node, part: str, first: dict[Any, Any], ignored: Collection[Any] = ()) -> None:
+        self.node, self.part, self.first, self.ignored = node, part, first, ignored
+        self.always: set[Any] = set()
+        self.ids: list[int] = []
+
+    def first_value(self, key: Any) -> Any:
+        """`MISSING` if it had none, or the script has freed it."""
+        value = self.first.get(key, MISSING)
+        if type(value) is not Node:
+            return value
+        return MISSING if (thing := value.get()) is None else thing
+
+    def changed_keys(self, now: Mapping[Any, Any]) -> list[Any]:
+        """Those that are new, or have another value."""
+        return [
+            key
+            for key, value in now.items()
+            if key not in self.ignored and (key in self.always or _differs(self.first_value(key), value))
+        ]
+
+    def removed_keys(self, now: Mapping[Any, Any]) -> list[Any]:
+        """Those that it has no more."""
+        return [key for key in self.first.keys() - now.keys() if key not in self.ignored]
+
+
+def _differs(first: Any, now: Any) -> bool:
+    if first is now:
+        return False
+    if type(first) is type(now) and type(now) in SCALARS:
+        return bool(first != now)
+    # FSDP2 puts whole parameters in the place of the shards for a while.
+    return not (
+        isinstance(first, nn.Parameter) and isinstance(now, nn.Parameter) and is_sharded(first) != is_sharded(now)
+    )
+
+
+class Baseline:
+    """It is taken when this object is made.
+
+    Args:
+        scopes: has the variables of the script; None if only the objects count.
+        objects: further roots, by name.
+        is_closed: whether an object is kept in another way, or is none of the snapshot's business.
+        wrappers: the ids of modules of which only the layers count.
+
+    Attributes:
+        nodes: by the ids of the objects.
+        left_out: the paths of objects that were too many or too deep to be followed.
+    """
+
+    def __init__(
+        self,
+        scopes: Scopes | None,
+        objects: Mapping[str, Any],
+        is_closed: Callable[[Any], bool],
+        wrappers: Collection[int] = (),
+    ) -> None:
+        self.scopes, self.objects, self.is_closed, self._wrappers = scopes, dict(objects), is_closed, wrappers
+        self.nodes: dict[int, Node] = {}
+        self.roots: dict[str, Holder] = {}
+        self.watches = Watches()
+        self.left_out: list[Path] = []
+        self._waiting: deque[Node] = deque()
+        self._quiet: list[Holder] = []
+        """Those without a change so far, which are all compared at once."""
+        self._busy: list[Holder] = []
+        self._small = 0
+        self._has_freed: list[object] = []
+        self._walk()
+        self._list_quiet_members()
+
+    def variables(self, *, also_unused: bool = False) -> dict[str, Variables]:
+        """The present roots, by scope."""
+        return {"objects": dict(self.objects)} | (self.scopes.read(also_unused=also_unused) if self.scopes else {})
+
+    def node_of(self, thing: object) -> Node | None:
+        """None if it is a new object."""
+        node = self.nodes.get(id(thing))
+        return node if node is not None and node.get() is thing else None
+
+    def things(self, kind: Any) -> Iterator[tuple[Node, Any]]:
+        """The objects of a class, the nearest first."""
+        return ((node, thing) for node in self.nodes.values() if issubclass(type(thing := node.get()), kind))
+
+    def resolve(self, path: Path) -> Node | None:
+        """The object at a path; None if this baseline has none there."""
+        node: Any = self.roots[path[0]].node if path[0] in self.roots else None
+        for part, key in zip(path[1::2], path[2::2], strict=True):
+            first = node.holders[part].first if type(node) is Node and part in node.holders else {}
+            # A key that is no text or number stands as its index, in a tuple.
+            node = next(itertools.islice(first.values(), key[0], None), None) if type(key) is tuple else first.get(key)
+        return node if type(node) is Node else None
+
+    # --- the walk ------------------------------------------------------------------------------------------
+
+    def _walk(self) -> None:
+        # Each function that is found may use further global variables.
+        while self._add_roots(self._with_running_code()):
+            self._follow()
+        # A script may never name its model again, after it has given it to a pipeline's stage.
+        unused = self.variables(also_unused=True).items()
+        self._add_roots({scope: dict(filter(self._is_trained_model, found.items())) for scope, found in unused})
+        self._follow()
+
+    def _with_running_code(self) -> dict[str, Variables]:
+        if self.scopes:
+            self.scopes.note_running_code()
+        return self.variables()
+
+    def _is_trained_model(self, variable: tuple[str, Any]) -> bool:
+        return issubclass(type(variable[1]), nn.Module) and any(map(self.node_of, variable[1].parameters()))
+
+    def _add_roots(self, scopes: Mapping[str, Variables]) -> bool:
+        has_new = False
+        for scope, variables in scopes.items():
+            if scope not in self.roots:
+                node = Node(None, None, (scope,))
+                self.roots[scope] = node.holders[ATTRIBUTES] = Holder(node, ATTRIBUTES, {})
+            root = self.roots[scope]
+            for name in [name for name in variables if name not in root.first]:
+                root.first[name], has_new = self._reach(variables[name], root.node, (ATTRIBUTES, name)), True
+        return has_new
+
+    def _reach(self, thing: Any, parent: Node, step: Path) -> Any:
+        """What stands for a value in ``Holder.first``."""
+        if type(thing) in SCALARS:
+            return thing
+        if (node := self.node_of(thing)) is None:
+            node = self.nodes[id(thing)] = Node(thing, parent, step)
+            self._waiting.append(node)
+        return node
+
+    def _follow(self) -> None:
+        while self._waiting:
+            node = self._waiting.popleft()
+            thing = node.get()
+            if self.scopes and type(thing) is types.ModuleType and is_users_module(thing):
+                self.scopes.note_module(vars(thing))
+            if self.is_closed(thing) or (kind := kinds.kind_of(thing)) not in (Kind.DATA, Kind.OPEN):
+                continue
+            if kind is Kind.DATA:
+                self._watch_data(node, thing)
+            elif node.depth > DEEPEST or len(self.nodes) > MOST_OBJECTS:
+                self.left_out.append(node.path)
+            elif _has_room(node, type(thing)):
+                self._open(node, thing)
+
+    def _watch_data(self, node: Node, thing: Any) -> None:
+        # A tensor with a weak reference can't be swapped, which torch does with those of models.
+        is_of_model = isinstance(thing, nn.Parameter) or (len(node.path) > 3 and node.path[-3] in STRUCTURE)
+        is_compared = not isinstance(thing, nn.Parameter) and self._small < MOST_SMALL and is_small(thing)
+        self._small += is_compared
+        watch = DataWatch(thing, is_compared=is_compared, when_freed=None if is_of_model else self._has_freed.append)
+        self.watches.all[id(thing)], node.get = watch, watch.get
+
+    def _open(self, node: Node, thing: Any) -> None:
+        kind = type(thing)
+        if self.scopes and is_users_function(thing):
+            self.scopes.note_code(thing.__code__, thing.__globals__)
+        for part in kinds.parts_of(kind):
+            if part in (ITEMS, SEQUENCE) and _is_long(kinds.members(thing, part), node):
+                self.watches.all[id(thing)] = LongWatch(thing, part)
+                continue
+            first, ignored = kinds.contents(thing, part), self.ignored_keys(thing) if part == ATTRIBUTES else ()
+            node.holders[part] = holder = Holder(node, part, first, ignored)
+            holder.ids = list(map(id, first.values()))
+            for index, (key, value) in enumerate(first.items()):
+                if key not in ignored and type(value) not in SCALARS:
+                    first[key] = self._reach(value, node, (part, key if type(key) in (str, int) else (index,)))
+            if kinds.can_change(kind, part):
+                (self._quiet if kinds.is_followed(thing, part) else self._busy).append(holder)
+        if self.scopes and not issubclass(kind, type):
+            self._reach_classes(kind)
+
+    def _reach_classes(self, kind: type) -> None:
+        """Their attributes may count, and their methods may use global variables."""
+        for base in kind.__mro__ if id(kind) not in self.nodes else ():
+            if is_users_class(base):
+                self._add_roots({"classes": {f"{base.__module__}.{base.__qualname__}": base}})
+
+    def ignored_keys(self, thing: Any) -> Collection[str]:
+        """The attributes of an object that are torch's or Python's own business."""
+        kind, names = type(thing), kinds.attributes_of(thing)
+        if issubclass(kind, type):
+            return {name for name in names if type(names[name]) is not types.FunctionType and _is_special(name)}
+        if issubclass(kind, nn.Module):
+            if id(thing) in self._wrappers or ("reducer" in names and has_reducer(thing)):
+                return _AllBut(STRUCTURE)
+            return INTERNALS
+        return (PRIVATE_ITERATOR,) if issubclass(kind, DataLoader) else ()
+
+    # --- the changes ---------------------------------------------------------------------------------------
+
+    def leave_out(self, ids: Collection[int]) -> None:
+        """From now on, no change in these objects counts."""
+        self.watches.drop(ids)
+        self._quiet, self._busy = (
+            [h for h in found if id(h.node.get()) not in ids] for found in (self._quiet, self._busy)
+        )
+        self._list_quiet_members()
+
+    def leave_out_attribute(self, things: Iterable[Any], name: str) -> None:
+        """The same for one attribute of some objects."""
+        merged: dict[int, Collection[Any]] = {}
+        for node in filter(None, map(self.node_of, things)):
+            if (holder := node.holders.get(ATTRIBUTES)) and name not in holder.ignored:
+                holder.ignored = merged.setdefault(id(holder.ignored), {*holder.ignored, name})
+
+    def keep_an_eye_on(self, holder: Holder) -> None:
+        """Has it compared by itself from now on."""
+        if holder in self._quiet:
+            self._quiet.remove(holder)
+            self._busy.append(holder)
+            self._list_quiet_members()
+
+    def busy_holders(self, *, looks: bool) -> list[Holder]:
+        """Those that may have changed. If it does not look, it returns those that it knows of."""
+        if looks and (self._has_freed or self._ids != self._present_ids()):
+            self._has_freed.clear()
+            quiet, self._quiet = self._quiet, []
+            for holder in quiet:
+                now = kinds.contents(holder.node.get(), holder.part)
+                holder.ids = list(map(id, now.values()))
+                (self._busy if holder.changed_keys(now) or holder.removed_keys(now) else self._quiet).append(holder)
+            self._list_quiet_members()
+        return self._busy
+
+    def _list_quiet_members(self) -> None:
+        self._members = [kinds.members(holder.node.get(), holder.part) for holder in self._quiet]
+        ids = [holder.ids for holder in self._quiet]
+        self._ids = list(map(len, ids)), list(itertools.chain.from_iterable(ids))
+
+    def _present_ids(self) -> tuple[list[int], list[int]]:
+        """No Python runs for an object, so that a model with a thousand layers takes about a millisecond."""
+        return list(map(len, self._members)), list(map(id, itertools.chain.from_iterable(self._members)))  # type: ignore[arg-type]
+
+
+class _AllBut(frozenset[str]):
+    def __contains__(self, name: object) -> bool:
+        return not super().__contains__(name)
+
+
+def _has_room(node: Node, kind: type) -> bool:
+    if issubclass(kind, kinds.TRAINING_CLASSES) or is_users_class(kind):
+        node.room = None
+    elif node.room is None and str(kind.__module__).partition(".")[0] not in sys.stdlib_module_names:
+        node.room = [MOST_IN_LIBRARY]
+    if node.room is not None:
+        node.room[0] -= 1
+    return node.room is None or node.room[0] >= 0
+
+
+def _is_special(name: str) -> bool:
+    return name.startswith("__") or name == "_abc_impl"
+
+
+def _is_long(items: Any, node: Node) -> bool:
+    if len(items) <= LONG:
+        return False
+    is_of_models = issubclass(type(next(iter(items))), torch.Tensor | nn.Module) and not node.is_data_set
+    return not is_of_models or len(items) > MOST_TENSORS
+
+
+def shown(path: Path) -> str:
+    """A path as the script would write it."""
+    steps = [(part, key) for part, key in zip(path[1::2], path[2::2], strict=True)]
+    text = ""
+    for (_, before), (part, key) in zip([("", ""), *steps], steps, strict=False):
+        if before in STRUCTURE or (part not in (ITEMS, SEQUENCE) and key not in STRUCTURE and not _is_special(key)):
+            text += f".{key}" * (key != "cell_contents")
+        elif part in (ITEMS, SEQUENCE):
+            text += f"[{key[0] if type(key) is tuple else key!r}]"
+    return text.removeprefix(".")

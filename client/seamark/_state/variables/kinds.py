@@ -1,0 +1,259 @@
+"""Sorts the objects of a script by what a snapshot can do with them, and reads and writes their contents.
+
+Nothing here runs code of the objects: a lazy mapping may import a whole library when it is asked for its items.
+"""
+
+from __future__ import annotations
+
+import argparse
+import array
+import datetime
+import decimal
+import enum
+import fractions
+import functools
+import io
+import pathlib
+import socket
+import sys
+import threading
+import types
+from collections import OrderedDict, UserDict, UserList, deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, TypeVar
+
+import numpy as np
+import torch
+from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import DataLoader, Dataset, Sampler
+
+from seamark._base.user_code import is_users_class, is_users_function
+from seamark._state.random_numbers import is_generator
+from seamark._torch import gpu
+
+SCALARS = frozenset({type(None), bool, int, float, str, bytes})
+
+
+class Kind(enum.Enum):
+    """What an object is to a snapshot."""
+
+    ATOM = enum.auto()
+    """A value that never changes, such as a path."""
+    DATA = enum.auto()
+    """A tensor, an array or a generator of random numbers."""
+    OPEN = enum.auto()
+    """It holds other objects, in `parts_of` it."""
+    ITERATOR = enum.auto()
+    """Only taking its items again can bring it to a position."""
+    OF_PROCESS = enum.auto()
+    """A file, a thread, a progress bar: each process has its own, and nothing is lost with it."""
+    CLOSED = enum.auto()
+    """Its state can't be read."""
+
+
+# The parts of an object. Snapshots have these signs.
+ATTRIBUTES, SLOTS, ITEMS, SEQUENCE = ".", ":", "[", "#"
+
+ATOMS: dict[str, tuple[type, Callable[[Any], Any], Callable[[Any], Any]]] = {
+    "complex": (complex, str, complex),
+    "range": (range, lambda atom: (atom.start, atom.stop, atom.step), lambda plain: range(*plain)),
+    "path": (pathlib.PurePath, str, pathlib.Path),
+    "datetime": (datetime.datetime, datetime.datetime.isoformat, datetime.datetime.fromisoformat),
+    "date": (datetime.date, datetime.date.isoformat, datetime.date.fromisoformat),
+    "timedelta": (datetime.timedelta, datetime.timedelta.total_seconds, lambda plain: datetime.timedelta(0, plain)),
+    "decimal": (decimal.Decimal, str, decimal.Decimal),
+    "fraction": (fractions.Fraction, str, fractions.Fraction),
+    "size": (torch.Size, list, torch.Size),
+    "dtype": (torch.dtype, str, lambda plain: {str(each): each for each in _dtypes()}[plain]),
+    # After a fault, a rank may have a GPU with another number.
+    "device": (torch.device, lambda atom: atom.type, lambda plain: torch.device(plain, _own_index(plain))),
+    "numpy": (np.generic, lambda atom: (atom.dtype.str, atom.tobytes()), lambda plain: _numpy_scalar(*plain)),
+    "numpy dtype": (np.dtype, lambda atom: atom.str, np.dtype),
+}
+"""By the name that snapshots have: the class, and the functions to plain data and back."""
+
+CONTAINERS = (dict, list, tuple, set, frozenset, deque)
+NAMESPACES = (argparse.Namespace, types.SimpleNamespace, UserDict, UserList)
+TRAINING_CLASSES = (nn.Module, torch.optim.Optimizer, LRScheduler, torch.amp.GradScaler, DataLoader, Dataset, Sampler)
+LOCKS = (threading.Condition, threading.Event, type(threading.Lock()), type(threading.RLock()))
+HANDLES = (io.IOBase, socket.socket, threading.Thread, *LOCKS)
+LEADING_ON: dict[type, tuple[str, ...]] = {
+    types.FunctionType: ("__closure__", "__defaults__", "__kwdefaults__"),
+    types.MethodType: ("__self__", "__func__"),
+    functools.partial: ("func", "args", "keywords"),
+    staticmethod: ("__func__",),
+    classmethod: ("__func__",),
+    property: ("fget", "fset"),
+}
+"""These slots lead to other objects, and can't be set."""
+
+_NEEDS_A_LOOK = None
+T = TypeVar("T")
+
+
+def _by_class(function: Callable[[type], T]) -> Callable[[type], T]:
+    """``functools.cache``, whose annotation takes no class for hashable."""
+    return functools.cache(function)
+
+
+def kind_of(thing: Any) -> Kind:
+    """That of any object but a scalar."""
+    kind = type(thing)
+    if (found := _kind_of_class(kind)) is not _NEEDS_A_LOOK:
+        return found
+    if issubclass(kind, torch.Tensor):
+        is_plain = kind in (torch.Tensor, nn.Parameter) or kind.__name__ == "DTensor"
+        is_dense = thing.layout is torch.strided and not (thing.is_meta or thing.is_nested or thing.is_quantized)
+        return Kind.DATA if is_plain and is_dense else Kind.CLOSED
+    if issubclass(kind, np.ndarray):
+        return Kind.CLOSED if thing.dtype.hasobject or thing.dtype.names else Kind.DATA
+    if issubclass(kind, type):
+        return Kind.OPEN if is_users_class(thing) and not issubclass(thing, enum.Enum) else Kind.OF_PROCESS
+    if kind is types.FunctionType:
+        return Kind.OPEN if is_users_function(thing) or "__wrapped__" in vars(thing) else Kind.OF_PROCESS
+    # The counters in a library's logger or client describe its connection, which a new process does not have.
+    has_handle = any(issubclass(type(value), HANDLES) for value in attributes_of(thing).values())
+    return Kind.OF_PROCESS if has_handle else Kind.OPEN
+
+
+@_by_class
+def _kind_of_class(kind: type) -> Kind | None:
+    package, module = str(kind.__module__).partition(".")[0], str(kind.__module__)
+    if issubclass(kind, (enum.Enum, *(atom for atom, _, _ in ATOMS.values()))):
+        return Kind.ATOM
+    if package == "seamark" or issubclass(kind, (*HANDLES, np.memmap, types.ModuleType)):
+        return Kind.OF_PROCESS
+    if issubclass(kind, torch.Tensor | np.ndarray | type | types.FunctionType):
+        return _NEEDS_A_LOOK
+    if is_generator(kind) or kind in (bytearray, array.array):
+        return Kind.DATA
+    if module.startswith(("torch.distributed.", "torch.jit.")) and not _is_layer_or_sampler(kind):
+        return Kind.OF_PROCESS
+    if issubclass(kind, (*CONTAINERS, *NAMESPACES, *TRAINING_CLASSES, *LEADING_ON, types.CellType)):
+        return Kind.OPEN
+    has_contents = bool(kind.__dictoffset__ or _slots_of(kind)) and not issubclass(kind, int | float | str | bytes)
+    if has_contents and is_users_class(kind):
+        return Kind.OPEN
+    if issubclass(kind, Iterator):
+        return Kind.ITERATOR
+    is_internal = package == "torch" and not module.startswith("torch.distributions.")
+    if package in sys.stdlib_module_names or is_internal or hasattr(kind, "__del__"):
+        return Kind.OF_PROCESS
+    return _NEEDS_A_LOOK if has_contents else Kind.CLOSED
+
+
+def _is_layer_or_sampler(kind: type) -> bool:
+    """FSDP1 and TorchScript keep their tensors in ways of their own. Other modules of these packages are plain."""
+    is_special = issubclass(kind, torch.jit.ScriptModule) or kind.__name__ == "FullyShardedDataParallel"
+    return issubclass(kind, nn.Module | Sampler) and not is_special
+
+
+@_by_class
+def parts_of(kind: type) -> tuple[str, ...]:
+    """The ways in which an open object of this class holds others."""
+    if issubclass(kind, type):
+        return (ATTRIBUTES,)
+    has = {
+        ITEMS: issubclass(kind, dict),
+        SEQUENCE: issubclass(kind, CONTAINERS[1:]),
+        ATTRIBUTES: kind.__dictoffset__ and kind is not OrderedDict,
+        SLOTS: _slots_of(kind),
+    }
+    return tuple(part for part, yes in has.items() if yes)
+
+
+@_by_class
+def _slots_of(kind: type) -> tuple[str, ...]:
+    if kind is types.CellType:
+        return ("cell_contents",)
+    own = (vars(base) for base in kind.__mro__ if "__slots__" in vars(base))
+    declared = (name for names in own for name, member in names.items() if type(member) is types.MemberDescriptorType)
+    return LEADING_ON.get(kind) or tuple(declared)
+
+
+def can_change(kind: type, part: str) -> bool:
+    """Whether this part of an object can get other contents."""
+    return not {SEQUENCE: issubclass(kind, tuple | frozenset), SLOTS: kind in LEADING_ON}.get(part, False)
+
+
+def attributes_of(thing: object) -> dict[str, Any]:
+    """Its ``__dict__``; an empty one if it has none."""
+    try:
+        found: dict[str, Any] = object.__getattribute__(thing, "__dict__")
+    except AttributeError:
+        return {}
+    return found
+
+
+def contents(thing: Any, part: str) -> dict[Any, Any]:
+    """A copy of a part. The keys of a sequence are its indexes."""
+    if part == SEQUENCE:
+        return dict(enumerate(list(members(thing, part))))
+    if part == ITEMS:
+        return dict(list(_plain_class(thing).items(thing)))
+    if part == ATTRIBUTES:
+        return dict(attributes_of(thing))
+    found = {}
+    for name in _slots_of(type(thing)):
+        try:  # noqa: SIM105 - this is on the path of each step
+            found[name] = object.__getattribute__(thing, name)
+        except (AttributeError, ValueError):  # the slot or the cell is empty
+            pass
+    return found
+
+
+def members(thing: Any, part: str) -> Iterable[Any]:
+    """The values of a part. Except for slots and subclasses of sequences, the result follows later changes."""
+    if part == SEQUENCE:
+        return thing if type(thing) in CONTAINERS else list(_plain_class(thing).__iter__(thing))
+    if part == ITEMS:
+        values: Iterable[Any] = _plain_class(thing).values(thing)
+        return values
+    return (attributes_of(thing) if part == ATTRIBUTES else contents(thing, part)).values()
+
+
+def is_followed(thing: Any, part: str) -> bool:
+    """Whether `members` follows later changes."""
+    return part in (ITEMS, ATTRIBUTES) or (part == SEQUENCE and type(thing) in CONTAINERS)
+
+
+def update(thing: Any, part: str, values: dict[Any, Any], removed: Iterable[Any] = ()) -> None:
+    """Sets and removes some attributes, slots or items."""
+    if part == SLOTS or isinstance(thing, type):
+        setter: Any = type if isinstance(thing, type) else object
+        for name, value in values.items() if can_change(type(thing), part) else ():
+            setter.__setattr__(thing, name, value)
+        return
+    mapping = thing if part == ITEMS else attributes_of(thing)
+    plain = _plain_class(mapping)
+    for key in removed:
+        plain.pop(mapping, key, None)
+    for key, value in values.items():
+        plain.__setitem__(mapping, key, value)
+
+
+def replace(thing: Any, part: str, values: dict[Any, Any]) -> None:
+    """Gives a dict or a sequence these contents, and no others."""
+    plain = _plain_class(thing)
+    plain.clear(thing)
+    if part == ITEMS:
+        update(thing, part, values)
+    else:
+        (plain.update if plain is set else plain.extend)(thing, values.values())
+
+
+def _plain_class(container: object) -> Any:
+    return next(kind for kind in (OrderedDict, *CONTAINERS) if issubclass(type(container), kind))
+
+
+def _dtypes() -> list[torch.dtype]:
+    return [value for value in vars(torch).values() if type(value) is torch.dtype]
+
+
+def _own_index(device_type: str) -> int | None:
+    return gpu.own() if device_type == "cuda" else None
+
+
+def _numpy_scalar(dtype: str, data: bytes) -> Any:
+    return np.frombuffer(data, dtype)[0] if data else np.dtype(dtype).type()

@@ -1,0 +1,100 @@
+"""Which variables a function may still read. The others, such as the last step's logits, need no place in a snapshot.
+
+This is the usual analysis of a compiler, on Python's bytecode. It asks only for the words in the names of the
+instructions, which stay while their numbers and combinations change from release to release.
+"""
+
+from __future__ import annotations
+
+import bisect
+import dis
+import functools
+from types import CodeType
+
+NEVER_GOING_ON = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
+READING_ALL = frozenset({"locals", "globals", "eval", "exec"})
+EVERYTHING = "*"
+"""Stands among the live names if the code asks for its variables by a function."""
+
+
+@functools.cache
+def live_names(code: CodeType, offset: int) -> frozenset[str]:
+    """Those that may be read after the instruction at this offset. If that asks for a loop's item, there is one."""
+    instructions, following, live = _analysis(code)
+    index = bisect.bisect_right([each.offset for each in instructions], offset) - 1
+    after = following[index]
+    if instructions[index].opname == "FOR_ITER":
+        after = [other for other in after if instructions[other].offset != instructions[index].argval]
+    return frozenset(code.co_freevars).union(*(live[other] for other in after))
+
+
+@functools.cache
+def globals_of(code: CodeType) -> frozenset[str]:
+    """The global variables that a function, or one inside of it, reads or sets."""
+    own = (each.argval for each in dis.get_instructions(code) if "_GLOBAL" in each.opname)
+    return frozenset(own).union(*(globals_of(inner) for inner in code.co_consts if isinstance(inner, CodeType)))
+
+
+@functools.cache
+def names_in(code: CodeType) -> frozenset[str]:
+    """The same with all attributes that they use, which is found much faster."""
+    return frozenset(code.co_names).union(*(names_in(inner) for inner in code.co_consts if isinstance(inner, CodeType)))
+
+
+@functools.cache
+def _analysis(code: CodeType) -> tuple[list[dis.Instruction], list[list[int]], list[frozenset[str]]]:
+    """The instructions, and for each: those that may follow it, and the names that are live before it."""
+    instructions = list(dis.get_instructions(code))
+    following = _following(code, instructions)
+    uses = [_uses(each, code) for each in instructions]
+    live: list[frozenset[str]] = [frozenset()] * len(instructions)
+    has_changed = True
+    while has_changed:
+        has_changed = False
+        for index in reversed(range(len(instructions))):
+            (read, written), later = uses[index], [live[other] for other in following[index]]
+            # Most instructions use no variable, and share the set of the next one.
+            after = later[0] if len(later) == 1 else frozenset().union(*later)
+            now = after - written | read if read or written else after
+            has_changed |= len(now) != len(live[index])
+            live[index] = now
+    return instructions, following, live
+
+
+def _following(code: CodeType, instructions: list[dis.Instruction]) -> list[list[int]]:
+    offsets = [each.offset for each in instructions]
+    following: list[list[int]] = []
+    for index, each in enumerate(instructions):
+        goes_on = not each.opname.startswith(NEVER_GOING_ON) and index + 1 < len(instructions)
+        # If a "with" could swallow an exception, nothing that its block assigns would count as assigned.
+        is_after_with = any(
+            earlier.opname == "WITH_EXCEPT_START" for earlier in instructions[max(index - 2, 0) : index]
+        )
+        jumps = each.opcode in dis.hasjrel and not is_after_with
+        following.append([index + 1] * goes_on + ([bisect.bisect_left(offsets, each.argval)] if jumps else []))
+    for entry in dis.Bytecode(code).exception_entries:  # type: ignore[attr-defined]
+        for index in range(bisect.bisect_left(offsets, entry.start), bisect.bisect_left(offsets, entry.end)):
+            following[index].append(bisect.bisect_left(offsets, entry.target))
+    return following
+
+
+def _uses(instruction: dis.Instruction, code: CodeType) -> tuple[frozenset[str], frozenset[str]]:
+    """The names that it reads, and those that it sets. To delete a variable counts as reading it."""
+    name, value = instruction.opname, instruction.argval
+    if name in ("LOAD_NAME", "LOAD_GLOBAL") and value in READING_ALL:
+        return frozenset({EVERYTHING}), frozenset()
+    if name == "LOAD_CONST" and isinstance(value, CodeType) and code.co_name == "<module>":
+        # A comprehension or a lambda reads the module's variables as global ones.
+        return globals_of(value) if value.co_name.startswith("<") else frozenset(), frozenset()
+    scopes = ("_FAST", "_DEREF", "_CLOSURE", "_NAME", *(["_GLOBAL"] if code.co_name == "<module>" else []))
+    if not name.startswith(("LOAD", "STORE", "DELETE")) or not any(scope in name for scope in scopes):
+        return frozenset(), frozenset()
+    # Newer releases combine two instructions, as in STORE_FAST_LOAD_FAST.
+    verbs = [word for word in name.split("_") if word in ("LOAD", "STORE", "DELETE")]
+    read, written = set[str](), set[str]()
+    for verb, variable in zip(verbs, value if isinstance(value, tuple) else [value], strict=False):
+        if verb == "STORE":
+            written.add(variable)
+        elif variable not in written:
+            read.add(variable)
+    return frozenset(read), frozenset(written)

@@ -1,0 +1,366 @@
+"""Gives the objects of a baseline the changes that a `Writer` has found, perhaps in another process.
+
+The changes may be from a file, so they call no function of their choice: an object is only made of a class that the
+script has imported, and without its constructor. A function is never made, and never looked up by its name.
+
+An object that the script's code has made again is filled, so that it keeps what no snapshot has, such as its hooks. But
+a tensor is only written to if it is a part of the baseline or is trained: a batch may be a view of the data set.
+"""
+
+from __future__ import annotations
+
+import array
+import dataclasses
+import enum
+import random
+import sys
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Container, Mapping
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from seamark._base.user_code import is_users_class
+from seamark._state.in_place import can_take
+from seamark._state.random_numbers import set_state
+from seamark._state.state_dicts import from_builtin
+from seamark._state.variables import kinds
+from seamark._state.variables.baseline import MISSING, Baseline, Holder, Path
+from seamark._state.variables.kinds import ATOMS, ITEMS, SCALARS, SEQUENCE, Kind
+from seamark._state.variables.watches import LongWatch
+from seamark._state.variables.writer import FACTORIES, class_name
+from seamark._torch import gpu
+from seamark._torch.tensors import has_memory, is_sharded, local
+
+BIT_GENERATORS: dict[str, Any] = {kind.__name__: kind for kind in np.random.BitGenerator.__subclasses__()}
+GENERATORS: dict[str, Callable[[Any, bool], Any]] = {
+    "random": lambda _, __: random.Random(0),
+    "torch._C": lambda _, on_gpu: torch.Generator(_device(on_gpu=on_gpu)),
+    "numpy.random.mtrand": lambda _, __: np.random.RandomState(0),
+    "numpy.random._generator": lambda state, _: np.random.Generator(BIT_GENERATORS[state["bit_generator"]](0)),
+}
+
+
+class _Missing(Exception):
+    """A value can't be made, and the new process has none in its place."""
+
+    def __init__(self, *, is_loss: bool = True) -> None:
+        self.is_loss = is_loss
+
+
+class Reader:
+    """One pass over saved changes.
+
+    Args:
+        baseline: of this process.
+        saved: as ``Writer.result`` returns it. None of its tensors is kept.
+        iterators: by the number of their node, those that are at their positions.
+
+    Attributes:
+        lost: the variables and attributes that could not be given their values.
+        waiting: the iterators that are not at their positions: the number of the node or None, what this process has
+            in their place, what they were made from, and the position.
+    """
+
+    def __init__(self, baseline: Baseline, saved: Mapping[str, Any], iterators: Mapping[int, Any]) -> None:
+        self._baseline, self._saved = baseline, saved
+        self._made: dict[int, Any] = dict(iterators)
+        self._filled: set[int] = set()
+        self._iterators: dict[int, Any] = {}
+        self._path: Path = ()
+        self.lost: list[Path] = []
+        self.waiting: list[tuple[int | None, Any, Any, Any]] = []
+
+    @property
+    def has_lost_weights(self) -> bool:
+        """After `apply`: whether a trained tensor has found no place."""
+        nodes = enumerate(self._saved["nodes"])
+        old = (node for path, node in self._saved["data"] if path in self.lost)
+        return any(node[0] == "tensor" and node[4] for node in (*old, *(n for at, n in nodes if at not in self._made)))
+
+    def apply(self, only: Container[Path] | None = None, *, keeps_locals: bool = False) -> None:
+        """Applies all changes, or those at some paths.
+
+        With ``keeps_locals``, the functions that were called in the loop keep the scalars that they have.
+        """
+        # These come first, because a new tensor may be a view of one of them.
+        for path, node in self._saved["data"]:
+            if only is None or path in only:
+                self._try(path, self._fill_old, path, node)
+        scopes = self._baseline.variables(also_unused=True)
+        for path, part, keys, values, removed in self._saved["changes"]:
+            if removed is None:
+                if only is None or path in only:
+                    self._try(path, self._replace, path, part, keys, values)
+                continue
+            wanted = {k: v for k, v in zip(keys, values, strict=True) if only is None or (*path, part, k) in only}
+            if len(path) > 1:
+                self._try(path, self._update, path, part, wanted, removed if only is None else [])
+            elif path[0] in scopes and self._baseline.scopes:
+                present, root = scopes[path[0]], self._baseline.roots.get(path[0])
+                if keeps_locals and root is None:
+                    wanted = {k: v for k, v in wanted.items() if type(v) not in SCALARS or k not in present}
+                self._baseline.scopes.assign(path[0], self._values_at(path, part, wanted, present, root))
+        for number, present in self._iterators.items():
+            _, source, position = self._saved["nodes"][number]
+            self.waiting.append((number, present, self._try(None, self._value, source, MISSING), position))
+
+    def _try(self, path: Path | None, action: Callable[..., Any], *arguments: Any) -> Any:
+        self._path = path or self._path
+        try:
+            return action(*arguments)
+        except _Missing as missing:
+            if missing.is_loss and path:
+                self.lost.append(path)
+            return MISSING
+
+    def _values_at(
+        self, path: Path, part: str, saved: Mapping[Any, Any], present: Mapping[Any, Any], holder: Holder | None
+    ) -> dict[Any, Any]:
+        found = {}
+        for key, value in saved.items():
+            own = present.get(key, MISSING)
+            if holder:
+                holder.always.add(key)
+                # The loop has replaced this value, so it can't stand for one that was left out.
+                own = MISSING if own is holder.first_value(key) and value != ("left", None) else own
+            found[key] = self._try((*path, part, key), self._value, value, own)
+        return {key: value for key, value in found.items() if value is not MISSING}
+
+    def _old(self, path: Path) -> Any:
+        node = self._baseline.resolve(path)
+        if node is None or (thing := node.get()) is None:
+            raise _Missing
+        return thing
+
+    def _holder(self, path: Path, part: str) -> Holder | None:
+        node = self._baseline.resolve(path)
+        if holder := node and node.holders.get(part):
+            self._baseline.keep_an_eye_on(holder)
+        return holder or None
+
+    def _update(self, path: Path, part: str, saved: Mapping[Any, Any], removed: list[Any]) -> None:
+        thing = self._old_with(path, part)
+        values = self._values_at(path, part, saved, kinds.contents(thing, part), self._holder(path, part))
+        kinds.update(thing, part, values, removed)
+
+    def _replace(self, path: Path, part: str, keys: list[Any] | None, values: list[Any]) -> None:
+        thing = self._old_with(path, part)
+        kinds.replace(thing, part, contents := self._contents(keys, values, kinds.contents(thing, part)))
+        if holder := self._holder(path, part):
+            holder.always.update(contents)
+
+    def _old_with(self, path: Path, part: str) -> Any:
+        thing = self._old(path)
+        if kinds.kind_of(thing) is not Kind.OPEN or part not in kinds.parts_of(type(thing)):
+            raise _Missing
+        if not kinds.can_change(type(thing), part):
+            raise _Missing
+        if watch := self._baseline.watches.all.get(id(thing)):
+            watch.has_changed = True
+        return thing
+
+    def _fill_old(self, path: Path, node: tuple[Any, ...]) -> None:
+        if node[0] == "left":
+            raise _Missing(is_loss=node[1] is not None)
+        thing = self._old(path)
+        if node[0] == "iterator":
+            self.waiting.append((None, thing, MISSING, node[2]))
+            return
+        if watch := self._baseline.watches.all.get(id(thing)):
+            watch.has_changed = True
+        if node[0] == "order":
+            order = self._saved["tensors"][node[1]].tolist()
+            if not isinstance(watch, LongWatch) or len(order) != len(watch.first):
+                raise _Missing
+            thing[:] = map(watch.first.__getitem__, order)
+        elif self._data(node, thing, in_place=True) is not thing:
+            raise _Missing
+
+    # --- values --------------------------------------------------------------------------------------------
+
+    def _value(self, saved: Any, present: Any) -> Any:
+        if type(saved) in SCALARS:
+            return saved
+        word, *details = saved
+        if word == "old":
+            return self._old(*details)
+        if word == "atom":
+            return _member(*details[1]) if details[0] == "enum" else ATOMS[details[0]][2](details[1])
+        if word == "left":
+            return _kept(present, is_loss=details[0] is not None)
+        if (number := details[0]) in self._made:
+            return self._made[number]
+        node = self._saved["nodes"][number]
+        if node[0] == "left":
+            return _kept(present, is_loss=False)
+        if node[0] == "iterator":
+            if self._iterators.get(number, MISSING) is MISSING:
+                self._iterators[number] = present
+            return _kept(present, is_loss=False)
+        if id(present) in self._filled or self._baseline.node_of(present):
+            present = MISSING
+        self._filled.add(id(present))
+        made = self._object(number, present) if node[0] == "object" else self._data(node, present, in_place=False)
+        self._made[number] = made
+        return made
+
+    def _contents(self, keys: list[Any] | None, values: list[Any], present: Mapping[Any, Any]) -> dict[Any, Any]:
+        found = range(len(values)) if keys is None else [self._value(key, MISSING) for key in keys]
+        return {key: self._value(value, present.get(key, MISSING)) for key, value in zip(found, values, strict=True)}
+
+    def _object(self, number: int, present: Any) -> Any:
+        _, name, parts, detail = self._saved["nodes"][number]
+        is_there = present is not MISSING and class_name(present) == tuple(name) and kinds.kind_of(present) is Kind.OPEN
+        kind = type(present) if is_there else self._class_named(*name)
+        if issubclass(kind, tuple | frozenset):
+            before = kinds.contents(present, SEQUENCE) if is_there else {}
+            items = self._contents(None, parts[SEQUENCE][1], before)
+            if is_there and list(map(id, items.values())) == list(map(id, before.values())):
+                return present
+            try:
+                return (tuple if issubclass(kind, tuple) else frozenset).__new__(kind, items.values())  # type: ignore[type-var]
+            except TypeError:  # a class in C, as that of the result of torch.max
+                return tuple(items.values())
+        thing = self._made[number] = present if is_there else self._empty(kind, detail)
+        try:
+            for part in parts.keys() & kinds.parts_of(kind):
+                self._fill(thing, part, *parts[part])
+        except _Missing:
+            del self._made[number]
+            raise
+        return thing
+
+    def _fill(self, thing: Any, part: str, keys: list[Any] | None, values: list[Any]) -> None:
+        present = kinds.contents(thing, part)
+        if part in (ITEMS, SEQUENCE):
+            kinds.replace(thing, part, self._contents(keys, values, present))
+            return
+        assert keys is not None
+        for key, value in zip(keys, values, strict=True):
+            try:
+                kinds.update(thing, part, {key: self._value(value, present.get(key, MISSING))})
+            except _Missing as missing:
+                if missing.is_loss:
+                    self.lost.append(self._path)
+
+    def _class_named(self, module: str, name: str) -> type:
+        kind = _find(module, name)
+        if kind is None:
+            known = (thing if isinstance(thing, type) else type(thing) for _, thing in self._baseline.things(object))
+            kind = next((each for each in known if (each.__module__, each.__qualname__) == (module, name)), None)
+        if not isinstance(kind, type):
+            # A function that the loop has made, such as a key for sorting, is seldom needed again.
+            raise _Missing(is_loss=not name.endswith("<lambda>") and module != "builtins")
+        is_data = issubclass(kind, kinds.CONTAINERS + kinds.NAMESPACES) or dataclasses.is_dataclass(kind)
+        if not (is_data or is_users_class(kind) or issubclass(kind, kinds.TRAINING_CLASSES) or self._has_one(kind)):
+            raise _Missing(is_loss=kind not in kinds.LEADING_ON)
+        return kind
+
+    def _has_one(self, kind: type) -> bool:
+        found = (thing for _, thing in self._baseline.things(kind) if type(thing) is kind)
+        return kind not in kinds.LEADING_ON and any(kinds.kind_of(thing) is Kind.OPEN for thing in found)
+
+    def _empty(self, kind: type, detail: Any) -> Any:
+        """An object of a class, which none of the class's own code has touched."""
+        plain: Any = next(base for base in (*_CONSTRUCTED, object) if issubclass(kind, base))
+        try:
+            thing = plain.__new__(kind)
+        except TypeError:  # a class in C that needs arguments
+            raise _Missing from None
+        if plain is deque:
+            deque.__init__(thing, (), detail)
+        elif plain is defaultdict:
+            factory = FACTORIES[detail] if isinstance(detail, str) else self._try(None, self._value, detail, MISSING)
+            defaultdict.__init__(thing, None if factory is MISSING else factory)
+        if isinstance(thing, nn.Module):
+            vars(thing).update(vars(nn.Module()))
+        return thing
+
+    def _data(self, node: tuple[Any, ...], present: Any, *, in_place: bool) -> Any:
+        word, *details = node
+        if word == "alias":
+            return self._old(*details).detach()
+        if word == "tensor":
+            return self._tensor(present, *details, in_place=in_place)
+        if word == "generator":
+            name, state, on_gpu = details
+            if present is MISSING or class_name(present) != tuple(name):
+                present = _kept(GENERATORS[name[0]](state, on_gpu) if name[0] in GENERATORS else MISSING, is_loss=True)
+            set_state(present, state)
+            return present
+        number, kind, dtype, shape = details
+        values = self._saved["tensors"][number].cpu().numpy().view(dtype).reshape(shape)
+        if kind == "bytearray" or len(kind) == 1:
+            made: Any = bytearray(values) if kind == "bytearray" else array.array(kind, values.tobytes())
+            if type(present) is not type(made):
+                return made
+            present[:] = made
+            return present
+        if not isinstance(present, np.ndarray) or (present.shape, present.dtype) != (values.shape, values.dtype):
+            return values.copy()
+        if in_place and present.flags.writeable:
+            present[...] = values
+        return present if in_place or np.array_equal(present, values) else values.copy()
+
+    def _tensor(self, present: Any, *details: Any, in_place: bool) -> Any:
+        number, kind, on_gpu, is_trained, gradient, strides, sharded_as = details
+        values, is_tensor = self._saved["tensors"][number], isinstance(present, torch.Tensor)
+        if is_tensor and not has_memory(present):
+            return present
+        is_weight = is_tensor and (isinstance(present, nn.Parameter) or (present.is_leaf and present.requires_grad))
+        if can_take(present, values) and (in_place or is_weight):
+            local(present).copy_(values)
+        elif (
+            in_place
+            and is_tensor
+            and not is_sharded(present)
+            and present.is_floating_point() == values.is_floating_point()
+        ):
+            # The script has resized it.
+            present.data = values.to(present.device, copy=True)
+        elif not (can_take(present, values) and torch.equal(local(present), values.to(local(present).device))):
+            made = torch.empty(values.shape, dtype=values.dtype, device=_device(on_gpu=on_gpu))
+            if strides:
+                # The layout decides the order in which kernels add, and so the last bits.
+                order = sorted(range(made.dim()), key=lambda dimension: -strides[dimension])
+                made = made.permute(order).contiguous().permute([order.index(at) for at in range(made.dim())])
+            made.copy_(values)
+            if sharded_as is not None:
+                like = self._old(sharded_as) if sharded_as else _kept(present, is_loss=True)
+                made = from_builtin(made, like) if can_take(like, made) else _kept(MISSING, is_loss=True)
+            present = nn.Parameter(made, requires_grad=False) if kind == "parameter" else made
+        if present.is_leaf and (is_trained or isinstance(present, nn.Parameter)):
+            present.requires_grad_(is_trained)
+            found = self._try(None, self._value, gradient, MISSING if present.grad is None else present.grad)
+            present.grad = None if found is MISSING else found
+        return present
+
+
+_CONSTRUCTED = (OrderedDict, defaultdict, deque, dict, list, set, SimpleNamespace)
+
+
+def _kept(present: Any, *, is_loss: bool) -> Any:
+    if present is MISSING:
+        raise _Missing(is_loss=is_loss)
+    return present
+
+
+def _device(*, on_gpu: bool) -> torch.device:
+    return torch.device("cuda", gpu.own()) if on_gpu and torch.cuda.is_available() else torch.device("cpu")
+
+
+def _find(module: str, name: str) -> Any:
+    """What an imported module has under a name. No module is imported for it, and no ``__getattr__`` runs."""
+    found: Any = sys.modules.get(module)
+    for part in name.split("."):
+        found = kinds.attributes_of(found).get(part)
+    return found
+
+
+def _member(module: str, kind: str, name: str) -> Any:
+    found = _find(module, kind)
+    return _kept(found.__members__.get(name, MISSING) if isinstance(found, enum.EnumType) else MISSING, is_loss=True)

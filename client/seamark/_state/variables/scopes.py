@@ -1,0 +1,107 @@
+"""Reads and sets the script's variables: those of its running functions, and the global ones that its code uses."""
+
+from __future__ import annotations
+
+import ctypes
+import inspect
+import sys
+from collections.abc import Iterator, Mapping
+from types import CodeType, FrameType
+from typing import Any
+
+from seamark._base.user_code import is_users_file
+from seamark._state.variables import liveness
+
+Variables = dict[str, Any]
+
+
+class Scopes:
+    """A scope has the name of its function, or ``module`` and the name of its module."""
+
+    def __init__(self) -> None:
+        self._modules: dict[str, tuple[Variables, set[str]]] = {}
+        """By scope: the global variables, and those of them that a function uses."""
+        self._attributes: set[str] = set()
+
+    def note_code(self, code: CodeType, variables: Variables) -> None:
+        """Notes a function that may run, and its global variables."""
+        # The main module's variables are those of the loop, so there an attribute must not be taken for one of them.
+        is_main = variables.get("__name__") == "__main__"
+        self.note_module(variables).update(liveness.globals_of(code) if is_main else liveness.names_in(code))
+        self._attributes |= liveness.names_in(code)
+
+    def note_module(self, variables: Variables) -> set[str]:
+        """Notes a module whose variables the code may use as attributes. Returns those that functions use."""
+        return self._modules.setdefault(_scope_of(variables), (variables, set()))[1]
+
+    def note_running_code(self) -> None:
+        """Notes the functions that run now, and what the modules use as attributes of others."""
+        for _, frame in _frames():
+            if _is_function(frame):
+                self.note_code(frame.f_code, frame.f_globals)
+            else:
+                self._attributes |= liveness.names_in(frame.f_code)
+        for scope, (variables, used) in self._modules.items():
+            if scope != "module __main__":
+                used |= self._attributes & variables.keys()
+
+    def read(self, *, also_unused: bool = False) -> dict[str, Variables]:
+        """By scope, the variables that may still be read, from the outermost function on."""
+        found: dict[str, Variables] = {}
+        for scope, frame in _frames():
+            live, variables = liveness.live_names(frame.f_code, frame.f_lasti), frame.f_locals
+            is_all = also_unused or liveness.EVERYTHING in live
+            found[scope] = {name: value for name, value in dict(variables).items() if is_all or name in live}
+            _release(frame, variables)
+        for scope, (variables, used) in self._modules.items():
+            found.setdefault(scope, {}).update({name: variables[name] for name in sorted(used & variables.keys())})
+        return {
+            scope: {name: value for name, value in variables.items() if not name.startswith(("__", "."))}
+            for scope, variables in found.items()
+        }
+
+    def assign(self, scope: str, values: Mapping[str, Any]) -> None:
+        """Sets variables. A function that does not run, or has no such variable any more, gets nothing."""
+        frame = dict(_frames()).get(scope)
+        if frame is None or not _is_function(frame):
+            (frame.f_globals if frame else self._modules.get(scope, ({},))[0]).update(values)
+            return
+        code, variables = frame.f_code, frame.f_locals
+        for name in values.keys() & {*code.co_varnames, *code.co_cellvars, *code.co_freevars}:
+            variables[name] = values[name]
+        if sys.version_info < (3, 13):
+            ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), 0)
+        _release(frame, variables)
+
+
+def _frames() -> Iterator[tuple[str, FrameType]]:
+    """The script's own, from the outermost on."""
+    frames = []
+    frame: FrameType | None = sys._getframe(1)
+    main = vars(sys.modules["__main__"])
+    while frame:
+        if is_users_file(frame.f_code.co_filename):
+            frames.append(frame)
+        # What has started the script is no part of it.
+        frame = None if frame.f_globals is main and frame.f_code.co_name == "<module>" else frame.f_back
+    names: set[str] = set()
+    for frame in reversed(frames):
+        name = frame.f_code.co_qualname if _is_function(frame) else _scope_of(frame.f_globals)
+        while name in names:
+            name += "'"
+        names.add(name)
+        yield name, frame
+
+
+def _scope_of(variables: Variables) -> str:
+    return f"module {variables.get('__name__')}"
+
+
+def _is_function(frame: FrameType) -> bool:
+    return bool(frame.f_code.co_flags & inspect.CO_OPTIMIZED)
+
+
+def _release(frame: FrameType, variables: Any) -> None:
+    """Up to Python 3.12, the frame keeps a copy of its variables, and so the objects would outlive these."""
+    if _is_function(frame) and isinstance(variables, dict):
+        variables.clear()

@@ -1,0 +1,250 @@
+"""The variables of one training: what a snapshot gets of them, how they come back, and what the user is told."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from typing import Any, Protocol
+
+import torch
+
+from seamark._base.exceptions import RestartAbort
+from seamark._state.schema import LARGE_VARIABLES, PackedState, entries, metadata
+from seamark._state.variables import kinds
+from seamark._state.variables.baseline import DEEPEST, MISSING, MOST_OBJECTS, Baseline, Path, shown
+from seamark._state.variables.kinds import ITEMS, SEQUENCE, Kind
+from seamark._state.variables.reader import Reader
+from seamark._state.variables.writer import SMALL, WHOLE, Others, Room, Writer
+from seamark._torch.tensors import has_memory, is_sharded, local
+from seamark._worker.notices import some, tell_user
+
+GATHERED_BYTES = 16 << 20
+"""The tensors up to this sum may differ by rank without giving each rank a whole file of its own."""
+CURE = "If the result depends on that, keep it in tensors, arrays or small containers of plain data"
+
+
+class Iterators(Protocol):
+    """Knows the iterators from which the script takes items by ``next()``."""
+
+    def positions(self) -> dict[int, tuple[Any, Any]]:
+        """By the id of an iterator: what it was made from, or None, and its position as plain data."""
+
+    def go_to(self, present: Any, source: Any, position: Any) -> Any:
+        """Returns an iterator at this position, or `MISSING`. The first two arguments may be `MISSING` too."""
+
+
+class Variables:
+    """Those of a baseline.
+
+    Attributes:
+        iterators: None if the script's calls of ``next()`` are not seen.
+    """
+
+    def __init__(self, baseline: Baseline, iterators: Iterators | None = None) -> None:
+        self.baseline, self.iterators = baseline, iterators
+        self._weights: list[torch.Tensor] = []
+        self._by_address: dict[int, torch.Tensor] = {}
+        self._left: dict[Path, tuple[str, object]] = {}
+        self._named: set[str] = set()
+
+    def leave_to_state(self, weights: Iterable[torch.Tensor], others: Iterable[object]) -> None:
+        """Call it before the first update, with the tensors and containers that the rest of a snapshot has."""
+        self._weights = [weight for weight in weights if kinds.kind_of(weight) is Kind.DATA]
+        self._find_addresses()
+        watched = self.baseline.watches.all.items()
+        aliases = [key for key, watch in watched if self._weight_at(watch.get()) is not None]
+        self.baseline.leave_out({*aliases, *map(id, self._weights), *map(id, others)})
+        self.baseline.watches.read_digests()
+        if left_out := self.baseline.left_out:
+            limits = f"only {MOST_OBJECTS} objects are looked at, up to {DEEPEST} steps from a variable"
+            self._name({path[:3]: f"may have changes that are not seen, because {limits}" for path in left_out})
+
+    def begin_loop(self) -> None:
+        """What the code before a loop makes, it makes again after a fault."""
+        self._left = {}
+        self._find_addresses()
+        self.baseline.watches.begin_loop()
+
+    # --- saving --------------------------------------------------------------------------------------------
+
+    def packed(self, kept: Callable[[], Iterable[torch.Tensor]]) -> PackedState:
+        """Their entries in a snapshot. ``kept`` returns the tensors in the states of its other objects."""
+        writer = self._write(WHOLE, kept, looks=True)
+        before, self._left = self._left, writer.left
+        # An object that stays the same is from before the loop, unless the baseline has seen it change.
+        old = {path for path, node in writer.result()["data"] if node[0] == "left"}
+        self._name(
+            {
+                path: why
+                for path, (why, sign) in self._left.items()
+                if path in old or before.get(path, (why, sign))[1] != sign
+            }
+        )
+        saved, large, room = writer.result(), {}, GATHERED_BYTES
+        for number, tensor in sorted(saved["tensors"].items(), key=lambda entry: entry[1].nbytes):
+            if (room := room - tensor.nbytes) < 0:
+                large[number] = saved["tensors"].pop(number)
+        return entries(variables=saved) | ({LARGE_VARIABLES: large} if large else {})
+
+    def small(self, *, looks: bool = True) -> dict[str, Any]:
+        """The same with small values only, for the code around a loop that runs again. Its tensors are not copied."""
+        return self._write(SMALL, tuple, looks=looks).result()
+
+    @contextlib.contextmanager
+    def with_object(self, name: str, thing: object) -> Iterator[None]:
+        """In this block, an object counts that no variable has, such as the argument of a function."""
+        self.baseline.objects[name] = thing
+        try:
+            yield
+        finally:
+            del self.baseline.objects[name]
+
+    def counters(self) -> dict[str, int]:
+        """The variables with whole numbers that the loop has changed."""
+        found: dict[str, int] = {}
+        for scope, variables in self.baseline.variables().items():
+            numbers = {name: value for name, value in variables.items() if type(value) is int}
+            root = self.baseline.roots.get(scope)
+            found |= {name: numbers[name] for name in (root.changed_keys(numbers) if root else numbers)}
+        return found
+
+    def _write(self, room: Room, kept: Callable[[], Iterable[torch.Tensor]], *, looks: bool) -> Writer:
+        baseline = self.baseline
+        addresses = functools.cache(lambda: {(local(each).data_ptr(), each.numel()) for each in kept()})
+        positions = self.iterators.positions() if self.iterators and room is WHOLE else {}
+
+        def is_kept(tensor: torch.Tensor) -> bool:
+            return bool(tensor.numel()) and (local(tensor).data_ptr(), tensor.numel()) in addresses()
+
+        writer = Writer(baseline, Others(is_kept, self._parameter_like, lambda found: positions.get(id(found))), room)
+        for scope, variables in baseline.variables().items():
+            writer.add_variables(scope, variables)
+        for holder in baseline.busy_holders(looks=looks):
+            writer.add_holder(holder)
+        for number, watch in (baseline.watches.changed() if looks else baseline.watches.known_changes()).items():
+            writer.add_watched(number, watch)
+        for number in positions.keys() & baseline.nodes.keys():
+            if kinds.kind_of(baseline.nodes[number].get()) is Kind.ITERATOR:
+                writer.add_iterator(baseline.nodes[number].path, positions[number][1])
+        return writer
+
+    def _find_addresses(self) -> None:
+        self._by_address = {local(weight).data_ptr(): weight for weight in self._weights if has_memory(weight)}
+
+    def _weight_at(self, tensor: Any) -> torch.Tensor | None:
+        if not isinstance(tensor, torch.Tensor) or not has_memory(tensor) or not tensor.numel():
+            return None
+        own = local(tensor)
+        weight = self._by_address.get(own.data_ptr())
+        if weight is None or is_sharded(weight) != is_sharded(tensor):
+            return None
+        # The script may have moved the model since, and then the address is that of something else.
+        found = local(weight)
+        return (
+            weight
+            if (found.data_ptr(), found.shape, found.stride()) == (own.data_ptr(), own.shape, own.stride())
+            else None
+        )
+
+    def _parameter_like(self, tensor: torch.Tensor) -> torch.Tensor | None:
+        if (weight := self._weight_at(tensor)) is not None or not is_sharded(tensor):
+            return weight
+        alike = (each for each in self._weights if is_sharded(each) and each.shape == tensor.shape)
+        return next((each for each in alike if each.placements == tensor.placements), None)
+
+    # --- loading -------------------------------------------------------------------------------------------
+
+    def load(self, state: Mapping[str, Any], load_objects: Callable[[], None], *, is_other_rank: bool) -> None:
+        """Takes over those of a snapshot, and calls what loads the rest of it.
+
+        Raises:
+            RestartAbort: weights would be lost.
+        """
+        if (saved := _of_snapshot(state)) is None:
+            load_objects()
+            return
+        self._undo_changes(but=saved)
+        # The objects need the layers and groups that the loop has added. Their load replaces attributes, and so does
+        # an iterator on its way.
+        first = Reader(self.baseline, saved, {})
+        first.apply(keeps_locals=is_other_rank)
+        iterators, lost = {}, []
+        for number, present, source, position in first.waiting:
+            made = self.iterators.go_to(present, source, position) if self.iterators else MISSING
+            if made is MISSING:
+                lost.append(("", kinds.ATTRIBUTES, "an iterator that the loop has made"))
+            elif number is not None:
+                iterators[number] = made
+        load_objects()
+        second = Reader(self.baseline, saved, iterators)
+        second.apply(keeps_locals=is_other_rank)
+        names = list(dict.fromkeys(map(shown, [*second.lost, *lost])))
+        if second.has_lost_weights and names:
+            raise RestartAbort(
+                f"the training can't go on, because the weights in {some(names, ', ')} can't be restored: the script "
+                "has to make the same objects before its loop as when the state was saved, which stays on the disk"
+            )
+        if names:
+            tell_user(
+                f"the training goes on, but without what the loop had put into {some(names, ', ')}. {CURE}",
+                tuple(names),
+            )
+
+    def go_back(self, small: Mapping[str, Any], state: Mapping[str, Any]) -> None:
+        """Takes over what `small` has returned. What was too large for that comes from a later snapshot."""
+        if later := _of_snapshot(state):
+            left = {path for path, node in small["data"] if node[0] == "left"}
+            for path, part, keys, values, removed in small["changes"]:
+                pairs = zip(keys, values, strict=True) if removed is not None else ()
+                left |= {(*path, part, key) for key, value in pairs if type(value) is tuple and value[0] == "left"}
+            Reader(self.baseline, later, {}).apply(only=left)
+        Reader(self.baseline, small, {}).apply()
+
+    def _undo_changes(self, but: Mapping[str, Any]) -> None:
+        """The code that has run again with the later weights may have set what the first process never did."""
+        saved = {(path, part): keys if removed is not None else None for path, part, keys, _, removed in but["changes"]}
+
+        def undone(holder: Any, now: Mapping[Any, Any]) -> dict[Any, Any]:
+            kept = saved.get((holder.node.path, holder.part), ())
+            keys = (key for key in holder.changed_keys(now) if kept is not None and key not in kept)
+            firsts = {key: holder.first_value(key) for key in keys}
+            return {key: first for key, first in firsts.items() if type(first) in kinds.SCALARS - {type(None)}}
+
+        for scope, variables in self.baseline.variables().items():
+            if scope in self.baseline.roots and self.baseline.scopes:
+                self.baseline.scopes.assign(scope, undone(self.baseline.roots[scope], variables))
+        for holder in self.baseline.busy_holders(looks=True):
+            if holder.part != SEQUENCE and (holder.part != ITEMS or type(holder.node.get()) is dict):
+                thing = holder.node.get()
+                kinds.update(thing, holder.part, undone(holder, kinds.contents(thing, holder.part)))
+
+    # --- what is not kept ----------------------------------------------------------------------------------
+
+    def name_iterators(self, but: Collection[int], cure: str) -> None:
+        """Names the variables with an iterator whose position no snapshot has, except for those with these ids."""
+        known = {*but, *(self.iterators.positions() if self.iterators else ())}
+        names = [
+            name
+            for variables in self.baseline.variables().values()
+            for name, thing in variables.items()
+            if self.baseline.node_of(thing) and id(thing) not in known and kinds.kind_of(thing) is Kind.ITERATOR
+            if not inspect.isgenerator(thing) or thing.gi_frame
+        ]
+        for name in set(names) - self._named:
+            self._named.add(name)
+            tell_user(f"a snapshot does not have the position of {name}, so after a fault it begins again: {cure}")
+
+    def _name(self, losses: Mapping[Path, str]) -> None:
+        new = {name: why for path, why in losses.items() if (name := shown(path)) not in self._named}
+        self._named |= new.keys()
+        for why in dict.fromkeys(new.values()):
+            names = tuple(name for name in new if new[name] == why)
+            tell_user(f"a fault would lose what the loop puts into {some(names, ', ')}: it {why}. {CURE}", names)
+
+
+def _of_snapshot(state: Mapping[str, Any]) -> dict[str, Any] | None:
+    """None in the states of earlier releases."""
+    saved = metadata(state).get("variables")
+    return saved and {**saved, "tensors": saved["tensors"] | state.get(LARGE_VARIABLES, {})}

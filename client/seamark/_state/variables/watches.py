@@ -1,0 +1,176 @@
+"""Finds changes in what is too large to be compared in each step: tensors, arrays and long containers.
+
+Each has a `sign`, which is read in each step, and a `digest` of its whole content, which `Watches` reads as often as
+there is time. Only the digest shows a write to an array, to ``.data``, or to an item of a long list.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import operator
+import time
+import weakref
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import numpy as np
+import torch
+
+from seamark._state.checksums import content_of, hash_bytes
+from seamark._state.encoding import NotCopied, to_bytes
+from seamark._state.loaders.batch_digest import digest_of_batch
+from seamark._state.random_numbers import is_generator, state_of
+from seamark._state.variables.kinds import members
+from seamark._torch.tensors import has_memory, local, version_of
+
+SHARE = 0.01
+"""Of the time, for the digests."""
+BRIEF = 0.05
+"""Seconds. Digests that take no longer are also read after 4, 8, 16 steps and so on, and when a loop begins."""
+SMALL_BYTES, MOST_SMALL = 64 << 10, 64
+"""So many tensors and arrays of this size in the host's memory have their digest as their sign."""
+LARGE_BYTES = 256 << 20
+"""Of a larger one in the host's memory, the digest has only samples, because it may be a mapped file."""
+MOST_ITEMS = 20_000
+"""The same for a longer container."""
+
+
+class DataWatch:
+    """That of a tensor, an array or a generator.
+
+    Args:
+        thing: what is watched. The script may free it, unless it belongs to a model.
+        is_compared: whether it is small enough to be read in each step.
+        when_freed: is called then.
+    """
+
+    def __init__(self, thing: Any, *, is_compared: bool, when_freed: Callable[[Any], object] | None) -> None:
+        is_weak = when_freed is not None and isinstance(thing, torch.Tensor | np.ndarray)
+        self.get: Callable[[], Any] = weakref.ref(thing, when_freed) if is_weak else lambda: thing
+        self._is_compared = is_compared or not isinstance(thing, torch.Tensor | np.ndarray)
+        self.first_sign = self.sign()
+        self.first_digest: object = None
+        self.has_changed = False
+
+    def sign(self) -> object:
+        """Equal as long as there is no change that is quickly seen."""
+        if (thing := self.get()) is None or self._is_compared:
+            return self.digest()
+        return version_of(thing) if isinstance(thing, torch.Tensor) and not thing.is_inference() else 0
+
+    def digest(self) -> object:
+        """None while it has no memory, as the whole parameters of FSDP2 between two steps."""
+        thing = self.get()
+        if thing is None or (isinstance(thing, torch.Tensor) and not has_memory(thing)):
+            return None
+        if isinstance(thing, torch.Tensor):
+            own = local(thing)
+            return content_of(own) if own.is_cuda or own.nbytes <= LARGE_BYTES else digest_of_batch(own)
+        if not isinstance(thing, np.ndarray):
+            return state_of(thing) if is_generator(type(thing)) else hash_bytes(thing)
+        if thing.nbytes <= LARGE_BYTES:
+            return hash_bytes(np.ascontiguousarray(thing).reshape(-1).view(np.uint8))
+        # One value of each page shows a new row in a replay buffer.
+        is_read = thing.flags.writeable and thing.flags.c_contiguous
+        return hash_bytes(thing.reshape(-1)[:: 4096 // thing.itemsize + 1].tobytes()) if is_read else 0
+
+
+def is_small(thing: Any) -> bool:
+    """Whether a tensor or an array may be compared in each step."""
+    if isinstance(thing, torch.Tensor):
+        return bool(thing.is_cpu and local(thing).nbytes <= SMALL_BYTES)
+    return isinstance(thing, np.ndarray) and thing.nbytes <= SMALL_BYTES
+
+
+class LongWatch:
+    """That of one part of a long container, whose items are not looked at one by one.
+
+    Attributes:
+        first: its first items.
+    """
+
+    def __init__(self, thing: Any, part: str) -> None:
+        self._thing, self.part, self.first = thing, part, list(members(thing, part))
+        self.first_sign = self.sign()
+        self.first_digest: object = None
+        self.has_changed = False
+        self._order: tuple[object, torch.Tensor | None] = None, None
+
+    def get(self) -> Any:
+        """The container."""
+        return self._thing
+
+    def sign(self) -> object:
+        """Its length and some of its items."""
+        items = members(self._thing, self.part)
+        some = items[:: len(items) // 16 + 1] if type(items) is list else itertools.islice(items, 4)
+        return len(items), list(map(id, some))  # type: ignore[arg-type]
+
+    def digest(self) -> object:
+        """Whether it has its first items, and their contents."""
+        items = list(members(self._thing, self.part))
+        is_same = len(items) == len(self.first) and all(map(operator.is_, items, self.first))
+        return is_same, self._digest_of_first()
+
+    def _digest_of_first(self) -> int:
+        if len(self.first) <= MOST_ITEMS:
+            with contextlib.suppress(NotCopied, ValueError, RecursionError):
+                return hash_bytes(to_bytes(self.first, 16 << 20))
+        return digest_of_batch(self.first)
+
+    def order(self) -> torch.Tensor | None:
+        """For a list that was only shuffled, the first place of each item; None for anything else."""
+        if type(self._thing) is list and self._order[0] != (sign := self.sign()):
+            is_shuffled = len(self._thing) == len(self.first) and not all(map(operator.is_, self._thing, self.first))
+            places = dict(zip(map(id, self.first), itertools.count())) if is_shuffled else {}
+            order = list(map(places.get, map(id, self._thing))) if is_shuffled else [None]
+            self._order = sign, None if None in order else torch.tensor(order, dtype=torch.int32, device="cpu")
+        return self._order[1]
+
+
+Watch = DataWatch | LongWatch
+
+
+class Watches:
+    """All of one baseline, by the ids of their objects. One that has changed stays among the changed ones."""
+
+    def __init__(self) -> None:
+        self.all: dict[int, Watch] = {}
+        self._looks, self._seconds, self._read_at = 0, 0.0, time.monotonic()
+        self._is_due = False
+
+    def drop(self, ids: Iterable[int]) -> None:
+        """Ends the watch of objects that are kept in another way."""
+        for number in ids:
+            self.all.pop(number, None)
+
+    def begin_loop(self) -> None:
+        """The code between two loops may have changed what no step does."""
+        self._is_due = True
+
+    def read_digests(self) -> None:
+        """Reads those of all that have not changed. The first time, it only takes note of them."""
+        began = time.monotonic()
+        for watch in self.all.values():
+            if not watch.has_changed and (digest := watch.digest()) is not None:
+                watch.first_digest = digest if watch.first_digest is None else watch.first_digest
+                watch.has_changed = digest != watch.first_digest
+        self._read_at = time.monotonic()
+        self._seconds, self._is_due = self._read_at - began, False
+
+    def changed(self) -> dict[int, Watch]:
+        """Looks for changes, and returns all so far."""
+        for watch in self.all.values():
+            if not watch.has_changed and watch.sign() != watch.first_sign:
+                watch.has_changed = True
+        self._looks += 1
+        is_wanted = self._is_due or self._looks & (self._looks - 1) == 0
+        has_time = self._seconds <= SHARE * (time.monotonic() - self._read_at)
+        if self._looks <= 2 or has_time or (is_wanted and self._seconds <= BRIEF):
+            self.read_digests()
+        return self.known_changes()
+
+    def known_changes(self) -> dict[int, Watch]:
+        """The same without a new look."""
+        return {number: watch for number, watch in self.all.items() if watch.has_changed and watch.get() is not None}

@@ -1,0 +1,289 @@
+"""Turns what has changed since a baseline into plain data and tensors. The tensors are not copied.
+
+This is a stored format. A *value* is a scalar, or a tuple that begins with one of these words:
+
+=======  ============================  ======================================================================
+atom     name, plain data              one of ``kinds.ATOMS``, or a member of an enum
+old      path                          an object of the baseline
+new      number                        an entry of "nodes", which several values may share
+left     size                          stays as the new process has it. With None, nothing is lost by that
+=======  ============================  ======================================================================
+
+A *node* is a tuple that begins with "tensor", "alias", "array", "generator", "iterator" or "object"; the methods of
+`Writer` show the rest. The result has these keys:
+
+=======  =====================================================================================================
+changes  for each part of an old object or each scope: its path, the part, the keys, their values, and the
+         removed keys. These are None if the keys are all that it has, and the keys are None for a sequence
+data     for each old tensor, array, generator, iterator or shuffled list: its path, and its present state
+nodes    as above
+tensors  by number
+=======  =====================================================================================================
+"""
+
+from __future__ import annotations
+
+import array
+import enum
+import types
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import nn
+
+from seamark._base.user_code import is_users_function
+from seamark._state.random_numbers import is_generator, state_of
+from seamark._state.variables import kinds
+from seamark._state.variables.baseline import LONG, Baseline, Holder, Path
+from seamark._state.variables.kinds import ATOMS, ATTRIBUTES, ITEMS, SCALARS, SEQUENCE, Kind
+from seamark._state.variables.watches import LongWatch, Watch
+from seamark._torch.modules import INTERNALS, has_reducer
+from seamark._torch.tensors import has_memory, is_sharded, local
+
+NOT_NEEDED = ("left", None)
+FACTORIES = {kind.__name__: kind for kind in (list, set, dict, int, float, str)}
+
+
+class Room(NamedTuple):
+    """How large the value of one variable or attribute may be. Ten scalars in a container count as one value."""
+
+    values: float
+    bytes: float
+
+
+WHOLE = Room(100_000, float("inf"))
+SMALL = Room(2_000, 1 << 20)
+"""For what a data set caches, and for the state at the begin of an epoch, which each snapshot of that epoch has."""
+
+
+class Others(NamedTuple):
+    """What the writer has to know of the rest of a snapshot.
+
+    Attributes:
+        is_kept: whether a tensor is in it.
+        parameter_like: returns the parameter or buffer whose memory a tensor is, or else one with the same sharding.
+        position_of: returns what an iterator was made from and its position; None if these are not known.
+    """
+
+    is_kept: Callable[[torch.Tensor], bool]
+    parameter_like: Callable[[torch.Tensor], torch.Tensor | None]
+    position_of: Callable[[Any], tuple[Any, Any] | None]
+
+
+class _TooLarge(Exception):
+    pass
+
+
+class Writer:
+    """That of one snapshot.
+
+    Attributes:
+        left: by the path of a variable or attribute that is not complete: why, and what shows a later change in it.
+    """
+
+    def __init__(self, baseline: Baseline, others: Others, room: Room) -> None:
+        self._baseline, self._others, self._room = baseline, others, room
+        self._changes: list[tuple[Any, ...]] = []
+        self._data: list[tuple[Path, Any]] = []
+        self._nodes: list[Any] = []
+        self._tensors: list[torch.Tensor] = []
+        self._written: dict[int, tuple[int, Any]] = {}
+        """By id: the number of a node, and its object, whose id must not be used again."""
+        self._path: Path = ()
+        self._values = self._bytes = 0.0
+        self.left: dict[Path, tuple[str, object]] = {}
+
+    def result(self) -> dict[str, Any]:
+        """All that was added."""
+        return {
+            "changes": self._changes,
+            "data": self._data,
+            "nodes": self._nodes,
+            "tensors": dict(enumerate(self._tensors)),
+        }
+
+    def add_variables(self, scope: str, variables: Mapping[str, Any]) -> None:
+        """Adds those that have changed. All have, if the function did not run when the baseline was taken."""
+        root = self._baseline.roots.get(scope)
+        if names := root.changed_keys(variables) if root else list(variables):
+            values = [
+                self._within(self._room, (scope, ATTRIBUTES, name), self.value, variables[name]) for name in names
+            ]
+            self._changes.append(((scope,), ATTRIBUTES, names, values, []))
+
+    def add_holder(self, holder: Holder) -> None:
+        """Adds its changes."""
+        node, part, thing = holder.node, holder.part, holder.node.get()
+        room, items = SMALL if node.is_data_set else self._room, kinds.members(thing, part)
+        if part in (ITEMS, SEQUENCE) and len(items) > max(LONG, len(holder.first)):  # type: ignore[arg-type]
+            self._add_whole(node.path, thing, part, room)
+            return
+        now = kinds.contents(thing, part)
+        keys, removed = holder.changed_keys(now), holder.removed_keys(now)
+        if part == SEQUENCE or not set(map(type, (*keys, *removed))) <= {str, int}:
+            if keys or removed:
+                self._add_whole(node.path, thing, part, room)
+        elif keys or removed:
+            values = [self._within(room, (*node.path, part, key), self.value, now[key]) for key in keys]
+            self._changes.append((node.path, part, keys, values, removed))
+
+    def add_watched(self, number: int, watch: Watch) -> None:
+        """Adds the object with this id, which has changed."""
+        node, thing = self._baseline.nodes[number], watch.get()
+        room = SMALL if node.is_data_set and isinstance(watch, LongWatch) else self._room
+        if not isinstance(watch, LongWatch):
+            self._data.append((node.path, self._within(room, node.path, self._node_of_data, thing)))
+        elif (order := watch.order()) is not None:
+            self._data.append((node.path, ("order", self._number_of(order, is_counted=False))))
+        else:
+            self._add_whole(node.path, thing, watch.part, room)
+
+    def add_iterator(self, path: Path, position: Any) -> None:
+        """Adds an iterator of the baseline."""
+        self._data.append((path, ("iterator", None, position)))
+
+    def _add_whole(self, path: Path, thing: Any, part: str, room: Room) -> None:
+        found = self._within(room, path, lambda whole: self._part(whole, part), thing)
+        if found[0] == "left":
+            self._data.append((path, found))
+        else:
+            self._changes.append((path, part, *found, None))
+
+    def _within(self, room: Room, path: Path, write: Callable[[Any], Any], thing: Any) -> Any:
+        if type(thing) in SCALARS:
+            return thing
+        self._path, (self._values, self._bytes), nodes, tensors = path, room, len(self._nodes), len(self._tensors)
+        try:
+            return write(thing)
+        except (_TooLarge, RecursionError):
+            del self._nodes[nodes:], self._tensors[tensors:]
+            self._written = {key: entry for key, entry in self._written.items() if entry[0] < nodes}
+            return self._left(thing, "is too large")
+
+    def _left(self, thing: Any, why: str) -> tuple[str, int]:
+        size = len(thing) if type(thing) in kinds.CONTAINERS else 0
+        self.left[self._path] = why, (id(thing), size)
+        return "left", size
+
+    # --- values --------------------------------------------------------------------------------------------
+
+    def value(self, thing: Any) -> Any:
+        """Any object as a value."""
+        if type(thing) in SCALARS:
+            return thing
+        self._use(1)
+        if id(thing) in self._written:
+            return "new", self._written[id(thing)][0]
+        if (kind := kinds.kind_of(thing)) is Kind.ATOM:
+            return _atom(thing)
+        if old := self._baseline.node_of(thing):
+            return "old", old.path
+        if kind is Kind.OF_PROCESS or self._baseline.is_closed(thing) or _is_wrapper(thing):
+            return NOT_NEEDED
+        position = self._others.position_of(thing) if kind is Kind.ITERATOR else None
+        if kind is Kind.CLOSED or (kind is Kind.ITERATOR and position is None):
+            return self._left(thing, f"has a {type(thing).__name__}, whose state can't be read")
+        number = len(self._nodes)
+        self._written[id(thing)] = number, thing
+        self._nodes.append(None)
+        if position:
+            self._nodes[number] = "iterator", self.value(position[0]), position[1]
+        else:
+            self._nodes[number] = self._node_of_data(thing) if kind is Kind.DATA else self._node_of_object(thing)
+        return "new", number
+
+    def _values_of(self, things: Iterable[Any]) -> list[Any]:
+        found = list(things)
+        self._use(len(found) / 10)
+        return found if set(map(type, found)) <= SCALARS else [self.value(thing) for thing in found]
+
+    def _part(self, thing: Any, part: str) -> tuple[list[Any] | None, list[Any]]:
+        if part == SEQUENCE:
+            return None, self._values_of(kinds.members(thing, part))
+        found = kinds.contents(thing, part)
+        if part == ATTRIBUTES:
+            # A module has a dozen dicts for hooks, which its constructor makes.
+            ignored = self._baseline.ignored_keys(thing)
+            is_module = ignored is INTERNALS
+            found = {k: v for k, v in found.items() if k not in ignored and not (is_module and _is_empty(k, v))}
+        return self._values_of(found), self._values_of(found.values())
+
+    def _node_of_object(self, thing: Any) -> tuple[Any, ...]:
+        room = self._values, self._bytes
+        if is_data_set := issubclass(type(thing), torch.utils.data.Dataset):
+            self._values, self._bytes = min(room[0], SMALL.values), min(room[1], SMALL.bytes)
+        parts = {part: self._part(thing, part) for part in kinds.parts_of(type(thing))}
+        if is_data_set:
+            self._values, self._bytes = room
+        detail: Any = thing.maxlen if isinstance(thing, deque) else None
+        if isinstance(thing, defaultdict):
+            factory = thing.default_factory
+            detail = factory.__name__ if factory in FACTORIES.values() else self.value(factory)  # type: ignore[union-attr]
+        return "object", class_name(thing), parts, detail
+
+    def _node_of_data(self, thing: Any) -> tuple[Any, ...]:
+        if isinstance(thing, torch.Tensor):
+            return self._node_of_tensor(thing)
+        if is_generator(type(thing)):
+            on_gpu = isinstance(thing, torch.Generator) and thing.device.type == "cuda"
+            return "generator", class_name(thing), state_of(thing), on_gpu
+        kind = thing.typecode if isinstance(thing, array.array) else type(thing).__name__
+        # A view would keep a bytearray from growing.
+        values = np.asarray(thing) if isinstance(thing, np.ndarray) else np.frombuffer(bytes(thing), np.uint8)
+        self._use(0, values.nbytes)
+        data = np.require(values, requirements=["C", "W"]).reshape(-1).view(np.uint8)
+        return "array", self._number_of(torch.from_numpy(data), is_counted=False), kind, values.dtype.str, values.shape
+
+    def _node_of_tensor(self, tensor: torch.Tensor) -> tuple[Any, ...]:
+        if not has_memory(tensor) or self._others.is_kept(tensor):
+            return NOT_NEEDED
+        own, like = local(tensor), self._others.parameter_like(tensor)
+        old = None if like is None or like is tensor else self._baseline.node_of(like)
+        if old and own.numel() and local(like).data_ptr() == own.data_ptr() and not tensor.requires_grad:
+            # A state_dict() has such tensors.
+            return "alias", old.path
+        is_trained = tensor.requires_grad and tensor.is_leaf
+        gradient = self.value(tensor.grad) if is_trained else None
+        strides = None if own.is_contiguous() else own.stride()
+        kind = "parameter" if isinstance(tensor, nn.Parameter) else "tensor"
+        sharded_as = (old.path if old else ()) if is_sharded(tensor) else None
+        return "tensor", self._number_of(own), kind, own.is_cuda, is_trained, gradient, strides, sharded_as
+
+    def _number_of(self, tensor: torch.Tensor, *, is_counted: bool = True) -> int:
+        self._use(0, tensor.nbytes * is_counted)
+        self._tensors.append(tensor)
+        return len(self._tensors) - 1
+
+    def _use(self, values: float, size: int = 0) -> None:
+        self._values, self._bytes = self._values - values, self._bytes - size
+        if self._values < 0 or self._bytes < 0:
+            raise _TooLarge
+
+
+def class_name(thing: Any) -> tuple[str, str]:
+    """The module and the name of its class. A function stands for itself, because each has other contents."""
+    named = thing if type(thing) is types.FunctionType else type(thing)
+    return str(named.__module__), named.__qualname__
+
+
+def _atom(thing: Any) -> tuple[Any, ...]:
+    if isinstance(thing, enum.Enum):
+        return "atom", "enum", (*class_name(thing), thing.name)
+    return next(("atom", name, plain(thing)) for name, (kind, plain, _) in ATOMS.items() if isinstance(thing, kind))
+
+
+def _is_wrapper(thing: Any) -> bool:
+    """Whether it only leads to other objects, and the code that has made it has to do so again."""
+    if type(thing) is types.FunctionType:
+        return not is_users_function(thing)
+    return issubclass(type(thing), type) or (issubclass(type(thing), nn.Module) and has_reducer(thing))
+
+
+def _is_empty(name: str, value: Any) -> bool:
+    return name.startswith("_") and name in vars(_PLAIN_MODULE) and not value
+
+
+_PLAIN_MODULE = nn.Module()

@@ -1,0 +1,156 @@
+"""The iterators from which a script takes its batches by ``next()``, and their positions."""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import sys
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from seamark._state.loaders.batches import Epoch
+from seamark._state.loaders.passes import Passes, taking_passes
+from seamark._state.schema import Position
+from seamark._state.variables.baseline import MISSING
+from seamark._state.variables.kinds import SCALARS, Kind, kind_of
+from seamark._torch.group import own_rank
+
+MOST_ITERATORS = 64
+"""Further ones that are alive at the same time are not followed, and the variables name them."""
+BUSY = 64
+"""An iterator from which one step takes more items than that is only counted."""
+
+
+class _Weak:
+    """Stands for an iterator that the script may let go of, after which its workers have to end."""
+
+    def __init__(self, iterator: Any, when_freed: Callable[[Any], object]) -> None:
+        self.get: Callable[[], Any] = lambda: iterator
+        with contextlib.suppress(TypeError):
+            self.get = weakref.ref(iterator, when_freed)
+
+    def __iter__(self) -> _Weak:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self.get())
+
+
+class _Items(Epoch[Any]):
+    def _new_passes(self) -> Passes:
+        return Passes(is_in_snapshots=False)
+
+
+class _Followed:
+    """One iterator. ``source`` is what the script has made it from, or None."""
+
+    def __init__(self, source: Any, followed: dict[int, _Followed]) -> None:
+        self.source, self._followed = source, followed
+        self.items = _Items(self, 0, own_rank(), "next()")
+        self.iterator: _Weak | None = None
+        self.held: Any = None
+        """The iterator, until the script has it."""
+        self.in_step = 0
+
+    def __iter__(self) -> Iterator[Any]:
+        if self.source is not None:
+            self.take_on(iter(self.source))
+        assert self.iterator is not None
+        return self.iterator
+
+    def take_on(self, iterator: Any) -> None:
+        followed, key = self._followed, id(iterator)
+        self.held, self.iterator = iterator, _Weak(iterator, lambda _: followed.pop(key, None))
+        followed[key] = self
+
+    @property
+    def can_begin_again(self) -> bool:
+        # A wrapper may communicate when it begins, and the other ranks would not know of a second try.
+        return issubclass(type(self.source), DataLoader)
+
+    @property
+    def value(self) -> Any:
+        return self.iterator and self.iterator.get()
+
+
+class ByHand:
+    """Those of this process. It is the ``Iterators`` of the variables."""
+
+    def __init__(self) -> None:
+        self._followed: dict[int, _Followed] = {}
+
+    def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Calls ``iter`` or ``next``."""
+        first, *others = arguments
+        followed = self._followed.get(id(first))
+        # What an iterable does to give a batch is a part of that iterable's position.
+        if taking_passes() is not None or type(first) in SCALARS or not (followed or self._has_room()):
+            return function(*arguments)
+        if function is builtins.iter and not others and not isinstance(first, Iterator):
+            made = _Followed(first, self._followed)
+            made.items.iterator()
+            iterator, made.held = made.held, None
+            if kind_of(iterator) is not Kind.ITERATOR:
+                del self._followed[id(iterator)]
+            return iterator
+        if (
+            function is not builtins.next
+            or len(others) > 1
+            or (followed is None and kind_of(first) is not Kind.ITERATOR)
+        ):
+            return function(*arguments)
+        followed = followed or self._follow(first)
+        followed.in_step += 1
+        try:
+            if followed.in_step <= BUSY or followed.items.has_data_loader:
+                return next(followed.items)
+            item = next(first)
+        except StopIteration:
+            if others:
+                return others[0]
+            raise
+        followed.items.count(followed.items.taken + 1)
+        return item
+
+    def _follow(self, iterator: Any) -> _Followed:
+        followed = _Followed(None, self._followed)
+        followed.take_on(iterator)
+        followed.held = None
+        return followed
+
+    def _has_room(self) -> bool:
+        if len(self._followed) >= MOST_ITERATORS:
+            self._drop_unused()
+        return len(self._followed) < MOST_ITERATORS
+
+    def _drop_unused(self) -> None:
+        """The iterators of lists have no weak references."""
+        for key, followed in list(self._followed.items()):
+            # The closure and the argument refer to it too.
+            if sys.getrefcount(followed.value) <= 2 and not isinstance(followed.iterator.get, weakref.ref):  # type: ignore[union-attr]
+                del self._followed[key]
+
+    def positions(self) -> dict[int, tuple[Any, Any]]:
+        """See ``Iterators``."""
+        self._drop_unused()
+        for followed in self._followed.values():
+            followed.in_step = 0
+        return {key: (each.source, tuple(each.items.position())) for key, each in list(self._followed.items())}
+
+    def go_to(self, present: Any, source: Any, position: Any) -> Any:
+        """See ``Iterators``."""
+        followed = self._followed.get(id(present))
+        if source is MISSING or source is None:
+            source = followed.source if followed else None
+        if source is not None:
+            followed = _Followed(source, self._followed)
+        elif present is MISSING or not isinstance(present, Iterator):
+            return MISSING
+        followed = followed or self._follow(present)
+        followed.items.go_before_last(Position(*position), bool)
+        followed.items.iterator()
+        iterator, followed.held = followed.value, None
+        return iterator

@@ -1,0 +1,172 @@
+"""What the script's code does to its files when it runs again. This module imports no torch.
+
+A log that is opened with "w" would lose its lines. So it is opened for appending instead, and when the training goes
+on, it is cut back to the size that it had at the snapshot.
+"""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import fcntl
+import functools
+import io
+import os
+import stat
+import tempfile
+import weakref
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from seamark._base.patching import patch
+from seamark._worker.notices import some, tell_user
+from seamark.integrations.own_loops.index import Index
+
+MOST_FILES = 1_000
+
+
+class Files:
+    """Those of this process.
+
+    Attributes:
+        has_later_weights: whether the code that runs now had other weights the first time.
+    """
+
+    def __init__(self) -> None:
+        self._index, self._pid = Index(), 0
+        self._written: set[str] = set()
+        """The text files that were opened with "w"."""
+        self._open: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
+        self._grown: set[str] = set()
+        """Those of them that were opened again with "a"."""
+        self._appended: set[str] = set()
+        """The other files that were opened so."""
+        self._has_gone_on = False
+        self._directories: list[str] = []
+        self._rewritten: list[str] = []
+        self.has_later_weights = self._is_training = False
+
+    def watch(self, index: Index) -> None:
+        """Call it before the script."""
+        self._index, self._pid = index, os.getpid()
+        builtins.open = io.open = _Hook(io.open, self._open_file)
+        os.mkdir = _Hook(os.mkdir, self._make_directory)
+        os.supports_dir_fd.add(os.mkdir)
+
+    def watch_torch(self, torch: Any) -> None:
+        """Keeps the code that runs again from replacing a checkpoint by one with later weights."""
+        save = torch.save
+
+        def save_unless_it_is_there(obj: object, f: Any, *arguments: Any, **named: Any) -> None:
+            if self.has_later_weights and isinstance(f, str | os.PathLike):
+                if os.path.isfile(f):
+                    return
+                self._rewritten.append(os.fspath(f))
+            save(obj, f, *arguments, **named)
+
+        patch(torch, "save", save_unless_it_is_there)
+
+    @property
+    def _protected(self) -> set[str]:
+        return set() if self._has_gone_on else set(self._index.earlier.logs)
+
+    def _open_file(self, original: Callable[..., Any], file: Any, mode: Any = "r", *more: Any, **named: Any) -> Any:
+        is_writing = isinstance(mode, str) and ("w" in mode or "a" in mode)
+        if not is_writing or not isinstance(file, str | os.PathLike) or os.getpid() != self._pid:
+            return original(file, mode, *more, **named)
+        path = os.path.abspath(os.fsdecode(file))
+        if "b" in mode:
+            if self.has_later_weights and _is_result(path):
+                self._rewritten.append(path)
+            return original(file, mode, *more, **named)
+        if path in self._protected and "w" in mode and "opener" not in named and len(more) < 6:
+            named["opener"] = lambda name, flags: os.open(name, flags & ~os.O_TRUNC | os.O_APPEND, 0o666)
+        opened = original(file, mode, *more, **named)
+        if len(self._written) + len(self._appended) < MOST_FILES and stat.S_ISREG(os.fstat(opened.fileno()).st_mode):
+            (self._written if "w" in mode else self._grown if path in self._written else self._appended).add(path)
+            if path in self._written:
+                self._open[path] = opened
+        return opened
+
+    def _make_directory(self, original: Callable[..., Any], path: Any, *more: Any, **named: Any) -> None:
+        original(path, *more, **named)
+        if not self._is_training and isinstance(path, str | os.PathLike) and len(self._directories) < MOST_FILES:
+            self._directories += filter(_is_result, [os.path.abspath(os.fsdecode(path))])
+
+    def begin_training(self) -> None:
+        """Names a directory that has taken the place of the first process's, as one with the time in its name does."""
+        if self._is_training:
+            return
+        self._is_training, first = True, self._index.own.directories
+        if not self._index.earlier.trainings:
+            first += self._directories
+        for new in self._directories if self._index.earlier.trainings else ():
+            if old := [path for path in first if os.path.dirname(path) == os.path.dirname(new) and path != new]:
+                tell_user(f"the script has begun again, and writes to {new}. Its earlier output is in {old[-1]}")
+
+    def sizes(self) -> dict[str, int]:
+        """The value of ``Metadata.logs``. What the script has written is in the files afterwards."""
+        sizes = {}
+        for path in self._grown | {path for path, file in list(self._open.items()) if not file.closed}:
+            # A failing log never ends the training.
+            with contextlib.suppress(OSError, ValueError):
+                self._flush(path)
+                sizes[path] = os.path.getsize(path)
+        if new := sorted(sizes.keys() - set(self._index.own.logs)):
+            self._index.own.logs = [*self._index.own.logs, *new][-MOST_FILES:]
+            self._index.write()
+        return sizes
+
+    def go_on(self, sizes: Mapping[str, int] | None) -> None:
+        """Call it when a training goes on. With the sizes of the newest snapshot, the repeated lines are removed."""
+        self.has_later_weights = False
+        if self._rewritten:
+            names, self._rewritten = some(list(dict.fromkeys(self._rewritten)), ", "), []
+            tell_user(f"code that has run again with later weights than the first time has written {names}")
+        if sizes is None:
+            return
+        for path in self._protected & self._written:
+            with contextlib.suppress(OSError, ValueError):
+                self._flush(path)
+                if os.path.getsize(path) >= sizes.get(path, float("inf")):
+                    os.truncate(path, sizes[path])
+                if (file := self._open.get(path)) and not file.closed and "a" not in file.mode:
+                    fcntl.fcntl(file, fcntl.F_SETFL, fcntl.fcntl(file, fcntl.F_GETFL) & ~os.O_APPEND)
+                    file.seek(0, os.SEEK_END)
+        # The script may only open it again when it has something to add.
+        self._grown |= sizes.keys() & (self._written - set(self._open))
+        self._has_gone_on = True
+        if appended := sorted(filter(_is_result, self._appended)):
+            tell_user(f"the script has begun again, so {some(appended, ', ')} may have some lines twice")
+
+    def _flush(self, path: str) -> None:
+        if (file := self._open.get(path)) and not file.closed:
+            file.flush()
+
+
+class _Hook:
+    """Stands for a builtin function. Unlike a function of Python, it does not become a method in a class."""
+
+    def __init__(self, original: Callable[..., Any], hook: Callable[..., Any]) -> None:
+        functools.update_wrapper(self, original)
+        self._call = functools.partial(hook, original)
+
+    def __call__(self, *arguments: Any, **named: Any) -> Any:
+        return self._call(*arguments, **named)
+
+    def __reduce__(self) -> str:
+        return self.__name__  # type: ignore[attr-defined, no-any-return]
+
+
+def _is_result(path: str) -> bool:
+    """Whether a path may be one of the user's outputs, and is no cache or temporary file."""
+    is_temporary = os.path.dirname(path) == tempfile.gettempdir() or "torchinductor" in path
+    own = os.path.relpath(path).split(os.sep)
+    return (
+        not is_temporary
+        and not any(part.startswith(("_", ".")) and part != ".." for part in own)
+        and "/dev/" not in path
+    )
+
+
+FILES = Files()

@@ -1,0 +1,214 @@
+"""What rewritten code calls, and the hooks that rewrite it. This module imports neither torch nor numpy.
+
+Until `install` is called, and in any other process or thread, each hook does what the script has written.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.machinery
+import os
+import runpy
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from itertools import repeat as repeat
+from types import CodeType, FunctionType, TracebackType
+from typing import TYPE_CHECKING, Any
+
+from seamark._base.after_import import AfterImport
+from seamark._base.patching import after_call, before_call
+from seamark._base.user_code import SEAMARK, is_users_file
+from seamark.integrations.own_loops.files import FILES
+from seamark.integrations.own_loops.index import INDEX
+from seamark.integrations.own_loops.rewriting import Site, rewritten
+
+if TYPE_CHECKING:
+    from seamark.integrations.own_loops.tracker import Tracker
+
+cold: set[str] = set()
+"""The sites that have shown that they don't train. They run as they are written."""
+sites: dict[str, Site] = {}
+optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
+"""All that the process has made."""
+
+_originals: dict[str, CodeType] = {}
+"""By file, the code as Python has compiled it."""
+_script: tuple[int, int] | None = None
+"""The process and the thread that run the script, once it has imported torch."""
+_tracker: Tracker | None = None
+
+
+def is_compiling() -> bool:
+    """It gives way to torch's function, which the compiler knows."""
+    return False
+
+
+def loop(site: str, iterable: Callable[[], Any]) -> Any:
+    """What a ``for`` statement goes through."""
+    if is_compiling():
+        return iterable()
+    if _is_script() and site in sites:
+        return tracker().enter(sites[site], iterable)
+    if _script is None or _script[0] != os.getpid():
+        cold.add(site)
+    return iterable()
+
+
+def call(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Calls what the script means by ``iter`` or ``next``."""
+    if is_compiling() or _tracker is None or not _tracker.is_following or not _is_script():
+        return function(*arguments)
+    return _tracker.by_hand.call(function, *arguments)
+
+
+def _is_script() -> bool:
+    return _script == (os.getpid(), threading.get_ident()) and not _is_under_compiler()
+
+
+def _is_under_compiler() -> bool:
+    """It gives way to one that knows of functions which the compiler could not take as a whole."""
+    return False
+
+
+def tracker() -> Tracker:
+    """That of this process. Call it when torch is imported."""
+    global _tracker
+    if _tracker is None:
+        from seamark.integrations.own_loops.tracker import Tracker
+
+        _tracker = Tracker(cold, sites, optimizers)
+    return _tracker
+
+
+# --- the installation --------------------------------------------------------------------------------------
+
+
+def install() -> None:
+    """From now on, the user's modules are rewritten as they are imported."""
+    loader: Any = importlib.machinery.SourceFileLoader
+    get_code = loader.get_code
+
+    def get_rewritten_code(loader: Any, name: str) -> Any:
+        try:
+            # So Python reports errors, and writes the .pyc file of the plain code.
+            code = get_code(loader, name)
+        except SyntaxError as error:
+            raise error.with_traceback(None) from None
+        if code is None or not is_users_file(code.co_filename):
+            return code
+        return with_hooks(code, loader.get_data(loader.path), name)
+
+    def get_rewritten_script(*arguments: Any) -> Any:
+        """For ``runpy.run_path``, whose function has other arguments and results in newer releases of Python."""
+        found = get_script(*arguments)
+        code = found if isinstance(found, CodeType) else found[0]
+        with contextlib.suppress(OSError), open(code.co_filename, "rb") as file:
+            code = with_hooks(code, file.read(), "__main__")
+        return code if isinstance(found, CodeType) else (code, *found[1:])
+
+    get_script = vars(runpy)["_get_code_from_file"]
+    loader.get_code, vars(runpy)["_get_code_from_file"] = get_rewritten_code, get_rewritten_script
+    AfterImport("torch", _watch_torch).install()
+    AfterImport("numba.core.bytecode", _give_numba_the_original).install()
+
+
+def with_hooks(code: CodeType, source: bytes, module: str) -> CodeType:
+    """The rewritten code of one of the user's files."""
+    if not is_users_file(code.co_filename):
+        return code
+    try:
+        new, found = rewritten(source, code.co_filename, module)
+    except (SyntaxError, ValueError, RecursionError):  # the file has changed meanwhile, or is nested too deeply
+        return code
+    sites.update({site.name: site for site in found})
+    _originals[code.co_filename] = code
+    return new or code
+
+
+@contextlib.contextmanager
+def running_script(command: Sequence[str]) -> Iterator[None]:
+    """Around the script."""
+    INDEX.open(command)
+    FILES.watch(INDEX)
+    try:
+        yield
+    except BaseException as error:
+        if isinstance(error, SystemExit) and not error.code:
+            INDEX.remove_at_exit()
+        _hide_own_frames()
+        raise
+    INDEX.remove_at_exit()
+
+
+def _watch_torch() -> None:
+    global _script, is_compiling, _is_under_compiler
+    import torch
+    from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+    from seamark._torch import hooks
+    from seamark._torch.group import after_each_default_group
+
+    def before_update(optimizer: Any, *_: object) -> None:
+        if _script == (os.getpid(), threading.get_ident()):
+            tracker().before_update(optimizer)
+
+    _script = os.getpid(), threading.main_thread().ident or 0
+    is_compiling, _is_under_compiler = torch.compiler.is_compiling, hooks.compiler_callback
+    cold.clear()
+    register_optimizer_step_pre_hook(hooks.never_compiled(before_update))
+    after_call(torch.optim.Optimizer, "__init__", optimizers.add)
+    # The tracker watches all loaders, also those that begin a pass before the first loop.
+    after_call(torch.utils.data.DataLoader, "__init__", lambda _: _is_script() and tracker())
+    after_each_default_group(INDEX.offer)
+    FILES.watch_torch(torch)
+
+
+def _give_numba_the_original() -> None:
+    """numba compiles the bytecode of a function, and not its source."""
+
+    def restore(function: object) -> None:
+        if type(function) is FunctionType and (module := _originals.get(function.__code__.co_filename)):
+            place = function.__code__.co_qualname, function.__code__.co_firstlineno
+            found = (code for code in _codes_in(module) if (code.co_qualname, code.co_firstlineno) == place)
+            function.__code__ = next(found, function.__code__)
+
+    before_call(sys.modules["numba.core.bytecode"], "get_code_object", restore)
+
+
+def _codes_in(code: CodeType) -> Iterator[CodeType]:
+    for inner in code.co_consts:
+        if isinstance(inner, CodeType):
+            yield inner
+            yield from _codes_in(inner)
+
+
+def _hide_own_frames() -> None:
+    """An error of a loader has the traceback that it has without Seamark."""
+    report = sys.excepthook
+
+    def excepthook(kind: type[BaseException], error: BaseException, frames: TracebackType | None) -> None:
+        shown = without_own_frames(frames)
+        report(kind, error.with_traceback(shown), shown)
+
+    sys.excepthook = excepthook
+
+
+def without_own_frames(frames: TracebackType | None) -> TracebackType | None:
+    """The same traceback without the frames that only hand a call on. Those at its end have raised the error."""
+    kept: list[TracebackType] = []
+    own: list[TracebackType] = []
+    while frames is not None:
+        code = frames.tb_frame.f_code
+        if code.co_filename.startswith((SEAMARK + os.sep, contextlib.__file__) if own else SEAMARK + os.sep):
+            own.append(frames)
+        else:
+            # The lambda of a loop's head has the line of the loop's own frame.
+            kept += [] if own and code.co_name == "<lambda>" else [frames]
+            own = []
+        frames = frames.tb_next
+    shown = None
+    for each in reversed(kept + [each for each in own if "own_loops" not in each.tb_frame.f_code.co_filename]):
+        shown = TracebackType(shown, each.tb_frame, each.tb_lasti, each.tb_lineno)
+    return shown

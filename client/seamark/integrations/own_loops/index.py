@@ -1,0 +1,127 @@
+"""Where a script's state is saved, and what a new process has to know before it can read that state.
+
+That is which loops have trained, and which logs and directories the script has made. The host's memory and the disk
+both have it. This module imports no torch.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import shutil
+import zlib
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from seamark._base import files
+from seamark._base.environment import CHECKPOINT_DIR
+from seamark._worker.host_memory import Area, host_memory
+from seamark._worker.notices import report_found
+
+DIRECTORY = "_seamark"
+KEY = "seamark/own loops"
+
+
+class Record(msgspec.Struct):
+    """That of one rank. It is a stored format.
+
+    Attributes:
+        trainings: in their order, the site of each one's outermost loop, and how often that had run before.
+        logs: the text files that were opened with "w", and written to during a training.
+        directories: those that the script has made before its first training.
+    """
+
+    trainings: list[tuple[str, int]] = []
+    logs: list[str] = []
+    directories: list[str] = []
+
+
+class Index:
+    """That of this process.
+
+    Attributes:
+        directory: has one directory for each training.
+        earlier: what was known when this process began.
+        own: that, and what has come since.
+    """
+
+    def __init__(self) -> None:
+        self.directory, self.earlier, self.own = "", Record(), Record()
+        self.is_used = False
+        self._store: Any = None
+
+    def open(self, command: Sequence[str]) -> None:
+        """Call it before the script, which may change its arguments and its working directory."""
+        # Many experiments run in one directory, and each has to find its own state.
+        words = [os.path.basename(command[0]), *(word for word in command[1:] if not word.startswith("--local"))]
+        name = f"{DIRECTORY}-{zlib.crc32(ascii(words).encode()):08x}"
+        self.directory = os.path.abspath(os.path.join(os.environ.get(CHECKPOINT_DIR, ""), name))
+        self.earlier, self.own = self._read(), self._read()
+
+    def directory_of(self, number: int) -> str:
+        """That of a training, counted from 0."""
+        return os.path.join(self.directory, f"loop-{number + 1}")
+
+    def offer(self, store: Any, ranks: int) -> None:
+        """Tells the ranks of a new process group what this one knows. A new host knows nothing."""
+        if self.own.trainings:
+            store.set(KEY, msgspec.json.encode((self.directory, self.own.trainings)))
+        if store.add(f"{KEY}/ranks", 1) == ranks:
+            store.set(f"{KEY}/complete", "")
+        self._store = store
+
+    def agree(self) -> None:
+        """Takes over what the ranks have offered, so that all stop at the same loops."""
+        if store := self._store:
+            self._store = None
+            store.wait([f"{KEY}/complete"])
+            if store.check([KEY]):
+                self.directory, known = msgspec.json.decode(store.get(KEY), type=tuple[str, list[tuple[str, int]]])
+                self.earlier.trainings, self.own.trainings = known, list(known)
+
+    def write(self) -> None:
+        """Keeps `own`. If the disk or the memory is full, the saves and the snapshots report it."""
+        data = msgspec.json.encode(self.own)
+        with contextlib.suppress(OSError):
+            if area := self._area():
+                area.write_header(data)
+        # The first rank of a host stands for those that have nothing of their own.
+        if self.own.logs or os.environ.get("LOCAL_RANK", "0") == "0":
+            with contextlib.suppress(OSError):
+                os.makedirs(self.directory, exist_ok=True)
+                files.write(self._file(), data, sync="content")
+
+    def remove_at_exit(self) -> None:
+        """Call it when the script has ended well. The same command then trains from the start, as without Seamark."""
+
+        def remove(pid: int) -> None:
+            if os.getpid() == pid:
+                shutil.rmtree(self.directory, ignore_errors=True)
+                for number in range(len(self.own.trainings)):
+                    report_found(Path(self.directory_of(number)), None)
+
+        if self.is_used and os.environ.get("LOCAL_RANK", "0") == "0":
+            atexit.register(remove, os.getpid())
+
+    def _read(self) -> Record:
+        """A file that is missing or damaged is noticed when the first training finds a state."""
+        with contextlib.suppress(OSError, msgspec.DecodeError, UnicodeError):
+            if header := (area := self._area()) and area.read_header():
+                return msgspec.json.decode(header, type=Record)
+            if self._file().exists():
+                return msgspec.json.decode(self._file().read_bytes(), type=Record)
+        return Record()
+
+    def _area(self) -> Area | None:
+        memory = host_memory()
+        return memory.area(f"own loops {os.environ.get('RANK', '0')}") if memory else None
+
+    def _file(self) -> Path:
+        return Path(self.directory, f"rank-{os.environ.get('RANK', '0')}.json")
+
+
+INDEX = Index()

@@ -1,0 +1,171 @@
+"""Rewrites the loops of a source file. Their bodies and all line numbers stay, and nothing is written to the disk.
+
+====================  ==========================================================================================
+the script has        it runs
+====================  ==========================================================================================
+``for x in E``        ``for x in (E if SITE in hooks.cold else hooks.loop(SITE, lambda: E))``
+``while C``           such a loop without end, whose body begins with ``if not C: break``
+``iter(x), next(x)``  ``hooks.call(iter, x)``, ``hooks.call(next, x)``
+====================  ==========================================================================================
+
+A loop that is left alone is still correct, and gets no snapshots of its own.
+"""
+
+from __future__ import annotations
+
+import ast
+import builtins
+import copy
+import os
+import re
+import warnings
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from types import CodeType
+from typing import Any, NamedTuple
+
+HOOKS_MODULE, HOOKS = "seamark.integrations.own_loops.hooks", "__seamark__"
+NEVER_TRAINING = re.compile(r"forward\w*|__(?!call__|next__)\w+__")
+"""The names of functions that are left alone."""
+OF_TRAINING = re.compile("train|optim|step|epoch|fit", re.IGNORECASE)
+
+
+class Site(NamedTuple):
+    """A loop in the source.
+
+    Attributes:
+        name: has its file, function and head, but no line, so that it outlasts most edits.
+        speaks_of_training: whether a name in it suggests that it may make an optimizer.
+    """
+
+    name: str
+    file: str
+    lines: range
+    speaks_of_training: bool
+
+    def __str__(self) -> str:
+        return f"{os.path.basename(self.file)}:{self.lines.start}"
+
+
+def rewritten(source: bytes | str, path: str, module: str) -> tuple[CodeType | None, list[Site]]:
+    """The code of a file that Python has compiled without an error, and its loops; None if it needs no change."""
+    with warnings.catch_warnings():
+        # Python has shown them already.
+        warnings.simplefilter("ignore")
+        tree, rewriter = ast.parse(source, path), _Rewriter(path, module)
+        rewriter.visit(tree)
+        if not rewriter.has_changed:
+            return None, []
+        first = next(index for index, node in enumerate(tree.body) if not _has_to_be_first(node, index))
+        line = ast.Import([ast.alias(HOOKS_MODULE, HOOKS)])
+        tree.body.insert(first, _at(line, tree.body[first]))
+        return compile(tree, path, "exec", dont_inherit=True), rewriter.sites
+
+
+class _Rewriter(ast.NodeTransformer):
+    def __init__(self, path: str, module: str) -> None:
+        self._path, self._scope = path, [module]
+        self._names = Counter[str]()
+        self._is_in_class = False
+        self.sites: list[Site] = []
+        self.has_changed = False
+
+    def visit_FunctionDef(self, node: ast.FunctionDef) -> ast.AST:
+        if NEVER_TRAINING.fullmatch(node.name) or _has(node.body, ast.Yield, ast.YieldFrom):
+            return node
+        return self._visit_scope(node, is_class=False)
+
+    def visit_ClassDef(self, node: ast.ClassDef) -> ast.AST:
+        return self._visit_scope(node, is_class=True)
+
+    def visit_AsyncFunctionDef(self, node: ast.AsyncFunctionDef) -> ast.AST:
+        return node
+
+    def _visit_scope(self, node: ast.FunctionDef | ast.ClassDef, *, is_class: bool) -> ast.AST:
+        self._scope.append(node.name)
+        outer, self._is_in_class = self._is_in_class, is_class
+        self.generic_visit(node)
+        self._scope.pop()
+        self._is_in_class = outer
+        return node
+
+    def visit_Call(self, node: ast.Call) -> ast.AST:
+        self.generic_visit(node)
+        name, first = getattr(node.func, "id", ""), next(iter(node.args), None)
+        # In next(model.parameters()) and next(iter(loader)), no iterator outlives the call.
+        is_kept = name == "iter" or (name == "next" and isinstance(first, ast.Name | ast.Attribute | ast.Subscript))
+        if not is_kept or node.keywords or first is None or isinstance(first, ast.Starred):
+            return node
+        self.has_changed = True
+        hooked: ast.AST = _at(ast.Call(_hook("call"), [node.func, *node.args], []), node)
+        return hooked
+
+    def visit_For(self, node: ast.For) -> ast.AST:
+        # These would mean something else in a lambda.
+        is_movable = not _has([node.iter], ast.NamedExpr) and not {"super", "locals", "vars"} & set(_names([node.iter]))
+        site = self._site(node, f"for {ast.unparse(node.target)}") if is_movable else None
+        self.generic_visit(node)
+        if site:
+            node.iter = _through_hook(site, node.iter)
+        return node
+
+    def visit_While(self, node: ast.While) -> ast.AST:
+        site = None if _has(node.orelse, ast.Break, ast.Continue) else self._site(node, "while")
+        self.generic_visit(node)
+        if site is None:
+            return node
+        leave = _at(ast.If(ast.UnaryOp(ast.Not(), node.test), [*node.orelse, ast.Break()], []), node.test)
+        forever = _through_hook(site, _at(ast.Call(_hook("repeat"), [ast.Tuple([], ast.Load())], []), node.test))
+        # An empty tuple as the target adds no variable.
+        is_endless = isinstance(node.test, ast.Constant) and node.test.value
+        body = node.body if is_endless else [leave, *node.body]
+        return ast.copy_location(ast.For(_at(ast.Tuple([], ast.Store()), node.test), forever, body, []), node)
+
+    def _site(self, loop: ast.For | ast.While, head: str) -> Site | None:
+        calls = (node.func for part in loop.body for node in ast.walk(part) if isinstance(node, ast.Call))
+        if self._is_in_class or all(hasattr(builtins, getattr(function, "id", "")) for function in calls):
+            return None
+        self._names[name := f"{'.'.join(self._scope)}: {head}"] += 1
+        name += f" ({self._names[name]})" * (self._names[name] > 1)
+        lines = range(loop.lineno, (loop.end_lineno or loop.lineno) + 1)
+        self.sites.append(Site(name, self._path, lines, any(map(OF_TRAINING.search, _names([loop])))))
+        self.has_changed = True
+        return self.sites[-1]
+
+
+def _through_hook(site: Site, iterable: ast.expr) -> ast.expr:
+    name = ast.Constant(site.name)
+    later = ast.Lambda(ast.arguments([], [], None, [], [], None, []), copy.deepcopy(iterable))
+    is_cold = ast.Compare(name, [ast.In()], [_hook("cold")])
+    choice: ast.expr = _at(ast.IfExp(is_cold, iterable, ast.Call(_hook("loop"), [name, later], [])), iterable)
+    return choice
+
+
+def _hook(name: str) -> ast.expr:
+    return ast.Attribute(ast.Name(HOOKS, ast.Load()), name, ast.Load())
+
+
+def _at(new: Any, old: ast.AST) -> Any:
+    return ast.fix_missing_locations(ast.copy_location(new, old))
+
+
+def _has(nodes: Iterable[ast.AST], *kinds: type) -> bool:
+    """Whether there is such a node, outside of inner functions."""
+    return any(
+        isinstance(node, kinds) or (not isinstance(node, ast.FunctionDef) and _has(ast.iter_child_nodes(node), *kinds))
+        for node in nodes
+    )
+
+
+def _names(nodes: Iterable[ast.AST]) -> Iterator[str]:
+    found = (node for part in nodes for node in ast.walk(part))
+    return (
+        node.id if isinstance(node, ast.Name) else node.attr
+        for node in found
+        if isinstance(node, ast.Name | ast.Attribute)
+    )
+
+
+def _has_to_be_first(node: ast.stmt, index: int) -> bool:
+    is_docstring = index == 0 and isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
+    return is_docstring or (isinstance(node, ast.ImportFrom) and node.module == "__future__")

@@ -1,0 +1,398 @@
+"""Follows the loops that run, and finds those that train.
+
+A *training* is the outermost loop at whose begin the trained weights were there already. So a loop over epochs is one
+training, and a loop over folds that makes a new model in each turn has several.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
+from types import FrameType
+from typing import Any
+
+import torch.distributed as dist
+
+from seamark._base.exceptions import RestartAbort
+from seamark._engine.training_run import TrainingRun, UnevenLoop, explained
+from seamark._engine.trainings import has_trainings
+from seamark._state.encoding import from_bytes
+from seamark._state.loaders.passes import taking_passes
+from seamark._state.loaders.process_loaders import watch_loaders
+from seamark._torch import gpu
+from seamark._worker.notices import tell_user
+from seamark._worker.running_calls import is_in_wrapped_function
+from seamark.integrations import auto_resume
+from seamark.integrations.attached import Unsupported
+from seamark.integrations.own_loops.by_hand import ByHand
+from seamark.integrations.own_loops.index import INDEX
+from seamark.integrations.own_loops.level import Level, Saved
+from seamark.integrations.own_loops.rewriting import Site
+from seamark.integrations.own_loops.training import Start, Training
+
+TRIES = 3
+"""A site is cold after so many executions without an update, until an optimizer steps in it."""
+FAST_TURNS, FAST_SECONDS = 1_000, 0.005
+"""A loop that makes so many turns in this time uses no torch, and goes on by itself."""
+MOST_TRAININGS = 32
+MOST_ENDED = 16
+"""A turn in which more training loops have ended gets no further snapshots inside of it."""
+UNNOTICED_UPDATES = 3
+"""So many outside of any training say nothing: a script may make them to warm up, or to load a checkpoint."""
+WARMING_STEPS = 16
+"""After so many steps, an update looks again for cold loops around it."""
+UNEVEN = "a loop has ended on some ranks while the others make further steps"
+
+_END: Any = object()
+
+
+class Tracker:
+    """That of this process. The arguments are those of ``hooks``."""
+
+    def __init__(self, cold: set[str], sites: Mapping[str, Site], optimizers: Collection[Any]) -> None:
+        watch_loaders()
+        self._cold, self._sites, self._optimizers = cold, sites, optimizers
+        self.by_hand = ByHand()
+        self._levels: list[Level] = []
+        self._training: Training | None = None
+        self._last_run: TrainingRun | None = None
+        self._executions, self._idle = Counter[str](), Counter[str]()
+        """By site: those outside of a training, and those without an update."""
+        self._training_sites: set[str] = set()
+        self._reached: set[tuple[str, int]] = set()
+        self._given_up: Level | None = None
+        self._has_updated = self._has_voted = False
+        self._unnoticed = 0
+
+    @property
+    def is_following(self) -> bool:
+        """Whether a loop runs that trains, or still may."""
+        return bool(self._levels)
+
+    # --- the begin of a loop -------------------------------------------------------------------------------
+
+    def enter(self, site: Site, iterable: Callable[[], Any]) -> Any:
+        """What a ``for`` statement goes through."""
+        if gpu.is_capturing():
+            return iterable()
+        level = self._inner_level(site, iterable) if self._training else self._outer_level(site, iterable)
+        if level is None:
+            self._count_idle(site)
+            return iterable()
+        parts: list[Iterable[Any]] = []
+        parts.append(self._turns(level, parts))
+        # The list lets go of the generator when the statement lets go of this chain, as at a break.
+        return itertools.chain.from_iterable(_taken_from(parts))
+
+    def _outer_level(self, site: Site, iterable: Callable[[], Any]) -> Level | None:
+        has_group = dist.is_initialized() or os.environ.get("WORLD_SIZE", "1") == "1"
+        if self._given_up or taking_passes() or not has_group or self._is_left_to_others():
+            return None
+        is_candidate = site.speaks_of_training or len(self._optimizers) > 0
+        if not is_candidate and not self._levels:
+            return None
+        level = Level(site, self._executions[site.name], iterable)
+        self._executions[site.name] += 1
+        self._count_in_parent(level)
+        if is_candidate:
+            level.start = Start(self._optimizers)
+            INDEX.agree()
+        return level
+
+    def _inner_level(self, site: Site, iterable: Callable[[], Any]) -> Level | None:
+        training = self._training
+        assert training is not None
+        if taking_passes() or len(self._levels[-1].ended) >= MOST_ENDED:
+            return None
+        level = Level(site, 0, iterable)
+        level.number = self._count_in_parent(level)
+        if training.pending:
+            if not (plan := self._levels[-1].planned.pop((site.name, level.number), None)):
+                return None
+            self._plan(level, plan)
+            training.go_back_to(level.entry)
+        elif training.run and (site.name in self._training_sites or not self._idle[site.name]):
+            level.entry = training.before_inner_loop()
+        return level
+
+    def _count_in_parent(self, level: Level) -> int:
+        if not self._levels:
+            return 0
+        executions = self._levels[-1].executions
+        level.number_in_parent = executions[level.site.name]
+        executions[level.site.name] += 1
+        return level.number_in_parent
+
+    def _plan(self, level: Level, plan: list[Saved]) -> None:
+        """Prepares a level for the first of these saved loops. The others are inside of it."""
+        level.saved = saved = plan[0]
+        level.entry, level.top, level.ended, level.trains = saved["entry"], saved["top"], list(saved["ended"]), True
+        inner = [[from_bytes(ended) | {"has_ended": True}] for ended in saved["ended"]] + (
+            [plan[1:]] if plan[1:] else []
+        )
+        level.planned = {(found[0]["site"], found[0]["number"]): found for found in inner}
+        level.has_inner = bool(inner or level.top)
+        for name in (saved["site"], *(name for name, _ in level.planned)):
+            self._training_sites.add(name)
+            self._cold.discard(name)
+
+    def _is_left_to_others(self) -> bool:
+        return auto_resume.has_found_trainer() or is_in_wrapped_function() or (has_trainings() and not INDEX.is_used)
+
+    def _count_idle(self, site: Site) -> None:
+        self._idle[site.name] += 1
+        if self._idle[site.name] >= TRIES and site.name not in self._training_sites:
+            self._cold.add(site.name)
+
+    # --- the turns -----------------------------------------------------------------------------------------
+
+    def _turns(self, level: Level, following: list[Iterable[Any]]) -> Iterator[Any]:
+        self._levels.append(level)
+        try:
+            with explained():
+                again = self._go_back(level)
+            has_ended = bool(level.saved and level.saved.get("has_ended"))
+            while again:
+                yield again.pop()
+            if has_ended:
+                # With the later weights, the script may not leave the loop where it did the first time.
+                next(level.items, None)
+                return
+            while True:
+                if not level.trains and level.items.taken and not level.items.has_data_loader:
+                    is_over = yield from self._quick_turns(level, following)
+                    if is_over:
+                        return
+                if (item := next(level.items, _END)) is _END:
+                    break
+                self._at_top(level)
+                yield item
+            self._at_end(level)
+        finally:
+            self._leave(level)
+
+    def _quick_turns(self, level: Level, following: list[Iterable[Any]]) -> Generator[Any, None, bool]:
+        """Only counts, until the loop trains. Returns whether it needs nothing more."""
+        items, began, executions = level.items.iterator(), time.monotonic(), level.executions
+        turns = enumerate(_Taking(items), level.items.taken + 1)
+        for level.counted, item in turns:
+            if executions:
+                executions.clear()
+            yield item
+            if level.trains:
+                return False
+            if level.counted == FAST_TURNS and time.monotonic() - began < FAST_SECONDS:
+                following.append(_Taking(items))
+                break
+        return True
+
+    def _at_top(self, level: Level) -> None:
+        training = self._training
+        self._refuse_if_not_passed(level)
+        level.executions.clear()
+        level.ended, level.top = [], None
+        self._cold -= level.to_warm
+        if training is None or not level.trains or training.pending:
+            return
+        try:
+            with explained():
+                self._snapshot(training, level)
+        except Unsupported as reason:
+            self._give_up(str(reason))
+
+    def _snapshot(self, training: Training, level: Level) -> None:
+        if training.run is None:
+            self._open(training)
+        if level.has_inner:
+            level.top = training.moment()
+        if self._has_updated:
+            self._has_updated = self._has_voted = False
+            try:
+                training.snapshot()
+            except UnevenLoop:
+                raise Unsupported(UNEVEN) from None
+            if training.run and training.run.step == training.run.first_step + 2 and training.state.variables:
+                own = [id(vars(each.source).get("value")) for each in self._levels]
+                training.state.variables.name_iterators(own, "take its items by next(), or make it in the loop's head")
+        if level is not training.outermost and not level.has_inner and training.state.variables:
+            level.variables = training.state.variables.small(looks=False)
+
+    def _at_end(self, level: Level) -> None:
+        training = self._training
+        self._refuse_if_not_passed(level)
+        if training and training.run and level.trains and not training.pending:
+            try:
+                if self._has_updated and not self._has_voted:
+                    self._has_voted = True
+                    training.vote_on_end()
+                if level is training.outermost:
+                    # The script may destroy the process group next, which the vote still uses.
+                    training.run.wait_for_vote()
+                    with explained():
+                        training.run.check(training.state)
+            except UnevenLoop:
+                self._give_up(UNEVEN)
+
+    def _leave(self, level: Level) -> None:
+        if level not in self._levels:
+            return
+        # An exception that is being handled may hold the inner loops for longer.
+        del self._levels[self._levels.index(level) :]
+        training, self._given_up = self._training, None if level is self._given_up else self._given_up
+        if not level.trains:
+            self._count_idle(level.site)
+        elif training and level is training.outermost:
+            self._training, self._last_run = None, training.run or self._last_run
+            if training.pending:
+                # Neither a break nor a return can be stopped by an exception.
+                INDEX.is_used = False
+                tell_user(f"the script has left the loop at {level.site} before it came to the saved step")
+            training.close()
+        elif training and not training.pending and self._levels:
+            self._levels[-1].ended.append(level.packed_at_end())
+        level.items.close()
+
+    # --- the training --------------------------------------------------------------------------------------
+
+    def before_update(self, optimizer: Any) -> None:
+        """Call it before each step of any optimizer."""
+        if self._given_up or self._is_left_to_others():
+            return
+        if self._training is None:
+            self._begin_training(optimizer)
+        if (training := self._training) is None:
+            return
+        self._has_updated, self._has_voted = True, False
+        if not training.start.has_weights_of(optimizer):
+            return
+        own = self._levels[self._levels.index(training.outermost) :]
+        if not own[-1].trains:
+            for level, inner in itertools.zip_longest(own, own[1:]):
+                if level is not training.outermost and not level.trains:
+                    level.number, level.start = level.number_in_parent, None
+                level.items.count(max(level.counted, level.items.taken))
+                level.trains, level.has_inner = True, level.has_inner or inner is not None
+                self._training_sites.add(level.site.name)
+        if self._cold and (training.run is None or training.run.step % WARMING_STEPS < 2):
+            own[-1].to_warm |= self._cold_sites_around()
+        training.before_update(optimizer, own[-1])
+
+    def _begin_training(self, optimizer: Any) -> None:
+        owner = next((level for level in self._levels if level.start and level.start.has_weights_of(optimizer)), None)
+        if owner is None:
+            warmed = self._cold_sites_around()
+            self._cold -= warmed
+            self._training_sites |= warmed
+            self._unnoticed += 1
+            if self._unnoticed > UNNOTICED_UPDATES and not INDEX.is_used:
+                auto_resume.tell_that_nothing_is_found()
+            return
+        try:
+            if len(INDEX.own.trainings) >= MOST_TRAININGS:
+                raise Unsupported(f"the script has made {MOST_TRAININGS} trainings, and a restart passes through each")
+            self._training = Training(self._levels, owner, optimizer, self.by_hand)
+        except Unsupported as reason:
+            self._given_up = owner
+            auto_resume.leave_alone(str(reason), is_trainer=False)
+
+    def _cold_sites_around(self) -> set[str]:
+        """Those of the loops that the script is in."""
+        places = []
+        frame: FrameType | None = sys._getframe()
+        while frame:
+            places.append((frame.f_code.co_filename, frame.f_lineno))
+            frame = frame.f_back
+        cold = (self._sites[name] for name in self._cold if name in self._sites)
+        return {site.name for site in cold if any(file == site.file and line in site.lines for file, line in places)}
+
+    def _open(self, training: Training) -> None:
+        if not training.have_all_ranks_come():
+            raise Unsupported(f"not all ranks train in the loop at {training.outermost.site}")
+        if (earlier := INDEX.earlier.trainings) and earlier[-1] not in self._reached:
+            raise RestartAbort(
+                f"the saved state in {INDEX.directory} does not fit this script: it is of the loop '{earlier[-1][0]}', "
+                f"and the script trains at {training.outermost.site} without having come to that one. Continue with "
+                "the script that has saved it, or remove that directory to start again"
+            )
+        self._put_last_run_away()
+        training.open(is_at_begin=False)
+        auto_resume.note_found(is_trainer=False)
+        training.name()
+
+    def _put_last_run_away(self) -> None:
+        if run := self._last_run:
+            self._last_run = None
+            run.postpone_newest_snapshot()
+            run.close()
+
+    def _give_up(self, reason: str) -> None:
+        training, self._training = self._training, None
+        assert training is not None
+        self._given_up = training.outermost
+        for level in self._levels:
+            level.trains = False
+        training.close()
+        auto_resume.leave_alone(reason, is_trainer=False)
+
+    # --- the way back --------------------------------------------------------------------------------------
+
+    def _go_back(self, level: Level) -> list[Any]:
+        """Returns the item with which a saved loop goes on; nothing for any other loop."""
+        if (
+            self._training is None
+            and level.start
+            and (key := (level.site.name, level.number)) in INDEX.earlier.trainings
+        ):
+            self._reached.add(key)
+            self._put_last_run_away()
+            try:
+                self._training = Training(self._levels, level, None, self.by_hand)
+            except Unsupported as reason:
+                raise RestartAbort(f"the training in {INDEX.directory} can't go on, because {reason}") from None
+            auto_resume.note_found(is_trainer=False)
+            level.trains, self._has_updated = True, False
+            if plan := self._training.open(is_at_begin=True):
+                self._plan(level, plan)
+        if not (saved := level.saved) or not (training := self._training):
+            return []
+        again = level.go_to(saved)
+        if level.planned or saved.get("has_ended"):
+            training.go_back_to(saved["top"], saved.get("variables"))
+        else:
+            self._has_updated = False
+            for passed in self._levels:
+                passed.saved = None
+            training.load()
+        return again
+
+    def _refuse_if_not_passed(self, level: Level) -> None:
+        if level.saved:
+            with explained():
+                raise RestartAbort(self._not_passed(level))
+
+    def _not_passed(self, level: Level) -> str:
+        inner = "".join(f" '{site}'" for site, _ in list(level.planned)[-1:])
+        return (
+            f"the saved state in {INDEX.directory} does not fit this script: a turn of the loop at {level.site} has "
+            f"ended without coming to the saved turn of the inner loop{inner}. Continue with the script that has saved "
+            "it, or remove that directory to start again"
+        )
+
+
+class _Taking:
+    """Hands out the items of an iterator, on which ``for`` would call ``iter`` a second time."""
+
+    def __init__(self, iterator: Iterator[Any]) -> None:
+        self._iterator = iterator
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._iterator
+
+
+def _taken_from(parts: list[Iterable[Any]]) -> Iterator[Iterable[Any]]:
+    while parts:
+        yield parts.pop(0)

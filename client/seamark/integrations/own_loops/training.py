@@ -1,0 +1,268 @@
+"""The snapshots of a script's own loops, and the way back into them.
+
+A snapshot is taken at the top of the first turn after an update, in whichever loop that is. A new process runs the
+script up to the outermost loop. There it leaves out the earlier turns, and gets the small state of the top of the saved
+turn. The code up to the next inner loop then runs again, and makes the files, bars and loaders that no snapshot has.
+At the innermost loop the whole state is loaded, so nothing counts twice.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Collection, Iterator, Sequence
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from seamark._base.exceptions import RestartAbort
+from seamark._engine.save_schedule import FOR_AUTO_RESUME
+from seamark._engine.training_run import TrainingRun, explained
+from seamark._state.encoding import from_bytes, to_bytes
+from seamark._state.schema import PackedState, entries
+from seamark._state.settings import Settings
+from seamark._state.tracked_state import TrackedState, does_not_fit, unsavable
+from seamark._state.variables.baseline import Baseline, shown
+from seamark._state.variables.kinds import attributes_of
+from seamark._state.variables.scopes import Scopes
+from seamark._state.variables.variables import Variables
+from seamark._torch.group import default_store, gather, own_rank, world_size
+from seamark._worker.notices import tell_user
+from seamark._worker.running_calls import current_call
+from seamark._worker.state_settings import StateSettings
+from seamark.integrations.attached import Unsupported
+from seamark.integrations.own_loops.by_hand import ByHand
+from seamark.integrations.own_loops.files import FILES
+from seamark.integrations.own_loops.index import INDEX
+from seamark.integrations.own_loops.level import Level, Saved
+from seamark.integrations.own_loops.witness import Witness
+from seamark.tracking.pending_state import PendingState
+
+MEETING = timedelta(seconds=30)
+"""How long a rank waits for the others at its second step. If they don't come, it trains without them."""
+UNKNOWN_MODULES = {"FullyShardedDataParallel": "FSDP1", "DeepSpeedEngine": "DeepSpeed without a Trainer"}
+
+
+class Start:
+    """What the script had when a loop began.
+
+    Attributes:
+        objects: its models, optimizers and gradient scalers, by the names that the script has for them.
+    """
+
+    def __init__(self, optimizers: Collection[Any]) -> None:
+        self.baseline = Baseline(Scopes(), {}, lambda _: False)
+        self._earlier = set(map(id, optimizers))
+        self.objects = {**self._models(), **self._optimizers(), **self._named(torch.amp.GradScaler)}
+        self._is_lazy = any(map(nn.parameter.is_lazy, self._named(nn.Parameter).values()))
+        self._settings = Settings(self.objects) if self.objects and not self._is_lazy else None
+
+    def has_weights_of(self, optimizer: Any) -> bool:
+        """Whether an optimizer trains something that was there."""
+        return any(self.baseline.node_of(weight) for group in optimizer.param_groups for weight in group["params"])
+
+    def state(self, optimizer: Any, position: Any, by_hand: ByHand) -> TrackedState:
+        """That of the training. Raises `Unsupported` if it can't have snapshots."""
+        kinds = {kind.__name__ for module in self._named(nn.Module).values() for kind in type(module).__mro__}
+        for kind in kinds & UNKNOWN_MODULES.keys():
+            raise Unsupported(f"it uses {UNKNOWN_MODULES[kind]}")
+        if self._is_lazy:
+            raise Unsupported("a lazy layer has no weights yet when the loop begins: make one forward pass before it")
+        models = [thing for thing in self.objects.values() if isinstance(thing, nn.Module)]
+        added = {id(weight) for model in models for weight in model.parameters() if not self.baseline.node_of(weight)}
+        try:
+            state = TrackedState(self.objects, position, added)
+            problem = unsavable(state.packed())
+        except TypeError as error:
+            problem = str(error)
+        if problem:
+            raise Unsupported(f"a part of its state can't be saved ({problem})")
+        is_known = self.baseline.node_of(optimizer) or any(optimizer is found for _, found in state.state.optimizers())
+        if id(optimizer) in self._earlier and not is_known:
+            raise Unsupported(f"no variable of the script leads to its {type(optimizer).__name__}")
+        # Those of now may be of the middle of the first step.
+        state.state.settings = self._settings or state.state.settings
+        state.keep_variables(Variables(self.baseline, by_hand))
+        return state
+
+    def _named(self, kind: type) -> dict[str, Any]:
+        found: dict[str, Any] = {}
+        for node, thing in self.baseline.things(kind):
+            name = shown(node.path)
+            found[name if name not in found else f"{name} in {node.path[0]}"] = thing
+        return found
+
+    def _models(self) -> dict[str, Any]:
+        modules, known, models = self._named(nn.Module), set[int](), {}
+        layers = {id(layer) for module in modules.values() for layer in module.children()}
+        whole = {name: module for name, module in modules.items() if id(module) not in layers}
+        tensors = {name: set(map(id, (*module.parameters(), *module.buffers()))) for name, module in whole.items()}
+        # Of several wrappers around one model, the first is enough.
+        for name in sorted(whole, key=lambda name: -len(tensors[name])):
+            if not tensors[name] <= known:
+                models[name], known = whole[name], known | tensors[name]
+        return models
+
+    def _optimizers(self) -> dict[str, Any]:
+        """A wrapper such as Lookahead counts among the variables, unless it is torch's own."""
+
+        def is_wrapper(optimizer: Any) -> bool:
+            inner = (value for value in attributes_of(optimizer).values() if isinstance(value, torch.optim.Optimizer))
+            return any(map(self.baseline.node_of, inner))
+
+        return {name: found for name, found in self._named(torch.optim.Optimizer).items() if not is_wrapper(found)}
+
+
+class Training:
+    """One outermost loop in which an optimizer steps. All ranks call its methods together, from `open` on.
+
+    Args:
+        levels: the loops that run, which the caller keeps up to date.
+        outermost: one of them.
+        optimizer: the one that is about to make its first update; None if the training is to go on.
+
+    Raises:
+        Unsupported: it can't have snapshots.
+    """
+
+    def __init__(self, levels: Sequence[Level], outermost: Level, optimizer: Any, by_hand: ByHand) -> None:
+        assert outermost.start is not None
+        self.outermost, self.start, self._levels = outermost, outermost.start, levels
+        self.state = self.start.state(optimizer, self._position, by_hand)
+        self.run: TrainingRun | None = None
+        self.pending: PendingState | None = None
+        self._running = contextlib.ExitStack()
+        self._witness: Witness | None = None
+        self._number = 0
+        self._has_new_loop = self._is_of_earlier_run = False
+
+    def levels(self) -> Iterator[Level]:
+        """Those that train, from the outside in."""
+        return (level for level in self._levels if level.trains)
+
+    def _position(self) -> PackedState:
+        return entries(levels=[level.packed() for level in self.levels()], logs=FILES.sizes())
+
+    def have_all_ranks_come(self) -> bool:
+        """Only rank 0 may train a probe, and then no collective must wait for the others."""
+        if world_size() == 1:
+            return True
+        store, key = default_store(), f"seamark/loop/{self.outermost.site.name}/{self.outermost.number}"
+        if store.add(f"{key}/ranks", 1) == world_size():
+            store.compare_set(key, "", "all")
+        with contextlib.suppress(dist.DistStoreError, RuntimeError):
+            store.wait([key], MEETING)
+        return bool(store.compare_set(key, "", "some") == b"all")
+
+    def open(self, *, is_at_begin: bool) -> list[Saved]:
+        """Looks for a saved state. Returns its loops, if there is one."""
+        settings, key = StateSettings.read(), (self.outermost.site.name, self.outermost.number)
+        known = INDEX.own.trainings
+        self._number = known.index(key) if key in known else len(known)
+        INDEX.directory, INDEX.is_used = gather(INDEX.directory)[0], True
+        self.run = run = TrainingRun(current_call(), FOR_AUTO_RESUME(settings.save_every))
+        with explained():
+            run.open(directory := INDEX.directory_of(self._number), "the loop")
+            found = run.restore(self.state, max_overhead=settings.max_overhead)
+            if found and not is_at_begin:
+                raise RestartAbort(
+                    f"{directory} has a saved state, but the file rank-0.json beside it, which names its loop, is "
+                    f"missing or damaged. Put that file back, or remove {INDEX.directory} to start again"
+                )
+            self._is_of_earlier_run = found is not None and run.continues_earlier_run
+            self.pending = found and PendingState(found, self.state, run)
+            if self.pending and not self.pending.saved.get("levels"):
+                raise does_not_fit(directory, "it is not of a loop of --auto-resume")
+        FILES.begin_training()
+        INDEX.own.trainings = [*known, key] if key not in known else known
+        INDEX.write()
+        self._running.enter_context(run.running(self.state))
+        self._witness = Witness(run.training.memory)
+        if own_rank() == 0 and self._is_of_earlier_run:
+            tell_user(f"an earlier run has left that state: to start again, remove {INDEX.directory}")
+        if not self.pending:
+            run.begin_step(self.state)
+        return list(self.pending.saved["levels"]) if self.pending else []
+
+    def name(self) -> None:
+        """Tells the user what is protected."""
+        if own_rank() == 0:
+            *outer, inner = self.levels()
+            around = f", inside of that at {outer[0].site}" if outer else ""
+            where = os.path.relpath(INDEX.directory)
+            tell_user(f"auto-resume is attached to the loop at {inner.site}{around}, and saves to {where}")
+
+    # --- the steps -----------------------------------------------------------------------------------------
+
+    def before_update(self, optimizer: Any, level: Level) -> None:
+        """Call it before each step of an optimizer."""
+        if self._witness and self.run and not self.pending and self.state.variables:
+            self._witness.before_update(
+                self.run.step, optimizer, level.items.last_digest, self.state.variables.counters()
+            )
+
+    def snapshot(self) -> None:
+        """Counts the step that has ended, and takes a snapshot. After SIGTERM it saves, and ends the process."""
+        assert self.run is not None
+        if self.run.is_in_step:
+            self.run.after_step(self.state)
+        if self._has_new_loop:
+            # The code before it may have put the model into DistributedDataParallel.
+            self._has_new_loop = False
+            self.state.begin_loop()
+        if self.run.step == self.run.first_step + 1:
+            # Only now has the optimizer a state.
+            for problem in filter(None, gather(unsavable(self.state.for_snapshot()))):
+                raise Unsupported(f"a part of its state can't be saved ({problem})")
+        self.run.before_step(self.state)
+
+    def vote_on_end(self) -> None:
+        """Call it when a loop has no further item, and an update has followed the last snapshot."""
+        assert self.run is not None
+        if self.run.is_in_step:
+            self.run.after_step(self.state)
+        self.run.vote_on_end()
+
+    def moment(self) -> bytes:
+        """The small state, for ``Level.entry`` and ``Level.top``."""
+        return to_bytes(self.state.moment())
+
+    def before_inner_loop(self) -> bytes:
+        """The same before the head of a loop that may train."""
+        self._has_new_loop = True
+        return self.moment()
+
+    def close(self) -> None:
+        """Call it when the outermost loop is left, in whatever way. It waits for no other rank."""
+        self._running.close()
+        if self.run:
+            self.run.leave()
+
+    # --- the way back --------------------------------------------------------------------------------------
+
+    def go_back_to(self, moment: bytes | None, variables: Any = None) -> None:
+        """Prepares the code that runs again before the next inner loop."""
+        assert self.pending is not None
+        if moment or variables:
+            FILES.has_later_weights = True
+        if moment:
+            self.pending.go_back_to(from_bytes(moment))
+        elif variables:
+            self.pending.go_back_to_variables(variables)
+
+    def load(self) -> None:
+        """Call it at the top of the saved turn of the innermost loop."""
+        assert self.pending is not None
+        assert self.run is not None
+        pending, self.pending = self.pending, None
+        is_newest = self._number == len(INDEX.own.trainings) - 1
+        FILES.go_on(pending.saved.get("logs", {}) if is_newest else None)
+        with explained():
+            pending.load()
+        current_call().stamp("state_ready")
+        if self._is_of_earlier_run:
+            self.name()
+        self.run.before_step(self.state)

@@ -1,0 +1,65 @@
+"""Compares a step that a fault has made the ranks repeat with its first time.
+
+Each rank notes a few numbers in its host's memory before each update. They are evidence and no proof: they miss what
+only matters later, and a step that was interrupted before its update has none.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import zlib
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+import torch
+
+from seamark._state.loaders.batch_digest import digest_of_batch
+from seamark._state.random_numbers import global_generators, state_of
+from seamark._torch.group import own_rank, world_size
+from seamark._worker.host_memory import HostMemory
+from seamark._worker.notices import some, tell_user
+
+KEPT_STEPS = 8
+LARGEST_COUNTER = 10**9
+"""A larger number is taken for a time or an address."""
+
+Marks = dict[str, int]
+
+
+class Witness:
+    """That of one training on this rank."""
+
+    def __init__(self, memory: HostMemory | None) -> None:
+        self._area = memory.area(f"witness {own_rank()} of {world_size()}") if memory else None
+        header = self._area.read_header() if self._area else b""
+        self._first_time = msgspec.msgpack.decode(header, type=dict[int, Marks]) if header else {}
+        self._marks: dict[int, Marks] = {}
+
+    def before_update(self, step: int, optimizer: Any, batch: int, counters: Mapping[str, Any]) -> None:
+        """Notes a step, and tells the user if it was different the first time."""
+        if self._area is None or step in self._marks:
+            return
+        marks = {name: value for name, value in counters.items() if abs(value) < LARGEST_COUNTER}
+        states = msgspec.msgpack.encode([state_of(generator) for generator in global_generators().values()])
+        marks |= {"the batch": batch, "the random numbers": zlib.crc32(states)} | _gradient_of(optimizer)
+        first = self._first_time.pop(step, {})
+        if differing := [name for name, mark in marks.items() if first.get(name, mark) != mark]:
+            self._first_time = {}
+            tell_user(
+                f"rank {own_rank()} has repeated step {step}, and these differ from the first time: "
+                f"{some(differing, ', ')}. So the result differs from that of an undisturbed run, unless the script "
+                "is not deterministic anyway. seamark verify shows the first object that differs"
+            )
+        self._marks = {earlier: found for earlier, found in self._marks.items() if earlier > step - KEPT_STEPS}
+        self._marks[step] = marks
+        with contextlib.suppress(OSError):
+            self._area.write_header(msgspec.msgpack.encode(self._marks))
+
+
+def _gradient_of(optimizer: Any) -> Marks:
+    """A GPU's kernels need not be deterministic, and to read its memory would make the step wait."""
+    gradient = next((weight.grad for weight in optimizer.param_groups[0]["params"] if weight.grad is not None), None)
+    return (
+        {"the gradients": digest_of_batch(gradient)} if isinstance(gradient, torch.Tensor) and gradient.is_cpu else {}
+    )

@@ -1,0 +1,208 @@
+"""Unchanged scripts under ``--auto-resume``, on one rank and without daemons. The kills are real."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from support.checkout import PROGRAMS
+from support.proofs import size
+
+SCRIPTS = PROGRAMS / "own_loops"
+KILLED, ABORTED = -9, 130
+SHAPES = [
+    "epochs", "persistent_workers", "curriculum", "teacher", "by_hand", "two_loops_in_an_epoch", "folds",
+    "new_optimizer_in_each_epoch", "shuffled_list", "own_checkpoint", "wrapped_optimizer", "late_first_update",
+    "compiled",
+]  # fmt: skip
+
+
+@pytest.fixture(scope="module")
+def trial():
+    """Runs a script once, and returns its exit code."""
+    command = [sys.executable, str(SCRIPTS / "trials.py")]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as server:
+
+        def run(directory: Path, *words: str | Path, **order) -> int:
+            directory.mkdir(exist_ok=True)
+            order |= {"directory": str(directory), "command": list(map(str, words))}
+            print(json.dumps(order), file=server.stdin, flush=True)
+            return int(server.stdout.readline())
+
+        yield run
+
+
+def read(directory: Path, name: str = "terminal") -> str:
+    return (directory / name).read_text()
+
+
+def command_of(shape: str) -> list:
+    return [SCRIPTS / "at_top_level.py"] if shape == "at_top_level" else [SCRIPTS / "shapes.py", shape]
+
+
+def notes(directory: Path) -> list[str]:
+    usual = ("auto-resume is attached", "step ", "seamark: the state has")
+    lines = read(directory).splitlines()
+    return [line for line in lines if not line.startswith(usual) and "Warning" not in line and not line.startswith(" ")]
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("shape", ["at_top_level", *SHAPES])
+def test_kills_at_random_moments_leave_the_result_of_the_plain_script(trial, tmp_path: Path, shape: str) -> None:
+    command, plain = command_of(shape), tmp_path / "plain"
+    assert trial(plain, *command, resumes=False) == 0, read(plain)
+    moments = read(plain, "moments")
+    for seed in range(size(1, 25)):
+        out, numbers = tmp_path / str(seed), random.Random(f"{shape} {seed}")
+        kills = [numbers.randint(3, len(moments) // 2), *(numbers.randint(1, len(moments) // 4) for _ in range(2))]
+        assert [trial(out, *command, kill_at=moment) for moment in kills] == [KILLED] * 3, read(out)
+        assert trial(out, *command) == 0, read(out)
+        assert read(out, "result") == read(plain, "result"), (kills, read(out))
+        assert notes(out) == [], kills
+        # A loop that had ended repeats its last step. Before the first snapshot, a loop may have made a few.
+        most = {"two_loops_in_an_epoch": 2, "folds": 3, "late_first_update": 8}.get(shape, 1)
+        assert read(out, "moments").count("u") <= moments.count("u") + 3 * most, kills
+        assert not list(out.glob("_seamark*"))
+
+
+@pytest.mark.parametrize(
+    ("shape", "kill_at", "before", "after"),
+    [
+        ("slices_of_a_generator", 14, "does not have the position of stream", "gives other batches than before"),
+        ("hidden_counter", 12, "", "has repeated step 5, and these differ from the first time: the gradients"),
+    ],
+)
+def test_what_cannot_be_restored_is_said(trial, tmp_path: Path, shape, kill_at, before, after) -> None:
+    assert trial(tmp_path, *command_of(shape), kill_at=kill_at) == KILLED
+    assert before in read(tmp_path)
+    assert trial(tmp_path, *command_of(shape)) == 0
+    assert after in read(tmp_path)
+
+
+SCRIPT = """\
+import torch
+from parts import build, finish, update
+
+model, optimizer = build()
+total = 0.0
+for epoch in range(3):
+    for step in range(4):
+        total += update(optimizer, model(torch.randn(4, 4)).square().mean())
+finish(model, total)
+"""
+
+
+@pytest.fixture
+def script(tmp_path: Path) -> Path:
+    shutil.copy(SCRIPTS / "parts.py", tmp_path)
+    (tmp_path / "train.py").write_text(SCRIPT)
+    return tmp_path / "train.py"
+
+
+def leave_on_disk(trial, out: Path, script: Path) -> Path:
+    assert trial(out, script, kill_at=13) == KILLED
+    assert trial(out, script, ends_job=True) == 0
+    (out / "moments").unlink()
+    (directory,) = out.glob("_seamark-*")
+    return directory
+
+
+def test_a_later_run_goes_on_from_the_disk_with_an_edited_script(trial, tmp_path: Path, script: Path) -> None:
+    directory = leave_on_disk(trial, out := tmp_path / "out", script)
+    assert f"attached to the loop at train.py:7, inside of that at train.py:6, and saves to {directory.name}" in read(
+        out
+    )
+    edited = SCRIPT.replace("range(3)", "range(4)").replace("total = ", "for word in 'ab':\n    word.upper()\ntotal = ")
+    script.write_text(edited)
+    assert trial(out, script) == trial(tmp_path / "plain", script, resumes=False) == 0
+    assert read(out, "result") == read(tmp_path / "plain", "result")
+    assert read(out, "moments").count("u") in (16 - 6, 16 - 5)
+    assert f"to start again, remove {directory}" in read(out)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ("for epoch in", "for turn in", "it is of the loop '__main__: for epoch'"),
+        ("for step in", "for number in", "without coming to the saved turn of the inner loop '__main__: for step'"),
+        ("total = 0.0", "model.append(torch.nn.Linear(4, 4))\ntotal = 0.0", "it has no model.4.weight"),
+    ],
+)
+def test_a_script_of_another_shape_is_told_how_to_begin_again(trial, tmp_path, script, old, new, message) -> None:
+    directory = leave_on_disk(trial, out := tmp_path / "out", script)
+    script.write_text(SCRIPT.replace(old, new))
+    assert trial(out, script) == ABORTED
+    assert message in read(out)
+    assert "start again" in read(out)
+    assert list(directory.glob("loop-1/snapshot_*"))
+
+
+@pytest.mark.proof
+def test_a_cut_or_damaged_file_never_gives_another_result(trial, tmp_path: Path, script: Path) -> None:
+    assert trial(plain := tmp_path / "plain", script, resumes=False) == 0
+    directory = leave_on_disk(trial, tmp_path / "out", script)
+    whole = {path: path.read_bytes() for path in directory.rglob("rank-0*")}
+    for seed in range(size(6, 300)):
+        numbers = random.Random(seed)
+        path, data = numbers.choice(sorted(whole.items()))
+        at = numbers.randrange(len(data))
+        damaged = data[:at] + (bytes([data[at] ^ 1 << numbers.randrange(8)]) + data[at + 1 :] if seed % 2 else b"")
+        shutil.copytree(tmp_path / "out", out := tmp_path / str(seed))
+        (out / path.relative_to(tmp_path / "out")).write_bytes(damaged)
+        if trial(out, script) == 0:
+            assert read(out, "result") == read(plain, "result"), seed
+        else:
+            assert "to start again" in read(out), read(out)
+
+
+def test_a_script_that_ends_with_an_error_keeps_its_state(trial, tmp_path: Path, script: Path) -> None:
+    script.write_text(SCRIPT.replace("finish(model, total)", "raise SystemExit(2)"))
+    assert trial(tmp_path / "out", script) == 2
+    assert list(tmp_path.glob("out/_seamark-*/rank-0.json"))
+
+
+def test_a_traceback_is_that_of_the_plain_script_and_no_pyc_has_hooks(trial, tmp_path: Path, script: Path) -> None:
+    (tmp_path / "broken.py").write_text(
+        "import torch\n\ndef run(step):\n"
+        "    for batch in torch.utils.data.DataLoader([1.0, 2.0], collate_fn=lambda rows: 1 / (2 - rows[0])):\n"
+        "        step(batch)\n"
+    )
+    script.write_text(SCRIPT.replace("finish(model, total)", "import broken, sys\nbroken.run(float)"))
+    shown = []
+    for resumes in (True, False):
+        assert trial(out := tmp_path / str(resumes), script, resumes=resumes) == 1
+        shown.append(read(out).partition('train.py", line 10')[2])
+    assert "ZeroDivisionError" in shown[0]
+    assert shown[0] == shown[1]
+    assert not any(b"__seamark__" in path.read_bytes() for path in tmp_path.rglob("*.pyc"))
+
+
+def test_a_second_output_directory_is_named(trial, tmp_path: Path, script: Path) -> None:
+    script.write_text("import os\nos.makedirs(f'runs/{os.getpid()}')\n" + SCRIPT)
+    assert [trial(tmp_path / "out", script, kill_at=moment) for moment in (9, 0)] == [KILLED, 0]
+    for directory in (tmp_path / "out/runs").iterdir():
+        assert str(directory) in read(tmp_path / "out").partition("the script has begun again, and writes to")[2]
+
+
+@pytest.mark.parametrize(
+    ("variables", "is_found"),
+    [
+        ({}, False),
+        ({"SEAMARK_OWN_PACKAGES": "other,mine"}, True),
+        ({"SEAMARK_OWN_PACKAGES": "mine", "SEAMARK_IGNORED_FILES": "mine/*.py"}, False),
+    ],
+)
+def test_an_installed_package_is_only_rewritten_on_request(trial, tmp_path, script, variables, is_found) -> None:
+    os.makedirs(package := tmp_path / "site-packages/mine")
+    (package / "__init__.py").write_text(SCRIPT)
+    script.write_text(f"import sys\nsys.path.append({str(package.parent)!r})\nimport mine\n")
+    assert trial(tmp_path / "out", script, variables=variables) == 0
+    assert ("attached to the loop at __init__.py:7" in read(tmp_path / "out")) == is_found
+    assert ("has found no training" in read(tmp_path / "out")) != is_found
