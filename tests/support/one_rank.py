@@ -72,6 +72,7 @@ class Call:
 def new_process() -> None:
     """Forgets what a process knows of its trainings."""
     from seamark._engine import trainings
+    from seamark._state.loaders import process_loaders
     from seamark._storage.disk.disk_storage import _postponed, wait_for_writes
     from seamark._worker import call, notices, running_calls
     from seamark.checkpointing import job_lock
@@ -82,6 +83,8 @@ def new_process() -> None:
     trainings._process = trainings._Registry()
     notices.tell_user.cache_clear()
     _postponed.clear()
+    process_loaders._known.clear()
+    process_loaders._unclaimed.clear()
     wait_for_writes()
 
 

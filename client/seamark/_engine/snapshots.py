@@ -39,6 +39,7 @@ class Snapshots:
         pacing: says which steps get one.
 
     Attributes:
+        voting: the thread that holds the votes.
         has_replicas: whether other ranks keep the state through a fault, so that few faults need a snapshot.
     """
 
@@ -47,12 +48,12 @@ class Snapshots:
     ) -> None:
         self._call, self._memory, self._disk, self._guard = call, memory, disk, guard
         self._pacing, self._plan = pacing, SnapshotPlan()
-        self._voting: Background[Vote] | None = None
+        self.voting: Background[Vote] | None = None
         self.has_replicas = self._has_hooks = self._has_named_limit = False
 
     def last_vote(self) -> Vote:
         """Waits for the vote on the last step. Raises `BadStep` or `RestartAbort` if that step was bad."""
-        vote = self._voting.result() if self._voting else None
+        vote = self.voting.result() if self.voting else None
         self._guard.raise_if_refused()
         return vote or Vote()
 
@@ -75,10 +76,10 @@ class Snapshots:
             own: what the loop has to tell the other ranks.
         """
         memory = self._memory
-        if self._voting is None:
+        if self.voting is None:
             memory.open(step)
             with self._call.fence.atomic():
-                self._voting = Background("seamark-snapshots")
+                self.voting = Background("seamark-snapshots")
         last = self.last_vote()
         self._pacing.begin_step(has_updated=not own.accumulates)
         self._name_cost()
@@ -106,7 +107,7 @@ class Snapshots:
             gpu.allow_calls_during_capture()
             return self._vote(step, own, self._publish(check, numbers) if is_left else check, groups)
 
-        self._voting.start(finish)
+        self.voting.start(finish)
         if is_bad:
             # So the script makes no step with these weights.
             self.last_vote()
@@ -114,13 +115,13 @@ class Snapshots:
     def take_now(self, step: int, state: LoopState) -> None:
         """Takes a snapshot of a state that has passed `check`, whatever it costs. The last vote is then outdated."""
         self.last_vote()
-        self._voting = None
+        self.voting = None
         self._memory.write(step, state.for_snapshot())
 
     def before_update(self) -> None:
         """Waits until the stable tensors are copied. Call it before each step of an optimizer."""
         # A wait would invalidate the capture of a CUDA graph, which changes no tensor.
-        if self._voting and self._voting.is_busy and self._is_overlapped() and not gpu.is_capturing():
+        if self.voting and self.voting.is_busy and self._is_overlapped() and not gpu.is_capturing():
             assert self._memory.copy is not None
             with self._pacing.standstill():
                 self._memory.copy.before_update()

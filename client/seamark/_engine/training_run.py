@@ -285,9 +285,15 @@ class TrainingRun:
         """Raises `UnevenLoop` if the last vote says so."""
         self._last_vote()
 
+    def let_go_of_state(self) -> None:
+        """After the loop, so that the script can free its models. Only the next method may follow."""
+        self._voting, self._guard = self.snapshots.voting, None
+        del self.snapshots
+
     def postpone_newest_snapshot(self) -> None:
         """Before another training opens: has that write this one's newest snapshot to the disk, and free its memory."""
-        self.snapshots.last_vote()
+        if self._voting:
+            self._voting.result()
         newest = self._memory.kept.confirmed
         snapshot = self._memory.view(newest.step) if newest else None
         if on_all_ranks(snapshot is not None) and newest and snapshot and self._disk:

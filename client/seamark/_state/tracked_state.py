@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
@@ -51,7 +52,9 @@ class TrackedState(LoopState):
         self._position, self._left_out = position, left_out
         objects = dict(part for name, thing in given.items() for part in _parts_of(name, thing))
         _reshard(objects)
-        hooks = Value(lambda: self._ddp.state_dict(), lambda saved: self._ddp.load_state_dict(saved))
+        # With a cycle of references, the models would outlive the script's variables.
+        own = weakref.proxy(self)
+        hooks = Value(lambda: own._ddp.state_dict(), lambda saved: own._ddp.load_state_dict(saved))
         self.state = TrainingState({**objects, HOOKS: hooks}, given_by="track() got", left_out=left_out)
         optimizers = (thing for thing in tree_leaves(dict(given)) if isinstance(thing, torch.optim.Optimizer))
         self.gradients = Gradients(self.state, [thing for thing in optimizers if hasattr(thing, "optim")])
@@ -59,7 +62,8 @@ class TrackedState(LoopState):
         self.variables: Variables | None = None
         """After `keep_variables`."""
         watch_loaders()
-        self._whole = {id(thing): thing for thing in (*given.values(), *objects.values()) if _is_whole(thing)}
+        self.whole = {id(thing): thing for thing in (*given.values(), *objects.values()) if _is_whole(thing)}
+        """By id, the objects of which the packed state has all, so that the variables need not look into them."""
         self._of_torch = {HOOKS, *(name for name, thing in objects.items() if _has_torch_state(thing))}
         find_earlier_wrappers()
         self._described: dict[str, dict[str, Any]] = {
@@ -84,10 +88,6 @@ class TrackedState(LoopState):
         if self.variables:
             self.variables.begin_loop()
 
-    def is_whole(self, thing: object) -> bool:
-        """Whether the packed state has all that is in an object, so that the variables need not look into it."""
-        return id(thing) in self._whole
-
     def keep_variables(self, variables: Variables) -> None:
         """From now on, snapshots have what changes beside the states. Call it before the first update."""
         state, self.variables = self.state, variables
@@ -99,7 +99,7 @@ class TrackedState(LoopState):
         plain = [optimizer.state for _, optimizer in state.optimizers() if _has_torch_state(optimizer)]
         of_parameters = [entry for found in plain for entry in found.values()]
         variables.baseline.leave_out_attribute((layer for model in models for layer in model.modules()), "training")
-        variables.leave_to_state(weights, [*plain, *of_parameters, *tensors_in(of_parameters), *self._whole.values()])
+        variables.leave_to_state(weights, [*plain, *of_parameters, *tensors_in(of_parameters), *self.whole.values()])
 
     def after_step(self) -> None:
         self.gradients.after_step()

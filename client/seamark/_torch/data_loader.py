@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import itertools
 import threading
+import weakref
 from collections.abc import Callable
 from typing import Any, Protocol
 
@@ -133,6 +134,11 @@ def pass_over_indices(iterator: Any, count: int, following: int) -> None:
 def send(iterator: Any, number: int, message: object) -> None:
     """Puts a message behind the orders of a worker."""
     iterator._index_queues[number].put(message)
+
+
+def end_promptly(iterator: Any) -> None:
+    """If Python's collector frees an iterator, it closes the queues first, and torch then waits 5 s for each worker."""
+    weakref.finalize(iterator, list.clear, list(iterator._index_queues)).atexit = False
 
 
 def unanswered(iterator: Any) -> dict[int, int]:

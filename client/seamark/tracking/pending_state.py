@@ -72,6 +72,11 @@ class PendingState:
         if self._objects.variables:
             self._objects.variables.go_back(small, self._state)
 
+    def preview_variables(self) -> None:
+        """Gives the variables their saved values, without any agreement with other ranks."""
+        if self._objects.variables:
+            self._objects.variables.preview(self._state)
+
     def go_to_batch(self, epoch: Epoch[Batch], call: str) -> list[Batch]:
         """Brings a loader to its position. Returns the batch of the interrupted step, if it has to come again."""
         position = self.position_in(epoch.loader, call)

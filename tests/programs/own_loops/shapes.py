@@ -8,6 +8,7 @@ import os
 import random
 import sys
 import threading
+import weakref
 
 import numpy as np
 import torch
@@ -43,6 +44,29 @@ def epochs(**options):
         best = score if best is None else min(best, score)
         schedule.step()
     finish(model, history, best)
+
+
+class Logger:
+    """As that of torchvision's references, which prints between two batches."""
+
+    def __init__(self):
+        self.meter = Meter()
+
+    def log_every(self, loader):
+        for batch in loader:
+            yield batch
+            self.line = f"{self.meter.mean:.3f}"
+
+
+def logging_generator():
+    model, optimizer = build()
+    lines = []
+    for _ in range(2):
+        logger = Logger()
+        for number, batch in enumerate(logger.log_every(DataLoader(Noisy(60), 4, shuffle=True))):
+            logger.meter.add(update(optimizer, model(batch).square().mean() / (1 + number)))
+        lines.append(logger.line)
+    finish(model, lines)
 
 
 def persistent_workers():
@@ -132,7 +156,10 @@ def folds():
         for _ in range(2):
             train_epoch(model, optimizer, DataLoader(Noisy(12), 4, shuffle=True), 1 + sum(results))
         results.append(evaluate(model, DataLoader(Noisy(8), 4)).item())
-    finish(model, results)
+        weight = weakref.ref(model[0].weight)
+        del model, optimizer
+        assert weight() is None, "the next fold would need the memory twice"
+    finish(nn.Identity(), results)
 
 
 def new_optimizer_in_each_epoch():
@@ -189,7 +216,8 @@ def wrapped_optimizer():
         optimizer.param_groups[0]["lr"] *= 0.9
         update(optimizer, model(torch.randn(4, 4)).square().mean())
         if step == 12:
-            return finish(model)
+            finish(model)
+            return
 
 
 def late_first_update():

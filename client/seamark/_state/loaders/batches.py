@@ -71,6 +71,8 @@ class Batches(Generic[Batch]):
         self._passes = self._new_passes()
         self._seconds = 0.0
         """The time that this rank has waited for the batches of the epoch."""
+        self._later_state: Callable[[], object] | None = None
+        self._needs_later_state = False
         if position is not None:
             self.go_to(position, on_all_ranks)
 
@@ -170,6 +172,9 @@ class Batches(Generic[Batch]):
                     self._rewind(*start, wanted, skips=skips)
                 return self._advance(until, wanted)
             except Exception:
+                if self._later_state and not self._needs_later_state and self._can_begin_again():
+                    self._needs_later_state = True
+                    return reaches(until, start or (0, None), skips=skips, is_last=is_last)
                 # Some loaders can't load each of their own states, and some wrappers can't use a batch twice.
                 if is_last or not (has_state or self._passes.has_skipped) or not self._can_begin_again():
                     raise
@@ -234,6 +239,8 @@ class Batches(Generic[Batch]):
                 put_back_random_numbers(wanted.draws.get(self._position.taken + 1, {}))
                 self._next_in_epoch()
                 progress.after(taken := self._position.taken)
+                if taken == 1 and self._later_state and self._needs_later_state:
+                    self._later_state()
                 is_real = taken == until or not self._passes.has_skipped
                 # A long run of passes begins with one whose generators are not saved. Digests of 0.3.0 may be 0.
                 if is_real and (taken == until or not wanted.passes or 0 in wanted.passes[1]):
@@ -385,12 +392,19 @@ class Epoch(Batches[Batch]):
         """Call it when the loop is left. From then on its persistent workers count among those of the process."""
         self._batches, self._passes = None, Passes()
 
-    def go_before_last(self, position: Position, on_all_ranks: Callable[[bool], bool]) -> list[Batch]:
-        """Does what `go_to` does. Returns the batch that was taken last, if the position has it as not used yet."""
+    def go_before_last(
+        self, position: Position, on_all_ranks: Callable[[bool], bool], later_state: Callable[[], object] | None = None
+    ) -> list[Batch]:
+        """Does what `go_to` does. Returns the batch that was taken last, if the position has it as not used yet.
+
+        A wrapper that prints the script's meters between two batches fails while these are empty. Then there is a
+        second try, in which ``later_state`` is called after the first batch.
+        """
+        self._later_state = later_state
         if hasattr(self._loader, "iteration"):
             self._loader.iteration = position.epoch
         self.go_to(position._replace(is_last_unused=True), on_all_ranks)
-        last, self._last = self._last, []
+        last, self._last, self._later_state = self._last, [], None
         return last if position.is_last_unused else []
 
     def __next__(self) -> Batch:

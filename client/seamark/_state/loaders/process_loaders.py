@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import gc
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader
@@ -55,8 +55,8 @@ class _Known:
 
 
 _known: dict[int, _Known] = {}
-_unclaimed: list[SavedWorkers] = []
-"""Those of a loaded state whose loaders have not begun a pass since."""
+_unclaimed: list[tuple[SavedWorkers, list[weakref.ref[Any]]]] = []
+"""Those of a loaded state that have not begun a pass since, each with the loaders that it may belong to."""
 
 
 @functools.cache
@@ -84,15 +84,24 @@ def running_workers() -> list[tuple[Any, ...]]:
         if watcher and (known.counted == before or known.counted[0] != before[0]):
             watcher.workers.settle(iterator)
         found.append((*known.name, data_loader.seed_of(iterator), dict(watcher.workers.latest) if watcher else {}))
-    return [*found, *map(tuple, _unclaimed)]
+    return found + [
+        tuple(saved) for saved, owners in _unclaimed if not owners or any(owner() is not None for owner in owners)
+    ]
 
 
-def expect_workers(saved: Iterable[tuple[Any, ...]] | None) -> None:
+def expect_workers(saved: Sequence[tuple[Any, ...]] | None) -> None:
     """Takes that value over. It is None in the states of earlier releases."""
-    if saved is not None:
-        _unclaimed[:] = [SavedWorkers(*each) for each in saved]
-        for known in list(_known.values()):
-            known.is_stale, known.counted = not known.has_owner(), known.progress()
+    if saved is None:
+        return
+    living = [
+        (_name_of(loader), loader) for loader in (_living_loaders() if saved else ()) if loader.persistent_workers
+    ]
+    _unclaimed[:] = [
+        (SavedWorkers(*each), [weakref.ref(loader) for name, loader in living if name == tuple(each[:2])])
+        for each in saved
+    ]
+    for known in list(_known.values()):
+        known.is_stale, known.counted = not known.has_owner(), known.progress()
 
 
 def _begin_pass(loader: Any, iterate: Callable[[Any], Any]) -> Any:
@@ -138,14 +147,14 @@ def _prepare_workers(loader: Any, begin: dict[str, Any] | None) -> None:
 
 
 def _claim(known: _Known) -> SavedWorkers | None:
-    alike = [saved for saved in _unclaimed if saved.kind == known.name[0]]
-    if alike and all(saved.digest != known.name[1] for saved in alike):
-        # A data set may have the name of a temporary file. But the test's loader must not take the validation's.
-        others = {_name_of(loader) for loader in _living_loaders() if loader.persistent_workers}
-        alike = [saved for saved in alike if saved[:2] not in others]
-    if claimed := min(alike, key=lambda saved: saved.digest != known.name[1], default=None):
-        _unclaimed.remove(claimed)
-    return claimed
+    def fits(saved: SavedWorkers, owners: list[weakref.ref[Any]]) -> bool:
+        # Without an owner, the loader is made later, or its data set has the name of a temporary file.
+        return any(owner() is known.loader() for owner in owners) if owners else saved.kind == known.name[0]
+
+    alike = [entry for entry in _unclaimed if fits(*entry)]
+    if claimed := min(alike, key=lambda entry: entry[0].digest != known.name[1], default=None):
+        _unclaimed[:] = [entry for entry in _unclaimed if entry is not claimed]
+    return claimed[0] if claimed else None
 
 
 def _know(loader: Any) -> _Known:

@@ -63,18 +63,22 @@ class Workers:
         self.count = count
         self.latest: dict[int, States] = {}
         self._ended: set[int] = set()
+        self._outdated: set[int] = set()
+        """The orders that were under way when the workers were told other generators."""
         self._arrived: deque[tuple[Any, Any]] = deque()
         self._is_reporting = False
 
     def ask_for_reports(self, iterator: Any) -> None:
         """Call it before their first order."""
-        for number in range(0 if self._is_reporting else self.count):
-            data_loader.send(iterator, number, _Message(None))
-        self._is_reporting = True
+        if self.count and not self._is_reporting:
+            self._is_reporting = True
+            data_loader.end_promptly(iterator)
+            for number in range(self.count):
+                data_loader.send(iterator, number, _Message(None))
 
     def tell(self, iterator: Any, states: Mapping[int, States]) -> None:
         """Sets their generators, when they have done the orders that they have."""
-        self.latest = dict(states)
+        self.latest, self._outdated = dict(states), set(data_loader.unanswered(iterator) if self.count else ())
         for number in range(self.count):
             data_loader.send(iterator, number, _Message(states.get(number, {})))
 
@@ -98,9 +102,10 @@ class Workers:
         """Drops the batches that the last pass has not used."""
         self._arrived.clear()
         self._ended.clear()
+        self._outdated.clear()
 
     def _noted(self, order: Any, answer: Any) -> tuple[Any, Any]:
-        if isinstance(answer, Answer):
+        if isinstance(answer, Answer) and order not in self._outdated:
             self.latest[answer.report.worker] = answer.report.states
             if answer.report.has_ended:
                 self._ended.add(answer.report.worker)

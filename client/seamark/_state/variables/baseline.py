@@ -9,6 +9,7 @@ from __future__ import annotations
 import itertools
 import sys
 import types
+import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
@@ -150,6 +151,11 @@ class Baseline:
         self._walk()
         self._list_quiet_members()
 
+    def __del__(self) -> None:
+        """The nodes refer to each other, and would keep the script's models until Python's collector runs."""
+        for node in (*self.nodes.values(), *(root.node for root in self.roots.values())):
+            node.holders.clear()
+
     def variables(self, *, also_unused: bool = False) -> dict[str, Variables]:
         """The present roots, by scope."""
         return {"objects": dict(self.objects)} | (self.scopes.read(also_unused=also_unused) if self.scopes else {})
@@ -217,6 +223,9 @@ class Baseline:
             thing = node.get()
             if self.scopes and type(thing) is types.ModuleType and is_users_module(thing):
                 self.scopes.note_module(vars(thing))
+            if str(type(thing).__module__).startswith("seamark.") and type(thing).__weakrefoffset__:
+                # The result of track() has this baseline.
+                node.get = weakref.ref(thing)
             if self.is_closed(thing) or (kind := kinds.kind_of(thing)) not in (Kind.DATA, Kind.OPEN):
                 continue
             if kind is Kind.DATA:

@@ -192,6 +192,11 @@ class Variables:
                 tuple(names),
             )
 
+    def preview(self, state: Mapping[str, Any]) -> None:
+        """Takes over those of a snapshot, but no positions, and says nothing."""
+        if saved := _of_snapshot(state):
+            Reader(self.baseline, saved, {}).apply()
+
     def go_back(self, small: Mapping[str, Any], state: Mapping[str, Any]) -> None:
         """Takes over what `small` has returned. What was too large for that comes from a later snapshot."""
         if later := _of_snapshot(state):

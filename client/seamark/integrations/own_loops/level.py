@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import io
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
@@ -115,12 +117,14 @@ class Level:
         except NotCopied:  # the state of a loader may have any objects
             return to_bytes(self.packed() | {"position": tuple(self.items.position()._replace(states={}))})
 
-    def go_to(self, saved: Saved) -> list[Any]:
-        """Leaves out the earlier turns. Returns the item of the saved one, if there is still such an item."""
+    def go_to(self, saved: Saved, later_state: Callable[[], object]) -> list[Any]:
+        """Leaves out the earlier turns. Returns the item of the saved one, as ``Epoch.go_before_last`` does."""
         self.source.first_number, position = saved["first number"], Position(*saved["position"])
         has_other_ranks = position.passes and position.division[0] != world_size()
         if position.states or has_other_ranks:
             self.source.prepare()
         if has_other_ranks:
             position = unpacked_position(saved["position"], self.source, repeats=1, call=f"the loop at {self.site}")
-        return self.items.go_before_last(position, on_all_ranks)
+        # What the iterable prints about these turns, the first process has printed already.
+        with contextlib.redirect_stdout(io.StringIO()):
+            return self.items.go_before_last(position, on_all_ranks, later_state)

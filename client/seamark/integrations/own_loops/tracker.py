@@ -6,6 +6,7 @@ training, and a loop over folds that makes a new model in each turn has several.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import os
 import sys
@@ -255,6 +256,7 @@ class Tracker:
         elif training and not training.pending and self._levels:
             self._levels[-1].ended.append(level.packed_at_end())
         level.items.close()
+        level.start = None
 
     # --- the training --------------------------------------------------------------------------------------
 
@@ -327,7 +329,6 @@ class Tracker:
         if run := self._last_run:
             self._last_run = None
             run.postpone_newest_snapshot()
-            run.close()
 
     def _give_up(self, reason: str) -> None:
         training, self._training = self._training, None
@@ -359,10 +360,12 @@ class Tracker:
                 self._plan(level, plan)
         if not (saved := level.saved) or not (training := self._training):
             return []
-        again = level.go_to(saved)
         if level.planned or saved.get("has_ended"):
-            training.go_back_to(saved["top"], saved.get("variables"))
+            to_top = functools.partial(training.go_back_to, saved["top"], saved.get("variables"))
+            again = level.go_to(saved, to_top)
+            to_top()
         else:
+            again = level.go_to(saved, training.preview_variables)
             self._has_updated = False
             for passed in self._levels:
                 passed.saved = None

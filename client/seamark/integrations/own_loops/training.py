@@ -240,6 +240,8 @@ class Training:
         self._running.close()
         if self.run:
             self.run.leave()
+            self.run.let_go_of_state()
+        del self.state, self.start, self.outermost
 
     # --- the way back --------------------------------------------------------------------------------------
 
@@ -252,6 +254,11 @@ class Training:
             self.pending.go_back_to(from_bytes(moment))
         elif variables:
             self.pending.go_back_to_variables(variables)
+
+    def preview_variables(self) -> None:
+        """Gives only the variables their saved values."""
+        assert self.pending is not None
+        self.pending.preview_variables()
 
     def load(self) -> None:
         """Call it at the top of the saved turn of the innermost loop."""

@@ -18,7 +18,7 @@ import click
 import msgspec
 from click.core import ParameterSource
 
-from seamark._base.environment import AUTO_RESUME, LEAVE_SLOW_HOSTS, SEPARATE_STDERR
+from seamark._base.environment import AUTO_RESUME, LEAVE_SLOW_HOSTS, SEPARATE_STDERR, VERIFY_SEED
 from seamark.protocol.messages import CpuBinding, FailurePattern, GpuBinding, JobSpec, Policy, Resume
 from seamark.runtime_config import RuntimeConfig
 from seamarkd.agent.keeper.imports.preload import PRELOAD
@@ -351,7 +351,7 @@ def run(
     if auto_resume and given.no_python:
         click.echo(NOT_RESUMED, err=True)
     elif auto_resume:
-        variables[AUTO_RESUME] = secrets.token_hex(8)
+        variables[AUTO_RESUME] = os.environ.get(VERIFY_SEED) or secrets.token_hex(8)
     if leave_slow_hosts:
         variables[LEAVE_SLOW_HOSTS] = str(leave_slow_hosts)
     if separate:

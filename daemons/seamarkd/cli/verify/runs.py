@@ -19,6 +19,7 @@ from pathlib import Path
 import click
 from msgspec.structs import replace
 
+from seamark._base.environment import VERIFY_SEED
 from seamark.verifying.records import Kill, ProbePlan, RunFiles, Stop, Trace
 from seamarkd.cli.run.follower import LOG_TAIL
 from seamarkd.cli.verify.scratch import Scratch
@@ -33,6 +34,7 @@ CACHES = {
     "HF_DATASETS_CACHE": "",
     "TORCH_HOME": "~/.cache/torch",
     "TORCH_EXTENSIONS_DIR": "~/.cache/torch_extensions",
+    "NUMBA_CACHE_DIR": "~/.cache/numba",
     "TRITON_CACHE_DIR": "~/.triton/cache",
     "CUDA_CACHE_PATH": "~/.nv/ComputeCache",
 }
@@ -82,6 +84,7 @@ class Runs:
         self._env |= {"TMPDIR": str(home / "tmp"), "XDG_STATE_HOME": str(home / "state")}
         # A standby process would make the script's imports before the guard is in place.
         self._env["SEAMARK_SPARE_MEGABYTES"] = "0"
+        self._env[VERIFY_SEED] = home.name
         inductor = f"{tempfile.gettempdir()}/torchinductor_{_user()}"
         writable: list[str | Path] = [*plan.writable, home, run_directory()]
         for name, usual in {**CACHES, "TORCHINDUCTOR_CACHE_DIR": inductor}.items():

@@ -20,7 +20,7 @@ KILLED, ABORTED = -9, 130
 SHAPES = [
     "epochs", "persistent_workers", "curriculum", "teacher", "by_hand", "two_loops_in_an_epoch", "folds",
     "new_optimizer_in_each_epoch", "shuffled_list", "own_checkpoint", "wrapped_optimizer", "late_first_update",
-    "compiled",
+    "logging_generator", "compiled",
 ]  # fmt: skip
 
 
@@ -177,7 +177,8 @@ def test_a_traceback_is_that_of_the_plain_script_and_no_pyc_has_hooks(trial, tmp
     script.write_text(SCRIPT.replace("finish(model, total)", "import broken, sys\nbroken.run(float)"))
     shown = []
     for resumes in (True, False):
-        assert trial(out := tmp_path / str(resumes), script, resumes=resumes) == 1
+        out = tmp_path / str(resumes)
+        assert trial(out, script, resumes=resumes) == 1
         shown.append(read(out).partition('train.py", line 10')[2])
     assert "ZeroDivisionError" in shown[0]
     assert shown[0] == shown[1]

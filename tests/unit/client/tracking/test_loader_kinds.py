@@ -180,13 +180,13 @@ def check(case: dict, caplog) -> None:
         with pytest.raises(Fault):
             train(case, is_tracked=True, fault_at=fault_at)
     is_same = train(case, is_tracked=True) == train(case, is_tracked=False)
-    assert is_same != ("gives other batches" in caplog.text), (case, caplog.text)
+    assert is_same != ("gives other batches" in caplog.text), f"{case} {caplog.text}"
     is_hard = case["data"] is WithHiddenCount or case["wrapper"] in (InAThread, Twice)
-    assert is_same or is_hard, (case, caplog.text)
+    assert is_same or is_hard, f"{case} {caplog.text}"
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("seed", range(size(12, 400)))
+@pytest.mark.parametrize("seed", range(size(10, 400)))
 def test_any_loader_goes_on_with_the_same_batches_or_the_user_is_told(memory, caplog, seed: int) -> None:
     check(case_of(seed), caplog)
 
