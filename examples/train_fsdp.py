@@ -1,4 +1,4 @@
-"""A byte-level GPT, sharded by FSDP2, learns Python's standard library. The two lines with `state` are Seamark's."""
+"""A byte-level GPT, sharded by FSDP2, learns Python's standard library. It is a plain script for torchrun."""
 
 import argparse
 import hashlib
@@ -12,14 +12,11 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
-import seamark
-
 CONTEXT, WIDTH, BATCH = 64, 128, 4
 TEXT = b"".join(path.read_bytes() for path in sorted(Path(sysconfig.get_paths()["stdlib"]).glob("*.py")))
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--steps", type=int, default=120)
-parser.add_argument("--checkpoint-dir", default=os.environ.get("SEAMARK_CHECKPOINT_DIR", "checkpoints"))
 parser.add_argument("--cpu", action="store_true", help="train on the CPU even if each rank has a GPU")
 options = parser.parse_args()
 
@@ -50,8 +47,7 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
 schedule = torch.optim.lr_scheduler.LinearLR(optimizer, start_factor=0.1, total_iters=40)
 torch.manual_seed(1 + rank)  # Each rank draws other texts.
 
-state = seamark.track(options.checkpoint_dir, model=model, optimizer=optimizer, schedule=schedule)
-for step in state.steps(options.steps):
+for step in range(options.steps):
     text = random_text()
     loss = nn.functional.cross_entropy(model(text[:, :-1]).transpose(1, 2), text[:, 1:])
     loss.backward()

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Shows in a minute what Seamark does. It starts the daemons with two agents and trains a small GPT twice, sharded
-# among four ranks by FSDP2. During the second run it kills a rank and the coordinator with kill -9. Both runs end with
-# exactly the same parameters.
+# among four ranks by FSDP2, from a script that knows nothing of Seamark.
+# During the second run it kills a rank and the coordinator with kill -9. Both runs end with the same parameters.
 #
 # Afterwards only the virtual environment .venv is left, even if the script is interrupted.
 set -euo pipefail
@@ -37,7 +37,7 @@ say() { printf '\n== %s\n' "$*"; }
 # start NAME: starts the example as job NAME in the background.
 start() {
     seamark run --name "$1" --nnodes 2 --nproc-per-node 2 --checkpoint-dir "$place/$1" --log-dir "$place/logs-$1" \
-        --quiet examples/train_fsdp.py --cpu --steps "$steps" >"$place/$1.out" 2>&1 &
+        --auto-resume --quiet examples/train_fsdp.py --cpu --steps "$steps" >"$place/$1.out" 2>&1 &
     run_pid=$!
 }
 

@@ -23,12 +23,6 @@ def blocks(language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
 
 
-def changed(script: str, diff: str) -> str:
-    old, new = ("".join(line[1:] for line in diff.splitlines(True) if line[0] == sign) for sign in "-+")
-    assert script.count(old) == 1
-    return script.replace(old, new)
-
-
 def losses(output: str) -> list[tuple[int, str]]:
     return [(int(step), loss) for step, loss in re.findall(r"^step (\d+) loss (\S+)$", output, re.MULTILINE)]
 
@@ -90,7 +84,8 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
 @pytest.mark.proof
 @pytest.mark.timeout(400)
 def test_a_reader_who_follows_the_tutorial_sees_what_it_says(reader: Reader) -> None:
-    (script,), (diff,) = blocks("python"), blocks("diff")
+    (script,) = blocks("python")
+    assert "seamark" not in script
     script = script.replace("time.sleep(0.3)", "time.sleep(0.1)")  # A test types faster.
     (reader.directory / "train.py").write_text(script)
     with reader.training() as pid:
@@ -99,7 +94,6 @@ def test_a_reader_who_follows_the_tutorial_sees_what_it_says(reader: Reader) -> 
     assert [step for step, _ in plain].count(0) == 2
     assert "SIGKILL" in reader.type("seamark why")
 
-    (reader.directory / "train.py").write_text(changed(script, diff))
     if size(False, True):
         assert "EQUAL bit by bit" in reader.type("seamark verify")
     else:

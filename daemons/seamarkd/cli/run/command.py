@@ -128,8 +128,8 @@ class NodeRange(click.ParamType[tuple[int, int]]):
 @click.option(
     "--auto-resume",
     is_flag=True,
-    help="An unchanged script with the trainer of transformers, TRL, Lightning or torchtitan loses at most one step in "
-    "a fault, and saves its step at SIGTERM (docs/frameworks.md).",
+    help="An unchanged script loses at most one step in a fault, and saves its step at SIGTERM: with a loop of its own "
+    "(docs/train/own-loops.md), or with the trainer of transformers, TRL, Lightning or torchtitan.",
 )
 @click.option(
     "--leave-slow-hosts",
