@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import queue
 import sys
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -67,6 +68,14 @@ class Call:
         job_lock.unlock_all()
         trainings._process = trainings._Registry()
         notices.tell_user.cache_clear()
+
+
+class Diary:
+    """What a test notes in a tracked loop. A list would come back after a fault, as the script's variables do."""
+
+    def __init__(self) -> None:
+        self.append = (entries := queue.SimpleQueue()).put
+        self.read = lambda: [entries.get() for _ in range(entries.qsize())]
 
 
 def new_process() -> None:

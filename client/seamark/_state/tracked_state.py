@@ -62,8 +62,9 @@ class TrackedState(LoopState):
         self.variables: Variables | None = None
         """After `keep_variables`."""
         watch_loaders()
-        self.whole = {id(thing): thing for thing in (*given.values(), *objects.values()) if _is_whole(thing)}
+        self.whole = whole = {id(thing): thing for thing in (*given.values(), *objects.values()) if _is_whole(thing)}
         """By id, the objects of which the packed state has all, so that the variables need not look into them."""
+        self.has_whole: Callable[[object], bool] = lambda thing: id(thing) in whole
         self._of_torch = {HOOKS, *(name for name, thing in objects.items() if _has_torch_state(thing))}
         find_earlier_wrappers()
         self._described: dict[str, dict[str, Any]] = {

@@ -125,7 +125,8 @@ def _sendable(text: str) -> str:
 def _warn(text: str) -> None:
     """Logs a warning, and writes it to stderr, the terminal of a job without daemons, if the logging does not."""
     log.warning("%s", text)
-    streams = [handler for handler in _handlers() or [logging.lastResort] if isinstance(handler, logging.StreamHandler)]
+    handlers: list[object] = [*_handlers()] or [logging.lastResort]
+    streams = [handler for handler in handlers if isinstance(handler, logging.StreamHandler)]
     levels = [handler.level for handler in streams if handler.stream is sys.stderr]
     if not (log.isEnabledFor(logging.WARNING) and any(level <= logging.WARNING for level in levels)):
         print_line(text)

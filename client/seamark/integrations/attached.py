@@ -14,7 +14,7 @@
         training.end()
 
 `epoch` brings the loader to its position, and then loads the state. A framework whose loader is among the objects calls
-`load` right after `begin` instead. If `begin` raises `Unsupported`, tell the user with ``auto_resume.leave_alone``.
+`load` right after `begin` instead. If `begin` raises `Unsupported`, call ``found_trainings.leave_alone``.
 
 The state on the disk is only for a job that is interrupted. It is removed when the script has ended, so that the same
 command then trains from the start, as it does without Seamark.
@@ -52,7 +52,7 @@ from seamark._torch.group import gather, own_rank
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import current_call
 from seamark._worker.state_settings import StateSettings
-from seamark.integrations import auto_resume
+from seamark.integrations import found_trainings
 from seamark.integrations.attributes import AttributeState, Holder
 from seamark.integrations.frozen import FrozenWeights
 from seamark.tracking.pending_state import PendingState
@@ -87,7 +87,7 @@ class AttachedTraining:
     def __init__(
         self, output: str | os.PathLike[str] | None, name: str = DIRECTORY, run: TrainingRun | None = None
     ) -> None:
-        auto_resume.note_found()
+        found_trainings.note_found()
         settings = StateSettings.read()
         self._max_overhead = settings.max_overhead
         self._call = current_call()
@@ -235,7 +235,7 @@ class AttachedTraining:
                 # Only now has the optimizer a state. That of a loader may have any objects, too.
                 _refuse_together(unsavable(self._state.for_snapshot()))
         except Unsupported as reason:
-            auto_resume.leave_alone(str(reason))
+            found_trainings.leave_alone(str(reason))
             self.__exit__(None, None, None)
             return
         with explained():

@@ -16,7 +16,7 @@ import zlib
 
 from seamark._base.after_import import AfterImport
 from seamark._base.environment import AUTO_RESUME
-from seamark._worker.notices import tell_user
+from seamark.integrations.found_trainings import leave_alone, tell_that_nothing_is_found
 from seamark.integrations.own_loops import hooks
 
 FRAMEWORKS = {
@@ -26,14 +26,6 @@ FRAMEWORKS = {
     "torchtitan.trainer": "seamark.integrations.torchtitan_loop",
 }
 """By the module that has a framework's trainer, the module whose ``attach()`` has to follow its import."""
-NOTHING = (
-    "--auto-resume has found no training, so the script runs as without it. It needs a Trainer of transformers, "
-    "Lightning or torchtitan, or a for or while loop in the script's own files in which a torch.optim.Optimizer steps, "
-    "in the main thread and after init_process_group. SEAMARK_OWN_PACKAGES names installed packages that count too"
-)
-
-_found: set[bool] = set()
-"""For each kind of training that was found, whether it is that of a framework."""
 
 
 def is_on() -> bool:
@@ -48,22 +40,6 @@ def install() -> None:
         AfterImport(trainer, functools.partial(attach, own)).install()
     hooks.install()
     atexit.register(_at_exit, os.getpid())
-
-
-def note_found(*, is_trainer: bool = True) -> None:
-    """Notes that a training was found, and that the user has been told what becomes of it."""
-    _found.add(is_trainer)
-
-
-def has_found_trainer() -> bool:
-    """Whether a framework trains, so that the script's own loops are left alone."""
-    return True in _found
-
-
-def leave_alone(reason: str, *, is_trainer: bool = True) -> None:
-    """Tells the user why a training gets no snapshots."""
-    note_found(is_trainer=is_trainer)
-    tell_user(f"this training runs as without auto-resume, because {reason}")
 
 
 def attach(module: str) -> None:
@@ -83,13 +59,6 @@ def _seed_as_at_first(seed: int) -> None:
     random.seed(seed)
     AfterImport("numpy.random", lambda: sys.modules["numpy.random"].seed(seed)).install()
     AfterImport("torch", lambda: sys.modules["torch"].default_generator.manual_seed(seed)).install()
-
-
-def tell_that_nothing_is_found() -> None:
-    """Does so once, unless the script uses ``track`` or ``call.live``."""
-    trainings = sys.modules.get("seamark._engine.trainings")
-    if not _found and not (trainings and trainings.has_trainings()):
-        tell_user(NOTHING)
 
 
 def _at_exit(pid: int) -> None:

@@ -137,6 +137,8 @@ class EpochLoader:
         stands_for: the script's loader; None if there are several.
     """
 
+    can_begin_again = True
+
     def __init__(self, fetcher: Any, begin: Callable[[], None]) -> None:
         self._fetcher, self._begin = fetcher, begin
         first, *others = fetcher.combined_loader.flattened

@@ -26,7 +26,7 @@ from seamark._state.random_numbers import get_random_numbers, put_back_random_nu
 from seamark._state.stateful import Value
 from seamark._torch.group import own_rank, world_size
 from seamark._worker.notices import some, tell_user
-from seamark.integrations import auto_resume
+from seamark.integrations import auto_resume, found_trainings
 from seamark.integrations import lightning_loop as inside
 from seamark.integrations.attached import DIRECTORY, AttachedTraining, Unsupported
 from seamark.integrations.attributes import SCALARS, Holder
@@ -61,11 +61,11 @@ def _resuming(trainer: Any) -> Iterator[None]:
         # Only now are there a process group and the module's own callbacks.
         original()
         if _has_callback(trainer, "SeamarkCallback"):
-            auto_resume.note_found()
+            found_trainings.note_found()
         elif not auto_resume.is_on() and not _has_callback(trainer, "AutoResume"):
             return
         elif reason := why_not(trainer):
-            auto_resume.leave_alone(reason)
+            found_trainings.leave_alone(reason)
         else:
             root = os.getcwd() if "://" in trainer.default_root_dir else trainer.default_root_dir
             training = stack.enter_context(AttachedTraining(root, _directory_of_command()))
@@ -186,7 +186,7 @@ class FitLoop:
         try:
             self._begin()
         except Unsupported as reason:
-            auto_resume.leave_alone(str(reason))
+            found_trainings.leave_alone(str(reason))
 
     def _begin(self, name: str = "") -> None:
         trainer, training = self._trainer, self._training
@@ -248,7 +248,7 @@ class FitLoop:
     def _before_step(self) -> None:
         if self._stepped and list(map(id, self._stepped)) != list(map(id, self._optimizers_and_schedules())):
             self._stepped = []
-            auto_resume.leave_alone("the script has replaced an optimizer or a schedule")
+            found_trainings.leave_alone("the script has replaced an optimizer or a schedule")
             self._training.__exit__(None, None, None)
         self._training.before_step()
 

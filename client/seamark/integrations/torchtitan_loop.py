@@ -22,7 +22,7 @@ from seamark._base.patching import patch, replaced, wrapped
 from seamark._state.stateful import Value
 from seamark._torch.group import own_rank
 from seamark._worker.notices import tell_user
-from seamark.integrations import auto_resume
+from seamark.integrations import found_trainings
 from seamark.integrations.attached import AttachedTraining, Unsupported
 from seamark.integrations.attributes import Holder
 
@@ -59,7 +59,7 @@ def attach() -> None:
 
     def train(trainer: Trainer, *arguments: Any, **named: Any) -> Any:
         if reason := why_not(trainer):
-            auto_resume.leave_alone(reason)
+            found_trainings.leave_alone(reason)
             return original_train(trainer, *arguments, **named)
         with AttachedTraining(trainer.config.dump_folder) as training:
             with TitanLoop(trainer, training).attached(), _streams_keeping_their_position():
@@ -127,7 +127,7 @@ class TitanLoop:
                 managed=self._managed(),
             )
         except Unsupported as reason:
-            auto_resume.leave_alone(str(reason))
+            found_trainings.leave_alone(str(reason))
         else:
             self._name_shuffle_buffer()
         if training.saved is None:

@@ -25,7 +25,7 @@ from transformers import Trainer, TrainerCallback
 from seamark._base.patching import patch, replaced, wrapped
 from seamark._torch.group import gather
 from seamark._worker.notices import tell_user
-from seamark.integrations import auto_resume, deepspeed_engine
+from seamark.integrations import auto_resume, deepspeed_engine, found_trainings
 from seamark.integrations.attached import AttachedTraining, Unsupported
 from seamark.integrations.attributes import Holder
 from seamark.integrations.framework_checkpoints import is_torn, newest_of_trainer
@@ -86,7 +86,7 @@ def attach() -> None:
         if not is_wanted or any(isinstance(callback, TrainerLoop) for callback in callbacks):
             return run(resume_from_checkpoint)
         if reason := why_not(trainer, is_trial=trial is not None):
-            auto_resume.leave_alone(reason)
+            found_trainings.leave_alone(reason)
             return run(resume_from_checkpoint)
         with (
             AttachedTraining(trainer.args.output_dir) as training,
@@ -184,7 +184,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
             name = self._name() if self._is_named else ""
             training.begin(name, state.global_step, objects, holders, self._beside, frozen, left_out)
         except Unsupported as reason:
-            auto_resume.leave_alone(str(reason))
+            found_trainings.leave_alone(str(reason))
             return
         self._is_on, self._saved, self._began = True, training.saved, time.time()
         if self._saved is not None:
@@ -202,7 +202,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         """Called after the step of the optimizer, before the trainer logs, evaluates and saves."""
         if self._is_on and not self._has_epoch:
             self._is_on = False
-            auto_resume.leave_alone(f"{type(self._trainer).__name__} has a loop of its own")
+            found_trainings.leave_alone(f"{type(self._trainer).__name__} has a loop of its own")
             self._training.__exit__(None, None, None)
         self._training.after_step()
 

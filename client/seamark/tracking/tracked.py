@@ -291,9 +291,7 @@ class Tracked:
         try:
             with self._run.running(self._objects):
                 if self._objects.variables is None:
-                    whole = self._objects.whole
-                    baseline = Baseline(Scopes(), self._given, lambda thing: id(thing) in whole)
-                    self._objects.keep_variables(Variables(baseline))
+                    self._objects.keep_variables(Variables(Baseline(Scopes(), self._given, self._objects.has_whole)))
                 yield
         finally:
             # If a variable holds the loop, it is closed late, perhaps while the next one runs.

@@ -135,11 +135,6 @@ def differences(reference: Trace, run: Trace, tolerance: Tolerance) -> list[Pair
     return list(first.values())
 
 
-def first_difference(reference: Trace, run: Trace, tolerance: Tolerance) -> Pair | None:
-    """The earliest of these."""
-    return next(iter(differences(reference, run, tolerance)), None)
-
-
 def tolerance_of(reference: Trace, second: Trace) -> Tolerance:
     """The tolerance for a script whose two runs without kills are these."""
     varying: dict[str, list[Pair]] = {}

@@ -48,6 +48,17 @@ def put_back_counters(loader: object, saved: Mapping[str, Any]) -> None:
             set_state(generator, *saved[path])
 
 
+def numbers_of(loader: object) -> dict[str, Any]:
+    """By their paths, all numbers in a loader and its parts."""
+    return {path: value for path, (_, _, value) in _numbers_in(loader)[0].items()}
+
+
+def set_numbers(loader: object, values: Mapping[str, Any]) -> None:
+    """Changes some of those."""
+    for path, (attributes, name, value) in _numbers_in(loader)[0].items() if values else ():
+        attributes[name] = values.get(path, value)
+
+
 def _numbers_in(loader: object) -> tuple[dict[str, tuple[dict[str, Any], str, Any]], dict[str, Any]]:
     found = {path: place for path, *place in _attributes_in(loader) if type(place[-1]) in (int, float, bool)}
     numbers = {path: (attributes, name, value) for path, (attributes, name, value) in found.items() if name}

@@ -24,7 +24,7 @@ from torch.utils.data import IterableDataset
 
 from seamark._state.encoding import from_bytes, to_bytes
 from seamark._state.loaders.batch_digest import digest_of_batch
-from seamark._state.loaders.counters import counters_of, generators_in
+from seamark._state.loaders.counters import counters_of, generators_in, numbers_of, set_numbers
 from seamark._state.loaders.workers import Generators, States, Workers
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
 from seamark._torch import data_loader
@@ -56,7 +56,7 @@ def kind_of_loader(loader: Any) -> str:
 
 
 class Pass:
-    """The `data_loader.Watcher` of one pass. It refers neither to the loader nor to its iterator, which end as usual.
+    """The `data_loader.Watcher` of one pass. It keeps neither the loader nor its iterator alive.
 
     Args:
         loader: is about to begin the pass.
@@ -80,6 +80,7 @@ class Pass:
         self.owner: Callable[[], Passes | None] = lambda: None
         self._begin = {"random": get_random_numbers(), "counters": counters_of(loader), "running": running}
         self._packed_begin = b""
+        self._loader, self._numbers = weakref.ref(loader), dict[str, Any]()
         self._in_this_process = Generators({} if workers.count else generators_in(loader.dataset))
         self._generators: dict[int, States] = dict(workers.latest)
         """By worker, before the batch `first_real`."""
@@ -92,12 +93,18 @@ class Pass:
         self._jump = self._gap = range(0)
         """The batches that may be left out, and those that were."""
 
+    def has_begun(self, iterator: Any) -> None:
+        """Call it when the loader has made the iterator."""
+        self.seed, self._numbers = data_loader.seed_of(iterator), numbers_of(self._loader())
+
     # --- in place of the iterator's methods ----------------------------------------------------------------
 
     def next_batch(self, iterator: Any, original: Callable[[Any], Any]) -> Any:
         """See `data_loader.Watcher`."""
         if (passes := self.owner()) is None and (passes := taking_passes()):
             passes.take_on(self, iterator)
+        if self._numbers:
+            self._keep_early_settings()
         if not self.workers.count:
             self._skip_if_due(iterator)
         if self.handed in self._gap and passes:
@@ -120,6 +127,13 @@ class Pass:
         elif self._jump:
             passes.offer_stand_in(self.kind, batch)
         return batch
+
+    def _keep_early_settings(self) -> None:
+        """A callback may set up the data set for an epoch whose pass has begun already, as in Lightning."""
+        loader, before, self._numbers = self._loader(), self._numbers, {}
+        set_numbers(loader, from_bytes(self._saved["begin"]).get("set", {}) if self._saved else {})
+        self._begin["set"] = {path: value for path, value in numbers_of(loader).items() if before.get(path) != value}
+        self._packed_begin = b""
 
     def next_indices(self, iterator: Any, original: Callable[[Any], Any]) -> Any:
         """See `data_loader.Watcher`."""
@@ -158,7 +172,13 @@ class Pass:
         if count := self.handed - before:
             # A wrapper that loads ahead needs more batches for its first one than for later ones.
             self._first_take = self._first_take or self.handed
-            self._forget_until(before - min(max(self._first_take - count, 0), REMEMBERED))
+            self._ahead = min(max(self._first_take - count, 0), REMEMBERED)
+            self._forget_until(before - self._ahead)
+
+    def is_used_up(self) -> bool:
+        """Call it at each take after the end of the pass. A wrapper still gives what it has loaded ahead."""
+        self._ahead -= 1
+        return self._ahead < 0
 
     def _forget_until(self, first_real: int) -> None:
         for number in range(self.first_real, first_real):
@@ -237,7 +257,7 @@ class Passes:
             _thread.passes = outer
         for number, (found, iterator) in list(self._open.items()):
             is_over = found.has_ended or data_loader.watcher_of(iterator()) is not found
-            if is_over and found.handed == before.get(number):
+            if is_over and found.handed == before.get(number) and found.is_used_up():
                 del self._open[number]
             elif is_one_batch:
                 found.after_take(before.get(number, 0))

@@ -127,7 +127,7 @@ def _begin_pass(loader: Any, iterate: Callable[[Any], Any]) -> Any:
         passes.prepare(found, loader)
     iterator = data_loader.begin_pass(loader, iterate, found, saved["seed"] if saved else None)
     if data_loader.watcher_of(iterator) is found:
-        found.seed = data_loader.seed_of(iterator)
+        found.has_begun(iterator)
         if passes:
             passes.add(found, iterator)
     return iterator

@@ -36,14 +36,14 @@ class Generators:
             set_state(generator, states.get(name, self._first[name]))
 
 
-class Answer(NamedTuple):
+class LoadedBatch(NamedTuple):
     """What a worker sends in place of a batch. torch's thread for ``pin_memory`` finds the batch in it."""
 
     batch: Any
-    report: Report
+    report: WorkerReport
 
 
-class Report:
+class WorkerReport:
     """The generators of a worker after a batch or at the end of its stream, and the seconds that the batch took."""
 
     def __init__(self, seconds: float, *, has_ended: bool = False) -> None:
@@ -82,10 +82,10 @@ class Workers:
         for number in range(self.count):
             data_loader.send(iterator, number, _Message(states.get(number, {})))
 
-    def receive(self, iterator: Any, original: Callable[[Any], Any]) -> tuple[Any, Any, Report | None]:
+    def receive(self, iterator: Any, original: Callable[[Any], Any]) -> tuple[Any, Any, WorkerReport | None]:
         """The number of an order, what torch expects as the answer to it, and the worker's report."""
         order, answer = self._arrived.popleft() if self._arrived else self._noted(*original(iterator))
-        if not isinstance(answer, Answer):
+        if not isinstance(answer, LoadedBatch):
             return order, answer, None
         report = answer.report
         return order, data_loader.end_of_stream(report.worker) if report.has_ended else answer.batch, report
@@ -105,7 +105,7 @@ class Workers:
         self._outdated.clear()
 
     def _noted(self, order: Any, answer: Any) -> tuple[Any, Any]:
-        if isinstance(answer, Answer) and order not in self._outdated:
+        if isinstance(answer, LoadedBatch) and order not in self._outdated:
             self.latest[answer.report.worker] = answer.report.states
             if answer.report.has_ended:
                 self._ended.add(answer.report.worker)
@@ -131,13 +131,13 @@ def _take_message(states: States | None) -> None:
     global _own
     if _own is None:
         _own = Generators(global_generators() | generators_in(get_worker_info().dataset))
-        data_loader.wrap_answers(_answer, lambda _: Answer(None, Report(0.0, has_ended=True)))
+        data_loader.wrap_answers(_answer, lambda _: LoadedBatch(None, WorkerReport(0.0, has_ended=True)))
     if states is not None:
         _own.put_back(states)
     # The worker takes this for a timeout, and goes on waiting for an order.
     raise queue.Empty
 
 
-def _answer(load: Callable[[], Any]) -> Answer:
+def _answer(load: Callable[[], Any]) -> LoadedBatch:
     began = time.monotonic()
-    return Answer(load(), Report(time.monotonic() - began))
+    return LoadedBatch(load(), WorkerReport(time.monotonic() - began))

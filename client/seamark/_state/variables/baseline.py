@@ -56,7 +56,7 @@ class Node:
         self.get: Callable[[], Any] = lambda: thing
         self.parent, self._step = parent, step
         self._path: Path = ()
-        self.holders: dict[str, Holder] = {}
+        self.holders: dict[str, Contents] = {}
         self.room: list[int] | None = parent.room if parent else None
         is_layer = issubclass(type(thing), nn.Module) or step[-1] == SUBMODULES
         self.depth: int = parent.depth + (not is_layer) if parent else 0
@@ -69,7 +69,7 @@ class Node:
         return self._path
 
 
-class Holder:
+class Contents:
     """One part of an object, or the variables of a scope.
 
     Attributes:
@@ -139,13 +139,13 @@ class Baseline:
     ) -> None:
         self.scopes, self.objects, self.is_closed, self._wrappers = scopes, dict(objects), is_closed, wrappers
         self.nodes: dict[int, Node] = {}
-        self.roots: dict[str, Holder] = {}
+        self.roots: dict[str, Contents] = {}
         self.watches = Watches()
         self.left_out: list[Path] = []
         self._waiting: deque[Node] = deque()
-        self._quiet: list[Holder] = []
+        self._quiet: list[Contents] = []
         """Those without a change so far, which are all compared at once."""
-        self._busy: list[Holder] = []
+        self._busy: list[Contents] = []
         self._small = 0
         self._has_freed: list[object] = []
         self._walk()
@@ -202,14 +202,14 @@ class Baseline:
         for scope, variables in scopes.items():
             if scope not in self.roots:
                 node = Node(None, None, (scope,))
-                self.roots[scope] = node.holders[ATTRIBUTES] = Holder(node, ATTRIBUTES, {})
+                self.roots[scope] = node.holders[ATTRIBUTES] = Contents(node, ATTRIBUTES, {})
             root = self.roots[scope]
             for name in [name for name in variables if name not in root.first]:
                 root.first[name], has_new = self._reach(variables[name], root.node, (ATTRIBUTES, name)), True
         return has_new
 
     def _reach(self, thing: Any, parent: Node, step: Path) -> Any:
-        """What stands for a value in ``Holder.first``."""
+        """What stands for a value in ``Contents.first``."""
         if type(thing) in SCALARS:
             return thing
         if (node := self.node_of(thing)) is None:
@@ -252,7 +252,7 @@ class Baseline:
                 self.watches.all[id(thing)] = LongWatch(thing, part)
                 continue
             first, ignored = kinds.contents(thing, part), self.ignored_keys(thing) if part == ATTRIBUTES else ()
-            node.holders[part] = holder = Holder(node, part, first, ignored)
+            node.holders[part] = holder = Contents(node, part, first, ignored)
             holder.ids = list(map(id, first.values()))
             for index, (key, value) in enumerate(first.items()):
                 if key not in ignored and type(value) not in SCALARS:
@@ -296,14 +296,14 @@ class Baseline:
             if (holder := node.holders.get(ATTRIBUTES)) and name not in holder.ignored:
                 holder.ignored = merged.setdefault(id(holder.ignored), {*holder.ignored, name})
 
-    def keep_an_eye_on(self, holder: Holder) -> None:
+    def keep_an_eye_on(self, holder: Contents) -> None:
         """Has it compared by itself from now on."""
         if holder in self._quiet:
             self._quiet.remove(holder)
             self._busy.append(holder)
             self._list_quiet_members()
 
-    def busy_holders(self, *, looks: bool) -> list[Holder]:
+    def busy_holders(self, *, looks: bool) -> list[Contents]:
         """Those that may have changed. If it does not look, it returns those that it knows of."""
         if looks and (self._has_freed or self._ids != self._present_ids()):
             self._has_freed.clear()

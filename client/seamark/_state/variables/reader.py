@@ -1,4 +1,4 @@
-"""Gives the objects of a baseline the changes that a `Writer` has found, perhaps in another process.
+"""Gives the objects of a baseline the changes that a `VariableWriter` has found, perhaps in another process.
 
 The changes may be from a file, so they call no function of their choice: an object is only made of a class that the
 script has imported, and without its constructor. A function is never made, and never looked up by its name.
@@ -28,7 +28,7 @@ from seamark._state.in_place import can_take
 from seamark._state.random_numbers import set_state
 from seamark._state.state_dicts import from_builtin
 from seamark._state.variables import kinds
-from seamark._state.variables.baseline import MISSING, Baseline, Holder, Path
+from seamark._state.variables.baseline import MISSING, Baseline, Contents, Path
 from seamark._state.variables.kinds import ATOMS, ITEMS, SCALARS, SEQUENCE, Kind
 from seamark._state.variables.watches import LongWatch
 from seamark._state.variables.writer import FACTORIES, class_name
@@ -51,12 +51,12 @@ class _Missing(Exception):
         self.is_loss = is_loss
 
 
-class Reader:
+class VariableReader:
     """One pass over saved changes.
 
     Args:
         baseline: of this process.
-        saved: as ``Writer.result`` returns it. None of its tensors is kept.
+        saved: as ``VariableWriter.result`` returns it. None of its tensors is kept.
         iterators: by the number of their node, those that are at their positions.
 
     Attributes:
@@ -118,7 +118,7 @@ class Reader:
             return MISSING
 
     def _values_at(
-        self, path: Path, part: str, saved: Mapping[Any, Any], present: Mapping[Any, Any], holder: Holder | None
+        self, path: Path, part: str, saved: Mapping[Any, Any], present: Mapping[Any, Any], holder: Contents | None
     ) -> dict[Any, Any]:
         found = {}
         for key, value in saved.items():
@@ -136,7 +136,7 @@ class Reader:
             raise _Missing
         return thing
 
-    def _holder(self, path: Path, part: str) -> Holder | None:
+    def _holder(self, path: Path, part: str) -> Contents | None:
         node = self._baseline.resolve(path)
         if holder := node and node.holders.get(part):
             self._baseline.keep_an_eye_on(holder)

@@ -15,8 +15,8 @@ from seamark._state.schema import LARGE_VARIABLES, PackedState, entries, metadat
 from seamark._state.variables import kinds
 from seamark._state.variables.baseline import DEEPEST, MISSING, MOST_OBJECTS, Baseline, Path, shown
 from seamark._state.variables.kinds import ITEMS, SEQUENCE, Kind
-from seamark._state.variables.reader import Reader
-from seamark._state.variables.writer import SMALL, WHOLE, Others, Room, Writer
+from seamark._state.variables.reader import VariableReader
+from seamark._state.variables.writer import SMALL, WHOLE, Budget, Others, VariableWriter
 from seamark._torch.tensors import has_memory, is_sharded, local
 from seamark._worker.notices import some, tell_user
 
@@ -110,7 +110,7 @@ class Variables:
             found |= {name: numbers[name] for name in (root.changed_keys(numbers) if root else numbers)}
         return found
 
-    def _write(self, room: Room, kept: Callable[[], Iterable[torch.Tensor]], *, looks: bool) -> Writer:
+    def _write(self, room: Budget, kept: Callable[[], Iterable[torch.Tensor]], *, looks: bool) -> VariableWriter:
         baseline = self.baseline
         addresses = functools.cache(lambda: {(local(each).data_ptr(), each.numel()) for each in kept()})
         positions = self.iterators.positions() if self.iterators and room is WHOLE else {}
@@ -118,7 +118,9 @@ class Variables:
         def is_kept(tensor: torch.Tensor) -> bool:
             return bool(tensor.numel()) and (local(tensor).data_ptr(), tensor.numel()) in addresses()
 
-        writer = Writer(baseline, Others(is_kept, self._parameter_like, lambda found: positions.get(id(found))), room)
+        writer = VariableWriter(
+            baseline, Others(is_kept, self._parameter_like, lambda found: positions.get(id(found))), room
+        )
         for scope, variables in baseline.variables().items():
             writer.add_variables(scope, variables)
         for holder in baseline.busy_holders(looks=looks):
@@ -168,7 +170,7 @@ class Variables:
         self._undo_changes(but=saved)
         # The objects need the layers and groups that the loop has added. Their load replaces attributes, and so does
         # an iterator on its way.
-        first = Reader(self.baseline, saved, {})
+        first = VariableReader(self.baseline, saved, {})
         first.apply(keeps_locals=is_other_rank)
         iterators, lost = {}, []
         for number, present, source, position in first.waiting:
@@ -178,7 +180,7 @@ class Variables:
             elif number is not None:
                 iterators[number] = made
         load_objects()
-        second = Reader(self.baseline, saved, iterators)
+        second = VariableReader(self.baseline, saved, iterators)
         second.apply(keeps_locals=is_other_rank)
         names = list(dict.fromkeys(map(shown, [*second.lost, *lost])))
         if second.has_lost_weights and names:
@@ -195,7 +197,7 @@ class Variables:
     def preview(self, state: Mapping[str, Any]) -> None:
         """Takes over those of a snapshot, but no positions, and says nothing."""
         if saved := _of_snapshot(state):
-            Reader(self.baseline, saved, {}).apply()
+            VariableReader(self.baseline, saved, {}).apply()
 
     def go_back(self, small: Mapping[str, Any], state: Mapping[str, Any]) -> None:
         """Takes over what `small` has returned. What was too large for that comes from a later snapshot."""
@@ -204,8 +206,8 @@ class Variables:
             for path, part, keys, values, removed in small["changes"]:
                 pairs = zip(keys, values, strict=True) if removed is not None else ()
                 left |= {(*path, part, key) for key, value in pairs if type(value) is tuple and value[0] == "left"}
-            Reader(self.baseline, later, {}).apply(only=left)
-        Reader(self.baseline, small, {}).apply()
+            VariableReader(self.baseline, later, {}).apply(only=left)
+        VariableReader(self.baseline, small, {}).apply()
 
     def _undo_changes(self, but: Mapping[str, Any]) -> None:
         """The code that has run again with the later weights may have set what the first process never did."""

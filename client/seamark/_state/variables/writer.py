@@ -10,7 +10,7 @@ left     size                          stays as the new process has it. With Non
 =======  ============================  ======================================================================
 
 A *node* is a tuple that begins with "tensor", "alias", "array", "generator", "iterator" or "object"; the methods of
-`Writer` show the rest. The result has these keys:
+`VariableWriter` show the rest. The result has these keys:
 
 =======  =====================================================================================================
 changes  for each part of an old object or each scope: its path, the part, the keys, their values, and the
@@ -37,7 +37,7 @@ from torch import nn
 from seamark._base.user_code import is_users_function
 from seamark._state.random_numbers import is_generator, state_of
 from seamark._state.variables import kinds
-from seamark._state.variables.baseline import LONG, Baseline, Holder, Path
+from seamark._state.variables.baseline import LONG, Baseline, Contents, Path
 from seamark._state.variables.kinds import ATOMS, ATTRIBUTES, ITEMS, SCALARS, SEQUENCE, Kind
 from seamark._state.variables.watches import LongWatch, Watch
 from seamark._torch.modules import INTERNALS, has_reducer
@@ -47,15 +47,15 @@ NOT_NEEDED = ("left", None)
 FACTORIES = {kind.__name__: kind for kind in (list, set, dict, int, float, str)}
 
 
-class Room(NamedTuple):
+class Budget(NamedTuple):
     """How large the value of one variable or attribute may be. Ten scalars in a container count as one value."""
 
     values: float
     bytes: float
 
 
-WHOLE = Room(100_000, float("inf"))
-SMALL = Room(2_000, 1 << 20)
+WHOLE = Budget(100_000, float("inf"))
+SMALL = Budget(2_000, 1 << 20)
 """For what a data set caches, and for the state at the begin of an epoch, which each snapshot of that epoch has."""
 
 
@@ -77,14 +77,14 @@ class _TooLarge(Exception):
     pass
 
 
-class Writer:
+class VariableWriter:
     """That of one snapshot.
 
     Attributes:
         left: by the path of a variable or attribute that is not complete: why, and what shows a later change in it.
     """
 
-    def __init__(self, baseline: Baseline, others: Others, room: Room) -> None:
+    def __init__(self, baseline: Baseline, others: Others, room: Budget) -> None:
         self._baseline, self._others, self._room = baseline, others, room
         self._changes: list[tuple[Any, ...]] = []
         self._data: list[tuple[Path, Any]] = []
@@ -114,7 +114,7 @@ class Writer:
             ]
             self._changes.append(((scope,), ATTRIBUTES, names, values, []))
 
-    def add_holder(self, holder: Holder) -> None:
+    def add_holder(self, holder: Contents) -> None:
         """Adds its changes."""
         node, part, thing = holder.node, holder.part, holder.node.get()
         room, items = SMALL if node.is_data_set else self._room, kinds.members(thing, part)
@@ -145,14 +145,14 @@ class Writer:
         """Adds an iterator of the baseline."""
         self._data.append((path, ("iterator", None, position)))
 
-    def _add_whole(self, path: Path, thing: Any, part: str, room: Room) -> None:
+    def _add_whole(self, path: Path, thing: Any, part: str, room: Budget) -> None:
         found = self._within(room, path, lambda whole: self._part(whole, part), thing)
         if found[0] == "left":
             self._data.append((path, found))
         else:
             self._changes.append((path, part, *found, None))
 
-    def _within(self, room: Room, path: Path, write: Callable[[Any], Any], thing: Any) -> Any:
+    def _within(self, room: Budget, path: Path, write: Callable[[Any], Any], thing: Any) -> Any:
         if type(thing) in SCALARS:
             return thing
         self._path, (self._values, self._bytes), nodes, tensors = path, room, len(self._nodes), len(self._tensors)

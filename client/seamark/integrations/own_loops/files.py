@@ -25,7 +25,7 @@ from seamark.integrations.own_loops.index import Index
 MOST_FILES = 1_000
 
 
-class Files:
+class ScriptFiles:
     """Those of this process.
 
     Attributes:
@@ -169,4 +169,4 @@ def _is_result(path: str) -> bool:
     )
 
 
-FILES = Files()
+FILES = ScriptFiles()

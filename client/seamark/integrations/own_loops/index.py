@@ -26,7 +26,7 @@ DIRECTORY = "_seamark"
 KEY = "seamark/own loops"
 
 
-class Record(msgspec.Struct):
+class IndexEntry(msgspec.Struct):
     """That of one rank. It is a stored format.
 
     Attributes:
@@ -50,7 +50,7 @@ class Index:
     """
 
     def __init__(self) -> None:
-        self.directory, self.earlier, self.own = "", Record(), Record()
+        self.directory, self.earlier, self.own = "", IndexEntry(), IndexEntry()
         self.is_used = False
         self._store: Any = None
 
@@ -107,14 +107,14 @@ class Index:
         if self.is_used and os.environ.get("LOCAL_RANK", "0") == "0":
             atexit.register(remove, os.getpid())
 
-    def _read(self) -> Record:
+    def _read(self) -> IndexEntry:
         """A file that is missing or damaged is noticed when the first training finds a state."""
         with contextlib.suppress(OSError, msgspec.DecodeError, UnicodeError):
             if header := (area := self._area()) and area.read_header():
-                return msgspec.json.decode(header, type=Record)
+                return msgspec.json.decode(header, type=IndexEntry)
             if self._file().exists():
-                return msgspec.json.decode(self._file().read_bytes(), type=Record)
-        return Record()
+                return msgspec.json.decode(self._file().read_bytes(), type=IndexEntry)
+        return IndexEntry()
 
     def _area(self) -> Area | None:
         memory = host_memory()

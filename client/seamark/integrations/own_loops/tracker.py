@@ -27,13 +27,13 @@ from seamark._state.loaders.process_loaders import watch_loaders
 from seamark._torch import gpu
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import is_in_wrapped_function
-from seamark.integrations import auto_resume
+from seamark.integrations import found_trainings
 from seamark.integrations.attached import Unsupported
 from seamark.integrations.own_loops.by_hand import ByHand
 from seamark.integrations.own_loops.index import INDEX
 from seamark.integrations.own_loops.level import Level, Saved
 from seamark.integrations.own_loops.rewriting import Site
-from seamark.integrations.own_loops.training import Start, Training
+from seamark.integrations.own_loops.training import OwnTraining, Start
 
 TRIES = 3
 """A site is cold after so many executions without an update, until an optimizer steps in it."""
@@ -59,7 +59,7 @@ class Tracker:
         self._cold, self._sites, self._optimizers = cold, sites, optimizers
         self.by_hand = ByHand()
         self._levels: list[Level] = []
-        self._training: Training | None = None
+        self._training: OwnTraining | None = None
         self._last_run: TrainingRun | None = None
         self._executions, self._idle = Counter[str](), Counter[str]()
         """By site: those outside of a training, and those without an update."""
@@ -142,7 +142,9 @@ class Tracker:
             self._cold.discard(name)
 
     def _is_left_to_others(self) -> bool:
-        return auto_resume.has_found_trainer() or is_in_wrapped_function() or (has_trainings() and not INDEX.is_used)
+        return (
+            found_trainings.has_found_trainer() or is_in_wrapped_function() or (has_trainings() and not INDEX.is_used)
+        )
 
     def _count_idle(self, site: Site) -> None:
         self._idle[site.name] += 1
@@ -205,7 +207,7 @@ class Tracker:
         except Unsupported as reason:
             self._give_up(str(reason))
 
-    def _snapshot(self, training: Training, level: Level) -> None:
+    def _snapshot(self, training: OwnTraining, level: Level) -> None:
         if training.run is None:
             self._open(training)
         if level.has_inner:
@@ -291,15 +293,15 @@ class Tracker:
             self._training_sites |= warmed
             self._unnoticed += 1
             if self._unnoticed > UNNOTICED_UPDATES and not INDEX.is_used:
-                auto_resume.tell_that_nothing_is_found()
+                found_trainings.tell_that_nothing_is_found()
             return
         try:
             if len(INDEX.own.trainings) >= MOST_TRAININGS:
                 raise Unsupported(f"the script has made {MOST_TRAININGS} trainings, and a restart passes through each")
-            self._training = Training(self._levels, owner, optimizer, self.by_hand)
+            self._training = OwnTraining(self._levels, owner, optimizer, self.by_hand)
         except Unsupported as reason:
             self._given_up = owner
-            auto_resume.leave_alone(str(reason), is_trainer=False)
+            found_trainings.leave_alone(str(reason), is_trainer=False)
 
     def _cold_sites_around(self) -> set[str]:
         """Those of the loops that the script is in."""
@@ -311,7 +313,7 @@ class Tracker:
         cold = (self._sites[name] for name in self._cold if name in self._sites)
         return {site.name for site in cold if any(file == site.file and line in site.lines for file, line in places)}
 
-    def _open(self, training: Training) -> None:
+    def _open(self, training: OwnTraining) -> None:
         if not training.have_all_ranks_come():
             raise Unsupported(f"not all ranks train in the loop at {training.outermost.site}")
         if (earlier := INDEX.earlier.trainings) and earlier[-1] not in self._reached:
@@ -322,7 +324,7 @@ class Tracker:
             )
         self._put_last_run_away()
         training.open(is_at_begin=False)
-        auto_resume.note_found(is_trainer=False)
+        found_trainings.note_found(is_trainer=False)
         training.name()
 
     def _put_last_run_away(self) -> None:
@@ -337,7 +339,7 @@ class Tracker:
         for level in self._levels:
             level.trains = False
         training.close()
-        auto_resume.leave_alone(reason, is_trainer=False)
+        found_trainings.leave_alone(reason, is_trainer=False)
 
     # --- the way back --------------------------------------------------------------------------------------
 
@@ -351,10 +353,10 @@ class Tracker:
             self._reached.add(key)
             self._put_last_run_away()
             try:
-                self._training = Training(self._levels, level, None, self.by_hand)
+                self._training = OwnTraining(self._levels, level, None, self.by_hand)
             except Unsupported as reason:
                 raise RestartAbort(f"the training in {INDEX.directory} can't go on, because {reason}") from None
-            auto_resume.note_found(is_trainer=False)
+            found_trainings.note_found(is_trainer=False)
             level.trains, self._has_updated = True, False
             if plan := self._training.open(is_at_begin=True):
                 self._plan(level, plan)

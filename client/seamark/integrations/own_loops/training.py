@@ -116,7 +116,7 @@ class Start:
         return {name: found for name, found in self._named(torch.optim.Optimizer).items() if not is_wrapper(found)}
 
 
-class Training:
+class OwnTraining:
     """One outermost loop in which an optimizer steps. All ranks call its methods together, from `open` on.
 
     Args:

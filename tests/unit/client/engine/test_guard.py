@@ -13,7 +13,7 @@ from seamark._engine.bad_steps import guard
 from seamark._engine.bad_steps.verdicts import BadStep
 from seamark._state.finite import Scan
 from seamark.inprocess.exceptions import RestartAbort
-from support.one_rank import new_process
+from support.one_rank import Diary, new_process
 
 
 @pytest.fixture(autouse=True)
@@ -27,7 +27,7 @@ def _own_process(monkeypatch):
 
 def train(once=(), always=(), *, without=(), directory=None, every=1, drops=False, **options):
     """The weights, and the steps that were begun. A step among ``once`` or ``always`` has a NaN in its loss."""
-    once, begun = set(once), []
+    once, begun = set(once), Diary()
     for _ in range(40):
         torch.manual_seed(0)
         model = nn.Linear(3, 2)
@@ -42,7 +42,7 @@ def train(once=(), always=(), *, without=(), directory=None, every=1, drops=Fals
                     if step not in without and not (drops and model.bias.grad.isnan().any()):
                         optimizer.step()
                     optimizer.zero_grad()
-            return model.weight.tolist(), begun
+            return model.weight.tolist(), begun.read()
         except BadStep:
             new_process()
     raise AssertionError("the training gets no further")

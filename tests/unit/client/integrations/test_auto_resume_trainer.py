@@ -315,7 +315,7 @@ def test_the_earlier_batches_of_an_epoch_are_not_loaded_again(caplog):
     assert not notes(caplog)
 
 
-def test_a_dataset_with_a_generator_of_its_own_is_named(caplog):
+def test_a_dataset_with_a_generator_of_its_own_continues(caplog):
     class Masked(Noisy):
         def __init__(self):
             self.length, self.generator = 10, random.Random(0)
@@ -323,11 +323,8 @@ def test_a_dataset_with_a_generator_of_its_own_is_named(caplog):
         def __getitem__(self, index):
             return {"inputs": torch.full((2,), self.generator.random()), "labels": torch.ones(1)}
 
-    with pytest.raises(Fault):
-        made(Faults([("on_step_end", 4)], []), AutoResume(), data=Masked()).train()
-    new_process()
-    made(AutoResume(), data=Masked()).train()
-    assert ["Masked" in note and "the result differs" in note for note in notes(caplog)] == [True]
+    compare(lambda *callbacks: plain_script(data=Masked())(*callbacks), ("on_step_end", 4), ("on_step_end", 8))
+    assert not notes(caplog)
 
 
 def test_the_disk_gets_the_state_from_time_to_time_for_a_job_that_loses_its_memory(monkeypatch):

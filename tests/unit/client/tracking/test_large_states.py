@@ -20,7 +20,7 @@ from seamark._storage.memory.copying import Copy
 from seamark._storage.memory.page_watch import page_marks
 from seamark._storage.memory.slots import SnapshotSlot, slots_in
 from seamark._torch.background import LOW_PRIORITY
-from support.one_rank import new_process
+from support.one_rank import Diary, new_process
 from support.standalone import wait_for
 
 
@@ -162,7 +162,7 @@ def test_a_new_process_knows_what_changes_in_the_middle_of_a_step(memory, monkey
 
     def steps_without_snapshot(last):
         model, optimizer = build()
-        missing, state = [], seamark.track(None, max_overhead=None, model=model, optimizer=optimizer)
+        missing, state = Diary(), seamark.track(None, max_overhead=None, model=model, optimizer=optimizer)
         first = state.step
         for step in state.steps(20):
             model.weight.data[100, 100].add_(1)
@@ -174,7 +174,7 @@ def test_a_new_process_knows_what_changes_in_the_middle_of_a_step(memory, monkey
             update(model, optimizer)
             if step == last:
                 break
-        return missing
+        return missing.read()
 
     assert (steps_without_snapshot(4), steps_without_snapshot(8)) == ([1] if page_marks() else [], [])
 

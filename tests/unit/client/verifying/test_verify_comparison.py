@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from seamark.verifying.comparison import (
     Pair,
     Tolerance,
+    differences,
     distance,
-    first_difference,
     locate,
     pairs,
     plan_kills,
@@ -104,7 +104,11 @@ def test_the_earliest_difference_of_any_rank_is_named() -> None:
     at(run, 0, 2, 10).before["weight"] = at(run, 0, 1, 11).after["weight"] = tensor(0.0)
     at(run, 1, 1, 10).before["lr"] = plain(0.2)
     found = verdict(run)
-    assert found.lines[0] == "DIFFERENT: lr is 0.2 with kills, and 0.1 without (rank 1, step 10)."
+    assert found.lines[:3] == [
+        "DIFFERENT: the weights differ from step 11 on.",
+        "These differ too: lr.",
+        "First to differ: lr is 0.2 with kills, and 0.1 without (rank 1, step 10).",
+    ]
     assert (found.is_equal, found.may_be_chance, len(kill_lines(run, found))) == (False, True, 1)
 
 
@@ -134,7 +138,20 @@ def test_noise_is_tolerated_but_a_different_learning_rate_is_not() -> None:
     assert verdict(run, tolerance).lines[0].startswith("EQUAL within the tolerance")
     assert not verdict(killed(noise=0.2), tolerance).is_equal
     at(run, 0, 1, 11).before["lr"] = plain(0.10001)
-    assert verdict(run, tolerance).lines[0].startswith("DIFFERENT: lr")
+    assert verdict(run, tolerance).lines[0] == "DIFFERENT: the weights stay equal, but not these: lr."
+
+
+def test_other_weights_from_equal_gradients_point_to_the_optimizer() -> None:
+    def with_gradients(trace: Trace) -> Trace:
+        steps = {
+            rank: [replace(each, gradients=str(each.number), optimizer="Mixed") for each in recorded]
+            for rank, recorded in trace.ranks.items()
+        }
+        return replace(trace, ranks=steps)
+
+    run = with_gradients(killed())
+    at(run, 0, 1, 10).after["weight"] = tensor(0.0)
+    assert verdict(run, reference=with_gradients(calm())).lines[-1].startswith("The gradients were equal, so Mixed has")
 
 
 def test_a_number_near_zero_gets_the_noise_that_it_has_in_other_steps() -> None:
@@ -167,7 +184,7 @@ def test_a_second_model_is_compared_only_in_steps_that_change_it(changes_in: ran
     for recorded in [*reference.ranks[0], *run.ranks[0]]:
         value = 0 if recorded.kills else sum(number <= recorded.number for number in changes_in)
         recorded.after["copy"] = tensor(value, "other model")
-    assert (first_difference(reference, run, EXACT) is not None) == differs
+    assert bool(differences(reference, run, EXACT)) == differs
 
 
 def test_files_of_both_runs_are_compared_and_others_are_named() -> None:
@@ -175,9 +192,10 @@ def test_files_of_both_runs_are_compared_and_others_are_named() -> None:
         return replace(trace, stop=Stop("end", files={name: {"step": plain(n, "file")} for name, n in steps.items()}))
 
     reference = with_files(calm(), best=6)
-    assert verdict(with_files(killed(), best=17), reference=reference).lines[0] == (
-        "DIFFERENT: file best (step) is 17 with kills, and 6 without."
-    )
+    assert verdict(with_files(killed(), best=17), reference=reference).lines[:2] == [
+        "DIFFERENT: the weights stay equal, but not these: file best (step).",
+        "First to differ: file best (step) is 17 with kills, and 6 without.",
+    ]
     found = verdict(with_files(killed(), best=6, extra=1), reference=reference)
     assert (found.is_equal, found.lines[-1]) == (True, "Not compared, because only one run has written them: extra.")
 
