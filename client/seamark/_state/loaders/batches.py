@@ -7,6 +7,7 @@ compared with what it gave the first time. The quick ways come first: the loader
 from __future__ import annotations
 
 import copy
+import functools
 import itertools
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -165,21 +166,7 @@ class Batches(Generic[Batch]):
         near = max((count for count in states if count <= wanted.taken - COMPARED), default=min(states, default=0))
         # itertools.cycle hands out the batches of its first pass for good, so they have to be real.
         may_skip = bool(wanted.passes) and not near and type(self._inner) is not itertools.cycle
-
-        def reaches(until: int, start: tuple[int, Any] | None, *, skips: bool = False, is_last: bool = False) -> bool:
-            try:
-                if start is not None:
-                    self._rewind(*start, wanted, skips=skips)
-                return self._advance(until, wanted)
-            except Exception:
-                if self._later_state and not self._needs_later_state and self._can_begin_again():
-                    self._needs_later_state = True
-                    return reaches(until, start or (0, None), skips=skips, is_last=is_last)
-                # Some loaders can't load each of their own states, and some wrappers can't use a batch twice.
-                if is_last or not (has_state or self._passes.has_skipped) or not self._can_begin_again():
-                    raise
-                return False
-
+        reaches = functools.partial(self._reaches, wanted)
         is_same = reaches(wanted.taken, (near, states[near] if near else None), skips=may_skip)
         if on_all_ranks(is_same):
             return True
@@ -202,6 +189,24 @@ class Batches(Generic[Batch]):
                 f"run, and samples of this epoch may be repeated or left out. To avoid that, {self._cure(wanted)}"
             )
         return False
+
+    def _reaches(
+        self, wanted: Position, until: int, start: tuple[int, Any] | None, *, skips: bool = False, is_last: bool = False
+    ) -> bool:
+        """One try of `_advance`, after a `_rewind` to this start, if any."""
+        try:
+            if start is not None:
+                self._rewind(*start, wanted, skips=skips)
+            return self._advance(until, wanted)
+        except Exception:
+            if self._later_state and not self._needs_later_state and self._can_begin_again():
+                self._needs_later_state = True
+                return self._reaches(wanted, until, start or (0, None), skips=skips, is_last=is_last)
+            # Some loaders can't load each of their own states, and some wrappers can't use a batch twice.
+            has_choice = (_has_state(self._loader) and wanted.taken > 0) or self._passes.has_skipped
+            if is_last or not has_choice or not self._can_begin_again():
+                raise
+            return False
 
     def _can_begin_again(self) -> bool:
         return getattr(self._loader, "can_begin_again", not isinstance(self._loader, Iterator)) is True

@@ -6,6 +6,7 @@ import itertools
 import queue
 import random
 import threading
+import weakref
 
 import numpy as np
 import pytest
@@ -211,6 +212,22 @@ def test_no_earlier_batch_is_loaded_but_the_first(workers: int, wrapper) -> None
     assert again.go_before_last(first.position(), bool) == [last]
     assert len(list(again)) == 50
     assert data.loads.value == 52
+
+
+def test_the_last_batch_of_a_wrapper_that_loads_ahead_needs_no_replay(caplog) -> None:
+    first, again = (Epoch(LoadingAhead(DataLoader(Augmented(20))), 0, 0) for _ in range(2))
+    last = list(itertools.islice(first, 20))[-1]
+    assert torch.equal(*again.go_before_last(first.position(), bool), last)
+    assert not caplog.text
+
+
+def test_the_workers_end_with_the_loop_and_not_at_the_next_collection() -> None:
+    first, again = (Epoch(DataLoader(Augmented(20), num_workers=1), 0, 0) for _ in range(2))
+    list(itertools.islice(first, 10))
+    again.go_before_last(first.position(), bool)
+    iterators = [weakref.ref(first.iterator()), weakref.ref(again.iterator())]
+    del first, again
+    assert [iterator() for iterator in iterators] == [None, None]
 
 
 def test_a_long_replay_is_announced_and_shows_that_it_goes_on(monkeypatch, caplog, capsys) -> None:
