@@ -12,6 +12,7 @@ import argparse
 import hashlib
 import json
 import os
+import queue
 import random
 import signal
 import threading
@@ -124,12 +125,13 @@ class Fault:
         self._moment = MOMENTS[number % len(MOMENTS)] if number < options.faults else ""
         ranks = dist.get_world_size()
         self._is_victim = dist.get_rank() in chance.sample(range(ranks), chance.choice([1, 1, 2, ranks]))
-        self.steps = 0
+        # A number in an attribute would come back with the script's variables.
+        self.steps = queue.SimpleQueue()
         dist.barrier()
         Fault.current = self
 
     def happen(self, moment, within=0.0):
-        if moment == self._moment and self._is_victim and self.steps == (0 if moment == "restore" else 2):
+        if moment == self._moment and self._is_victim and self.steps.qsize() == (0 if moment == "restore" else 2):
             self._file.write_text(moment)
             if not within:
                 os.kill(os.getpid(), signal.SIGKILL)
@@ -184,7 +186,8 @@ def train(kind):
         optimizer.step()
         schedule.step()
         report("step", kind=kind, step=step, attempt=attempt)
-        seconds, fault.steps = time.monotonic() - began, fault.steps + 1
+        seconds = time.monotonic() - began
+        fault.steps.put(step)
     digest = hashlib.sha256(repr(totals).encode())
     for tensor in (*model.parameters(), *model.buffers()):
         digest.update(getattr(tensor, "_local_tensor", tensor).detach().cpu().numpy().tobytes())

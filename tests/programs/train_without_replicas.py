@@ -76,17 +76,16 @@ def main():
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     torch.manual_seed(dist.get_rank())
     length = int((OUT / "steps").read_text()) if (OUT / "steps").exists() else 10**6
-    steps, has_begun = range(length), False
+    steps, first = range(length), 0
     if not options.plain:
         import seamark
 
         sys.addaudithook(note_checkpoint)
         # The tests count the repeated steps of a long run with tiny steps, where the default would leave snapshots out.
         state = seamark.track(options.directory, save_every=1, max_overhead=None, model=model, optimizer=optimizer)
-        steps = state.steps(length)
+        steps, first = state.steps(length), state.step
     for step in steps:
-        if not has_begun:
-            has_begun = True
+        if step == first:
             report("begins", steps=step, state=digest(model, optimizer), ranks=dist.get_world_size(), opened=opened)
         time.sleep(options.pause)
         backward(torch.randn(8, WIDTH))

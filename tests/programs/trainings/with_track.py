@@ -53,9 +53,6 @@ def by_epochs():
             update(model, optimizer, inputs)
 
 
-# --- mistakes --------------------------------------------------------------------------------------------------------
-
-
 def untracked_schedule():
     model, optimizer = with_adam(ddp(network())).values()
     schedule = warm_up(optimizer)

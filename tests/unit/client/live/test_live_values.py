@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import io
 import math
 import pickle
@@ -348,3 +349,20 @@ def test_after_a_fault_the_terminal_names_reset_variables_and_code_that_was_left
     function()
     assert "have their first values again: seen." in caplog.text
     assert "the code behind live.commit() is not repeated" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("body", "named"),
+    [
+        ("total += f()\n    if f() < best: best = f()", ["best", "total"]),
+        ("meter.update(1); meter('a')", ["meter"]),
+        ("meter.update(time.time() - x); x = time.time(); total += 1", ["total"]),
+        ("lazy.f(); total += 1", ["total"]),
+    ],
+)
+def test_a_note_has_each_object_once_with_deciders_first_and_no_timers(body, named, tmp_path: Path, caplog) -> None:
+    # The lazy modules of transformers have a set under the name that torch has for a module's layers.
+    lazy = argparse.Namespace(_modules={"a"})
+    variables = {"total": 0, "best": 1.0, "x": 0.0, "meter": Meter(), "lazy": lazy}
+    assert loop_with(body, tmp_path).effects(variables, lambda _: False).worth_naming() == named
+    assert not caplog.text
