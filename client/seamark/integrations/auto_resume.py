@@ -9,6 +9,7 @@ from __future__ import annotations
 import atexit
 import functools
 import importlib
+import logging
 import os
 import random
 import sys
@@ -36,6 +37,8 @@ def is_on() -> bool:
 def install() -> None:
     """Call it once, before the script."""
     _seed_as_at_first(zlib.crc32(f"{os.environ[AUTO_RESUME]} {os.environ.get('RANK')}".encode()))
+    # The script knows nothing of Seamark, so its own logs must not get these lines, or keep them from the terminal.
+    logging.getLogger("seamark").propagate = False
     for trainer, own in FRAMEWORKS.items():
         AfterImport(trainer, functools.partial(attach, own)).install()
     hooks.install()

@@ -220,7 +220,10 @@ class Batches(Generic[Batch]):
             return "leave out seed=None in call.live()"
         if len(wanted.draws) >= COMPARED:
             return "shuffle only at the begin of an epoch, or with a generator that is an attribute of the sampler"
-        return "make a new pass over the same data in each epoch, seed all generators, and load in no other thread"
+        return (
+            "make a new pass over the same data in each epoch, don't choose it by the weights at the epoch's begin, "
+            "seed all generators, and load in no other thread"
+        )
 
     def _rewind(self, taken: int, state: Any, wanted: Position, *, skips: bool) -> None:
         """Gives the loader the state that it had after so many batches. With None it begins the epoch by itself."""

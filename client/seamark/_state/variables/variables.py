@@ -229,15 +229,19 @@ class Variables:
 
     # --- what is not kept ----------------------------------------------------------------------------------
 
-    def name_iterators(self, but: Collection[int], cure: str) -> None:
-        """Names the variables with an iterator whose position no snapshot has, except for those with these ids."""
+    def name_iterators(self, but: Collection[int], cure: str, *, but_unused: bool = False) -> None:
+        """Names the variables with an iterator whose position no snapshot has, except for those with these ids.
+
+        With ``but_unused``, a generator counts only from its first item on.
+        """
+        idle = {inspect.GEN_CLOSED, *([inspect.GEN_CREATED] if but_unused else [])}
         known = {*but, *(self.iterators.positions() if self.iterators else ())}
         names = [
             name
             for variables in self.baseline.variables().values()
             for name, thing in variables.items()
             if self.baseline.node_of(thing) and id(thing) not in known and kinds.kind_of(thing) is Kind.ITERATOR
-            if not inspect.isgenerator(thing) or thing.gi_frame
+            if not inspect.isgenerator(thing) or inspect.getgeneratorstate(thing) not in idle
         ]
         for name in set(names) - self._named:
             self._named.add(name)

@@ -12,8 +12,10 @@ import fcntl
 import functools
 import io
 import os
+import shutil
 import stat
 import tempfile
+import threading
 import weakref
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -23,6 +25,7 @@ from seamark._worker.notices import some, tell_user
 from seamark.integrations.own_loops.index import Index
 
 MOST_FILES = 1_000
+MOST_REMOVED = 64
 
 
 class ScriptFiles:
@@ -44,27 +47,37 @@ class ScriptFiles:
         self._has_gone_on = False
         self._directories: list[str] = []
         self._rewritten: list[str] = []
-        self.has_later_weights = self._is_training = False
+        self._in_loop: tuple[int, int] | None = None
+        """The process and the thread, while a training runs."""
+        self.has_later_weights = self._has_trained = False
 
     def watch(self, index: Index) -> None:
         """Call it before the script."""
         self._index, self._pid = index, os.getpid()
         builtins.open = io.open = _Hook(io.open, self._open_file)
         os.mkdir = _Hook(os.mkdir, self._make_directory)
-        os.supports_dir_fd.add(os.mkdir)
+        os.remove, os.unlink = _Hook(os.remove, self._remove), _Hook(os.unlink, self._remove)
+        os.supports_dir_fd.update((os.mkdir, os.unlink))
+        vars(shutil)["rmtree"] = _Hook(shutil.rmtree, self._remove)
 
-    def watch_torch(self, torch: Any) -> None:
-        """Keeps the code that runs again from replacing a checkpoint by one with later weights."""
-        save = torch.save
+    def watch_saves(self, module: Any, name: str, path_name: str) -> None:
+        """Keeps the code that runs again from replacing a checkpoint by one with later weights.
 
-        def save_unless_it_is_there(obj: object, f: Any, *arguments: Any, **named: Any) -> None:
-            if self.has_later_weights and isinstance(f, str | os.PathLike):
-                if os.path.isfile(f):
+        Args:
+            module, name: of a function that writes the file in its second argument without Python's ``open``.
+            path_name: the name of that argument.
+        """
+        save = getattr(module, name)
+
+        def save_unless_it_is_there(*arguments: Any, **named: Any) -> None:
+            path = arguments[1] if len(arguments) > 1 else named.get(path_name)
+            if self.has_later_weights and isinstance(path, str | os.PathLike):
+                if os.path.isfile(path):
                     return
-                self._rewritten.append(os.fspath(f))
-            save(obj, f, *arguments, **named)
+                self._rewritten.append(os.fspath(path))
+            save(*arguments, **named)
 
-        patch(torch, "save", save_unless_it_is_there)
+        patch(module, name, save_unless_it_is_there)
 
     @property
     def _protected(self) -> set[str]:
@@ -90,19 +103,38 @@ class ScriptFiles:
 
     def _make_directory(self, original: Callable[..., Any], path: Any, *more: Any, **named: Any) -> None:
         original(path, *more, **named)
-        if not self._is_training and isinstance(path, str | os.PathLike) and len(self._directories) < MOST_FILES:
+        if not self._has_trained and isinstance(path, str | os.PathLike) and len(self._directories) < MOST_FILES:
             self._directories += filter(_is_result, [os.path.abspath(os.fsdecode(path))])
+
+    def _remove(self, original: Callable[..., Any], path: Any, *more: Any, **named: Any) -> None:
+        """A repeated step may remove an old checkpoint a second time, which must be no error."""
+        is_plain = isinstance(path, str | os.PathLike) and "dir_fd" not in named
+        is_in_loop = self._in_loop == (os.getpid(), threading.get_ident())
+        if is_plain and is_in_loop and _is_result(whole := os.path.abspath(os.fsdecode(path))):
+            earlier, own = self._index.earlier, self._index.own
+            if not os.path.lexists(whole) and whole in earlier.removed:
+                earlier.removed.remove(whole)
+                return
+            if os.path.lexists(whole) and whole not in own.removed:
+                own.removed = [*own.removed, whole][-MOST_REMOVED:]
+                self._index.write()
+        original(path, *more, **named)
 
     def begin_training(self) -> None:
         """Names a directory that has taken the place of the first process's, as one with the time in its name does."""
-        if self._is_training:
+        self._in_loop = os.getpid(), threading.get_ident()
+        if self._has_trained:
             return
-        self._is_training, first = True, self._index.own.directories
+        self._has_trained, first = True, self._index.own.directories
         if not self._index.earlier.trainings:
             first += self._directories
         for new in self._directories if self._index.earlier.trainings else ():
             if old := [path for path in first if os.path.dirname(path) == os.path.dirname(new) and path != new]:
                 tell_user(f"the script has begun again, and writes to {new}. Its earlier output is in {old[-1]}")
+
+    def end_training(self) -> None:
+        """Call it when the outermost loop is left."""
+        self._in_loop, self.has_later_weights = None, False
 
     def sizes(self) -> dict[str, int]:
         """The value of ``Metadata.logs``. What the script has written is in the files afterwards."""

@@ -111,6 +111,7 @@ def install() -> None:
     get_script = vars(runpy)["_get_code_from_file"]
     loader.get_code, vars(runpy)["_get_code_from_file"] = get_rewritten_code, get_rewritten_script
     AfterImport("torch", _watch_torch).install()
+    AfterImport("safetensors.torch", _watch_safetensors).install()
     AfterImport("numba.core.bytecode", _give_numba_the_original).install()
 
 
@@ -142,6 +143,10 @@ def running_script(command: Sequence[str]) -> Iterator[None]:
     INDEX.remove_at_exit()
 
 
+def _watch_safetensors() -> None:
+    FILES.watch_saves(sys.modules["safetensors.torch"], "save_file", "filename")
+
+
 def _watch_torch() -> None:
     global _script, is_compiling, _is_under_compiler
     import torch
@@ -162,7 +167,7 @@ def _watch_torch() -> None:
     # The tracker watches all loaders, also those that begin a pass before the first loop.
     after_call(torch.utils.data.DataLoader, "__init__", lambda _: _is_script() and tracker())
     after_each_default_group(INDEX.offer)
-    FILES.watch_torch(torch)
+    FILES.watch_saves(torch, "save", "f")
 
 
 def _give_numba_the_original() -> None:

@@ -33,11 +33,13 @@ class IndexEntry(msgspec.Struct):
         trainings: in their order, the site of each one's outermost loop, and how often that had run before.
         logs: the text files that were opened with "w", and written to during a training.
         directories: those that the script has made before its first training.
+        removed: the last files and directories that it has removed since.
     """
 
     trainings: list[tuple[str, int]] = []
     logs: list[str] = []
     directories: list[str] = []
+    removed: list[str] = []
 
 
 class Index:

@@ -218,9 +218,12 @@ class Tracker:
                 training.snapshot()
             except UnevenLoop:
                 raise Unsupported(UNEVEN) from None
-            if training.run and training.run.step == training.run.first_step + 2 and training.state.variables:
+            done = training.run.step - training.run.first_step if training.run else 0
+            # A generator for the evaluation may begin much later than the training.
+            if done > 1 and done.bit_count() == 1 and training.state.variables:
                 own = [id(vars(each.source).get("value")) for each in self._levels]
-                training.state.variables.name_iterators(own, "take its items by next(), or make it in the loop's head")
+                cure = "a position is kept from the script's first next(it) on, or if a loop's head makes the iterator"
+                training.state.variables.name_iterators(own, cure, but_unused=True)
         if level is not training.outermost and not level.has_inner and training.state.variables:
             level.variables = training.state.variables.small(looks=False)
 
@@ -253,7 +256,11 @@ class Tracker:
             if training.pending:
                 # Neither a break nor a return can be stopped by an exception.
                 INDEX.is_used = False
-                tell_user(f"the script has left the loop at {level.site} before it came to the saved step")
+                tell_user(
+                    f"the script has left the loop at {level.site} before it came to the saved step, so its result "
+                    "differs from that of an undisturbed run. The code at the begin of the interrupted turn runs again "
+                    "with the later weights: if it decides by them when to stop, move that to the end of the turn"
+                )
             training.close()
         elif training and not training.pending and self._levels:
             self._levels[-1].ended.append(level.packed_at_end())

@@ -238,6 +238,7 @@ class OwnTraining:
     def close(self) -> None:
         """Call it when the outermost loop is left, in whatever way. It waits for no other rank."""
         self._running.close()
+        FILES.end_training()
         if self.run:
             self.run.leave()
             self.run.let_go_of_state()

@@ -185,6 +185,51 @@ def test_a_traceback_is_that_of_the_plain_script_and_no_pyc_has_hooks(trial, tmp
     assert not any(b"__seamark__" in path.read_bytes() for path in tmp_path.rglob("*.pyc"))
 
 
+AT_THE_BEGIN = {
+    "torch.save": "torch.save(model.state_dict(), f=f'{epoch}.kept')",
+    "safetensors": "from safetensors.torch import save_file; save_file(model.state_dict(), f'{epoch}.kept')",
+}
+
+
+@pytest.mark.parametrize("saves", AT_THE_BEGIN)
+def test_a_checkpoint_of_the_begin_of_an_epoch_gets_no_later_weights(trial, tmp_path, script, saves) -> None:
+    script.write_text(SCRIPT.replace("    for step", f"    {AT_THE_BEGIN[saves]}\n    for step"))
+    out = tmp_path / "out"
+    assert trial(out, script, kill_at=14) == KILLED
+    before = (out / "1.kept").read_bytes()
+    assert (trial(out, script), (out / "1.kept").read_bytes(), notes(out)) == (0, before, [])
+
+
+@pytest.mark.parametrize(
+    ("make", "remove"), [("Path(path).touch()", "os.remove"), ("os.makedirs(path, exist_ok=True)", "shutil.rmtree")]
+)
+def test_a_repeated_step_may_remove_an_old_checkpoint_again(trial, tmp_path, script, make, remove) -> None:
+    rotation = f"""\
+    path = f'saved{{epoch}}'
+    {make}
+    epoch and {remove}(f'saved{{epoch - 1}}')
+    if epoch == 1 and not os.path.exists('killed'):
+        os.mkdir('killed'), os.kill(os.getpid(), 9)
+"""
+    imports = "import os, shutil\nfrom pathlib import Path\n"
+    script.write_text(imports + SCRIPT.replace("finish(model,", rotation + "finish(model,"))
+    assert [trial(out := tmp_path / "out", script), trial(out, script)] == [KILLED, 0], read(out)
+    assert [path.name for path in out.glob("saved*")] == ["saved2"]
+
+
+def test_a_stop_that_the_later_weights_decide_is_said(trial, tmp_path: Path, script: Path) -> None:
+    script.write_text(SCRIPT.replace("    for step", "    if model[1].num_batches_tracked > 4: break\n    for step"))
+    assert [trial(tmp_path / "out", script, kill_at=moment) for moment in (14, 0)] == [KILLED, 0]
+    assert "so its result differs from that of an undisturbed run" in read(tmp_path / "out")
+
+
+def test_the_log_of_the_script_and_a_late_generator_get_no_notes(trial, tmp_path: Path, script: Path) -> None:
+    begin = "import logging\nlogging.basicConfig(filename='log', filemode='w')\nheld_out = (n for n in range(9))\n"
+    script.write_text(begin + SCRIPT.replace("finish(model,", "    logging.warning(next(held_out))\nfinish(model,"))
+    assert [trial(out := tmp_path / "out", script, kill_at=20), trial(out, script)] == [KILLED, 0]
+    assert (read(out, "log").split(), notes(out)) == ([f"WARNING:root:{number}" for number in range(3)], [])
+
+
 def test_a_second_output_directory_is_named(trial, tmp_path: Path, script: Path) -> None:
     script.write_text("import os\nos.makedirs(f'runs/{os.getpid()}')\n" + SCRIPT)
     assert [trial(tmp_path / "out", script, kill_at=moment) for moment in (9, 0)] == [KILLED, 0]
