@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import inspect
 import sys
@@ -22,6 +23,16 @@ class Scopes:
         self._modules: dict[str, tuple[Variables, set[str]]] = {}
         """By scope: the global variables, and those of them that a function uses."""
         self._attributes: set[str] = set()
+        self._in_head = frozenset[str]()
+
+    @contextlib.contextmanager
+    def before_head(self, head: CodeType) -> Iterator[None]:
+        """In this block the variables of a loop's head count too. The function has put it off into this lambda."""
+        self._in_head = liveness.globals_of(head).union(head.co_freevars)
+        try:
+            yield
+        finally:
+            self._in_head = frozenset()
 
     def note_code(self, code: CodeType, variables: Variables) -> None:
         """Notes a function that may run, and its global variables."""
@@ -48,8 +59,10 @@ class Scopes:
     def read(self, *, also_unused: bool = False) -> dict[str, Variables]:
         """By scope, the variables that may still be read, from the outermost function on."""
         found: dict[str, Variables] = {}
-        for scope, frame in _frames():
+        for scope, frame in (frames := list(_frames())):
             live, variables = liveness.live_names(frame.f_code, frame.f_lasti), frame.f_locals
+            if frame is frames[-1][1]:
+                live |= self._in_head
             is_all = also_unused or liveness.EVERYTHING in live
             found[scope] = {name: value for name, value in dict(variables).items() if is_all or name in live}
             _release(frame, variables)

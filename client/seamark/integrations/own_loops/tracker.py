@@ -117,7 +117,7 @@ class Tracker:
             self._plan(level, plan)
             training.go_back_to(level.entry)
         elif training.run and (site.name in self._training_sites or not self._idle[site.name]):
-            level.entry = training.before_inner_loop()
+            level.entry = training.before_inner_loop(iterable)
         return level
 
     def _count_in_parent(self, level: Level) -> int:

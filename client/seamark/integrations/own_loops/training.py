@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -54,7 +54,8 @@ class Start:
     """
 
     def __init__(self, optimizers: Collection[Any]) -> None:
-        self.baseline = Baseline(Scopes(), {}, lambda _: False)
+        self.scopes = Scopes()
+        self.baseline = Baseline(self.scopes, {}, lambda _: False)
         self._earlier = set(map(id, optimizers))
         self.objects = {**self._models(), **self._optimizers(), **self._named(torch.amp.GradScaler)}
         self._is_lazy = any(map(nn.parameter.is_lazy, self._named(nn.Parameter).values()))
@@ -230,10 +231,11 @@ class OwnTraining:
         """The small state, for ``Level.entry`` and ``Level.top``."""
         return to_bytes(self.state.moment())
 
-    def before_inner_loop(self) -> bytes:
+    def before_inner_loop(self, head: Callable[[], Any]) -> bytes:
         """The same before the head of a loop that may train."""
         self._has_new_loop = True
-        return self.moment()
+        with self.start.scopes.before_head(head.__code__):
+            return self.moment()
 
     def close(self) -> None:
         """Call it when the outermost loop is left, in whatever way. It waits for no other rank."""

@@ -8,6 +8,7 @@ import random
 import shutil
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -215,6 +216,25 @@ def test_a_repeated_step_may_remove_an_old_checkpoint_again(trial, tmp_path, scr
     script.write_text(imports + SCRIPT.replace("finish(model,", rotation + "finish(model,"))
     assert [trial(out := tmp_path / "out", script), trial(out, script)] == [KILLED, 0], read(out)
     assert [path.name for path in out.glob("saved*")] == ["saved2"]
+
+
+@pytest.mark.parametrize("is_in_function", [False, True])
+def test_a_loader_of_the_hardest_samples_is_that_of_the_first_time(trial, tmp_path, script, is_in_function) -> None:
+    body = """\
+model, optimizer = build()
+rows = torch.randn(64, 4)
+for epoch in range(3):
+    hardest = model(rows).square().mean(1).topk(16).indices.tolist()
+    loader = DataLoader(Subset(rows, hardest), 4, shuffle=True)
+    for batch in loader:
+        update(optimizer, model(batch).square().mean())
+finish(model)
+"""
+    imports = "import torch\nfrom torch.utils.data import *\nfrom parts import build, finish, update\n"
+    script.write_text(imports + (f"def main():\n{textwrap.indent(body, '    ')}main()" if is_in_function else body))
+    assert [trial(out := tmp_path / "out", script, kill_at=14), trial(out, script)] == [KILLED, 0]
+    assert trial(tmp_path / "plain", script, resumes=False) == 0
+    assert (read(out, "result"), notes(out)) == (read(tmp_path / "plain", "result"), [])
 
 
 def test_a_stop_that_the_later_weights_decide_is_said(trial, tmp_path: Path, script: Path) -> None:
