@@ -27,7 +27,7 @@ else:
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.7)
 sampler = DistributedSampler(rows)
-loader = DataLoader(rows, 4, sampler=sampler, num_workers=1, persistent_workers=True)
+loader = DataLoader(rows, 4, sampler=sampler, num_workers=1, persistent_workers=True, multiprocessing_context="fork")
 
 if kind == "probe" and rank == 0:
     probe = nn.Linear(8, 1)

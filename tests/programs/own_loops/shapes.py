@@ -276,4 +276,5 @@ def hidden_counter():
     finish(model)
 
 
-globals()[sys.argv[1]]()
+if __name__ == "__main__":
+    globals()[sys.argv[1]]()
