@@ -47,6 +47,14 @@ STEP_TIMEOUT = "SEAMARK_STEP_TIMEOUT"
 """The user sets these two for loops of ``seamark.track`` outside of the wrapper: seconds, or ``none``."""
 AUTO_RESUME = "SEAMARK_AUTO_RESUME"
 """Set by ``seamark run --auto-resume``, to a random text that is the same in all processes of the job."""
+COMMAND = "SEAMARK_COMMAND"
+"""Set by ``seamark run`` for a command that starts its own ranks. It has one worker and all slots of each node."""
+WORKER = "SEAMARK_WORKER"
+"""Tells the processes below a worker where its memory and its progress page are (``seamark._worker.launched``)."""
+CHOSEN_THREADS = "SEAMARK_CHOSEN_THREADS"
+"""Equal to OMP_NUM_THREADS if Seamark has set that for the only worker of a node, and not the user."""
+STARTUP_DIRECTORY = "/seamark/_startup"
+"""The end of the entry in PYTHONPATH by which ``--auto-resume`` reaches the programs that a worker starts."""
 VERIFY_SEED = "SEAMARK_VERIFY_SEED"
 """Set by ``seamark verify`` to the text that all its jobs get there. So a script without a seed can be compared."""
 OWN_PACKAGES = "SEAMARK_OWN_PACKAGES"
@@ -116,6 +124,9 @@ class WorkerEnvironment:
         Raises:
             MissingEnvironmentError: a variable is missing or not a number; the message says how to start the script.
         """
+        if COMMAND in environ:
+            # Its launcher may set neither of them, as ``mp.spawn`` does not.
+            environ = {"RANK": "0", "WORLD_SIZE": "1", **environ}
         try:
             return cls(
                 address=environ[ADDRESS],

@@ -18,7 +18,8 @@ from seamark._storage.disk.directory import Directory
 from seamark._storage.memory.index import own_host
 from seamark._storage.save_order import FINISHED, SaveNotes
 from seamark._torch.group import gather, own_rank
-from seamark._worker.host_memory import HostMemory, host_memory
+from seamark._worker.host_memory import HostMemory
+from seamark._worker.launched import rank_memory
 from seamark._worker.notices import report_found, some, tell_user
 from seamark.checkpointing.job_lock import WrongDirectory, new_job_label, unlock_all
 
@@ -127,7 +128,7 @@ class OpenTraining:
     """
 
     def __init__(self, place: CallSite, directory: str, *, after_restart: bool, call: str) -> None:
-        self._host_memory = host_memory()
+        self._host_memory = rank_memory()
         own = max(_process.known, self._read(), Known(job=new_job_label()))
         told = gather((own, directory, directory and os.path.abspath(directory), own_host()))
         lists, names, absolute, self._hosts = zip(*told, strict=True)

@@ -29,6 +29,14 @@ def locals_of(tensors: Iterable[Any]) -> list[torch.Tensor]:
     return [tensor if type(tensor) is torch.Tensor and not tensor.requires_grad else tensor.data for tensor in found]
 
 
+def plain_parts(tensor: Any) -> list[torch.Tensor]:
+    """The tensors that have its memory on this rank. A quantized weight of torchao has its values and its scales."""
+    if not hasattr(tensor, "__tensor_flatten__"):
+        return [tensor]
+    inner = (getattr(tensor, name) for name in tensor.__tensor_flatten__()[0])
+    return [part for found in inner if isinstance(found, torch.Tensor) for part in plain_parts(found)]
+
+
 def is_sharded(value: object) -> bool:
     """Whether it is a DTensor."""
     return hasattr(value, "_local_tensor")

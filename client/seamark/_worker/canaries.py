@@ -46,6 +46,11 @@ def worker_page(incarnation: str) -> ProgressPage:
     return _worker_page(incarnation, os.getpid())
 
 
+def forget_worker_page() -> None:
+    """For a process that has just become a rank, and may have got a private page before."""
+    _worker_page.cache_clear()
+
+
 @functools.cache
 def _worker_page(incarnation: str, pid: int) -> ProgressPage:
     page = ProgressPage.from_env(incarnation)

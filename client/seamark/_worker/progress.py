@@ -13,12 +13,13 @@ import atexit
 import ctypes
 import enum
 import hashlib
+import itertools
 import mmap
 import os
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple, NoReturn
 
@@ -28,6 +29,7 @@ PAGE_SIZE = 4096
 PROGRESS_FD = "SEAMARK_PROGRESS_FD"
 MEMFD_NAME = "seamark-progress"
 MAX_CANARIES = 4
+MOST_LAUNCHED = 64
 LONGER = 30
 """The factor for the idle timeout of a slow line. By default that gives the 30 minutes of torch's Gloo collectives."""
 
@@ -47,6 +49,9 @@ _SECTIONS = range(32, 32 + _SECTION_WORDS * MAX_SECTIONS, _SECTION_WORDS)
 
 # The worker's identity, which the keeper writes before the worker runs: numbers, the length of a text, and the text.
 _PID, _START_TIME, _MARK, _NAMES_BYTES, _NAMES = range(160, 165)
+# The ranks that a launcher below the worker has started, one in each word; 0 for none. The text never gets this far.
+_LAUNCHED = range(400, 400 + MOST_LAUNCHED)
+_FIELD_BITS = 21
 # The number of the ``ping()`` for which the agent waits longer (``_worker/hangs/slow_lines.py``); 0 for none.
 _SLOW_PING = 479
 # How far the function has got since it was entered (``_worker/progress_signs.py``).
@@ -59,7 +64,7 @@ _HALF_WORD = 2**32 - 1
 _WRITING = 506
 # Word 507 has the exit status, which a worker writes for its keeper.
 # The shard that the worker works on: its lease (0: none), the batch's number plus one (0: none), and the batch's
-# positions. The text above never gets this far.
+# positions.
 _LEASE, _BATCH, _START, _STOP = range(508, 512)
 
 
@@ -170,6 +175,14 @@ class Identity(NamedTuple):
     """The mark by which all processes are found that the worker has started (``keeper/base/marks.py``)."""
 
 
+class LaunchedRank(NamedTuple):
+    """A process below the worker that has become a rank (``launched.py``). ``page`` is its own descriptor."""
+
+    pid: int
+    page: int
+    rank: int
+
+
 class _Number:
     """A field of the page that is a number."""
 
@@ -248,8 +261,8 @@ class ProgressPage:
     in_plain_loop = _Flag(_UNWRAPPED_LOOP)
     """Whether the worker is in a loop of ``seamark.track`` outside of the wrapper."""
 
-    def __init__(self, fd: int) -> None:
-        """Map the page behind ``fd`` for reading. The caller may close ``fd`` afterwards.
+    def __init__(self, fd: int, *, is_writable: bool = False) -> None:
+        """Map the page behind ``fd``, by default for reading. The caller may close ``fd`` afterwards.
 
         Raises:
             ValueError: another version has written the page, or the file is not a progress page.
@@ -258,7 +271,8 @@ class ProgressPage:
         size = os.fstat(fd).st_size
         if size != PAGE_SIZE:
             raise ValueError(f"a progress page has {PAGE_SIZE} bytes, this file has {size}")
-        self._words = memoryview(mmap.mmap(fd, PAGE_SIZE, prot=mmap.PROT_READ)).cast("Q")
+        access = mmap.ACCESS_WRITE if is_writable else mmap.ACCESS_READ
+        self._words = memoryview(mmap.mmap(fd, PAGE_SIZE, access=access)).cast("Q")
         self._check_signature()
 
     @classmethod
@@ -492,6 +506,18 @@ class ProgressPage:
             return None
         door, job, member, incarnation = text.decode(errors="surrogateescape").split("\0")
         return Identity(door, job, member, incarnation, *self._words[_PID:_NAMES_BYTES])
+
+    @property
+    def launched(self) -> list[LaunchedRank]:
+        """The ranks of the latest training below the worker. They write this list themselves, one at a time."""
+        mask, words = (1 << _FIELD_BITS) - 1, itertools.takewhile(bool, map(self._words.__getitem__, _LAUNCHED))
+        return [LaunchedRank(word >> 2 * _FIELD_BITS, word >> _FIELD_BITS & mask, word & mask) for word in words]
+
+    @launched.setter
+    def launched(self, ranks: Sequence[LaunchedRank]) -> None:
+        words = [(pid << _FIELD_BITS | page) << _FIELD_BITS | rank for pid, page, rank in ranks]
+        for place, word in itertools.zip_longest(_LAUNCHED, words, fillvalue=0):
+            self._words[place] = word
 
     @property
     def phase(self) -> Phase:

@@ -12,10 +12,11 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from seamark._base.environment import GENERATION, INCARNATION
-from seamark._worker import preemption
+from seamark._worker import launched, preemption
 from seamark._worker.call import Call
 from seamark._worker.canaries import worker_page
 from seamark._worker.interrupt import Interrupter
+from seamark._worker.notices import tell_user
 
 if TYPE_CHECKING:
     from seamark._worker.unwrapped_loops import UnwrappedLoops
@@ -70,6 +71,8 @@ def current_call() -> Call:
         ValueError: a variable that sets a timeout is not valid.
     """
     if not _process.running and _process.whole is None:
+        if reason := why_no_rank():
+            tell_user(f"this training gets no snapshots in memory, because {reason}")
         _process.whole = UnwrappedCall()
     call = _process.running[-1] if _process.running else _process.whole
     assert call is not None
@@ -77,6 +80,11 @@ def current_call() -> Call:
     if isinstance(call, UnwrappedCall) and (loops := _unwrapped_loops(call)):
         loops.hold_back_errors_about_peers()
     return call
+
+
+def why_no_rank() -> str:
+    """Call it when a training begins. Empty if this process is a rank, which one below a worker becomes here."""
+    return "" if _process.running else launched.begin_training()
 
 
 def is_in_wrapped_function() -> bool:

@@ -18,7 +18,7 @@ from types import TracebackType
 
 from seamark._base.environment import IDLE_TIMEOUT, PLAIN_LOOP_ROUTE, STEP_TIMEOUT, WorkerEnvironment
 from seamark._base.timers import next_beat
-from seamark._worker import preemption, timeouts
+from seamark._worker import launched, preemption, timeouts
 from seamark._worker.agent_client import AgentClient, Outbox
 from seamark._worker.call import Call
 from seamark._worker.error_report import is_communication_error
@@ -68,13 +68,16 @@ class UnwrappedLoops:
     def __init__(self, page: ProgressPage) -> None:
         self._page = page
         self._worker = WorkerEnvironment.read()
+        self._rank = launched.own_rank()
+        # The ranks of a launcher share the incarnation of their worker.
+        self._route = f"{self._worker.incarnation}{PLAIN_LOOP_ROUTE}{self._rank if launched.is_launched_rank() else ''}"
         self._timeouts = timeouts_from(os.environ)
         self._open: set[object] = set()
         self._outbox = Outbox()
         self._reported = Stamps()
         self._holds_back = False
         self._signs = Signs(page, self._timeouts.idle)
-        self._slow_lines = SlowLines(page, self._worker.rank)
+        self._slow_lines = SlowLines(page, self._rank)
         self._stacks = StacksOnSignal(page)
         log_crashes()
         address = check_address(self._worker.address)
@@ -135,7 +138,7 @@ class UnwrappedLoops:
         return Timeline(who.job, who.member, who.incarnation, -1, 0, stamps, whereabouts, plain_loop=True)
 
     def _serve(self, address: str) -> None:
-        agent = AgentClient(address, self._worker.incarnation + PLAIN_LOOP_ROUTE, outbox=self._outbox)
+        agent = AgentClient(address, self._route, outbox=self._outbox)
         turn = interval(self._timeouts.idle)
         while True:
             now = time.monotonic()
@@ -157,4 +160,4 @@ class UnwrappedLoops:
             self._outbox.messages.append(self._timeline(Stamps(), whereabouts))
 
         # The agent ends this process when it has the answer, which is therefore sent after the stacks are in the log.
-        explain("ended, because the job hangs", self._worker.rank, tell)
+        explain("ended, because the job hangs", self._rank, tell)

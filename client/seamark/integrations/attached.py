@@ -14,7 +14,8 @@
         training.end()
 
 `epoch` brings the loader to its position, and then loads the state. A framework whose loader is among the objects calls
-`load` right after `begin` instead. If `begin` raises `Unsupported`, call ``found_trainings.leave_alone``.
+`load` right after `begin` instead. If `begin` raises `Unsupported`, call ``found_trainings.leave_alone``. Set the hooks
+inside of ``attaching()``, and look up the arguments of `begin` inside of `refused_together`.
 
 The state on the disk is only for a job that is interrupted. It is removed when the script has ended, so that the same
 command then trains from the start, as it does without Seamark.
@@ -50,9 +51,11 @@ from seamark._state.variables.kinds import CONTAINERS
 from seamark._state.variables.variables import Variables
 from seamark._torch.group import gather, own_rank
 from seamark._worker.notices import tell_user
-from seamark._worker.running_calls import current_call
+from seamark._worker.running_calls import current_call, why_no_rank
 from seamark._worker.state_settings import StateSettings
 from seamark.integrations import found_trainings
+from seamark.integrations.attaching import Unsupported as Unsupported
+from seamark.integrations.attaching import reason_of, refuse
 from seamark.integrations.attributes import AttributeState, Holder
 from seamark.integrations.frozen import FrozenWeights
 from seamark.tracking.pending_state import PendingState
@@ -64,10 +67,6 @@ ATTRIBUTES = "attributes"
 
 _has_ended: dict[str, bool] = {}
 """By their directories, whether the trainings of this process have ended."""
-
-
-class Unsupported(Exception):
-    """A training can't have snapshots. The text follows the word "because"."""
 
 
 class AttachedTraining:
@@ -88,6 +87,7 @@ class AttachedTraining:
         self, output: str | os.PathLike[str] | None, name: str = DIRECTORY, run: TrainingRun | None = None
     ) -> None:
         found_trainings.note_found()
+        refuse(why_no_rank())
         settings = StateSettings.read()
         self._max_overhead = settings.max_overhead
         self._call = current_call()
@@ -156,9 +156,10 @@ class AttachedTraining:
         Raises:
             Unsupported: an object can't be saved. The other methods then do nothing.
         """
-        self._beside, self._frozen = beside, FrozenWeights(frozen)
-        self._attributes = AttributeState(holders, [*objects.values(), *managed])
-        state, run = self._tracked(objects, {*self._frozen.ids, *left_out}), self.run
+        with refused_together():
+            self._beside, self._frozen = beside, FrozenWeights(frozen)
+            self._attributes = AttributeState(holders, [*objects.values(), *managed])
+            state, run = self._tracked(objects, {*self._frozen.ids, *left_out}), self.run
         if shard:
             state.state.shard, state.state.is_sharded = shard, True
         with explained():
@@ -182,16 +183,14 @@ class AttachedTraining:
             tell_user(f"auto-resume is attached to {name}")
 
     def _tracked(self, objects: Mapping[str, Any], left_out: set[int]) -> TrackedState:
-        tracked, problem = None, ""
         try:
             tracked = TrackedState(
                 {**objects, **self._attributes.objects, ATTRIBUTES: self._attributes}, self._packed_loop, left_out
             )
-            problem = unsavable(tracked.packed())
+            _refuse_unsavable(unsavable(tracked.packed()))
         except TypeError as error:
-            problem = str(error)
-        _refuse_together(problem)
-        assert tracked is not None
+            _refuse_unsavable(str(error))
+            raise
         return tracked
 
     # --- after a fault -------------------------------------------------------------------------------------
@@ -233,7 +232,8 @@ class AttachedTraining:
         try:
             if self.run.step == self.run.first_step + 1:
                 # Only now has the optimizer a state. That of a loader may have any objects, too.
-                _refuse_together(unsavable(self._state.for_snapshot()))
+                with refused_together():
+                    _refuse_unsavable(unsavable(self._state.for_snapshot()))
         except Unsupported as reason:
             found_trainings.leave_alone(str(reason))
             self.__exit__(None, None, None)
@@ -299,9 +299,20 @@ def _baseline_of(state: TrackedState, holders: Mapping[str, Holder]) -> Baseline
     return Baseline(None, roots, is_closed, wrappers=held)
 
 
-def _refuse_together(problem: str) -> None:
-    for first in filter(None, gather(problem)):
-        raise Unsupported(f"a part of its state can't be saved ({first})")
+@contextlib.contextmanager
+def refused_together() -> Iterator[None]:
+    """If the block fails on any rank, all ranks raise `Unsupported`. It must use no collective."""
+    reason = ""
+    try:
+        yield
+    except Exception as error:
+        reason = reason_of(error)
+    for first in gather(reason):
+        refuse(first)
+
+
+def _refuse_unsavable(problem: str) -> None:
+    refuse(problem and f"a part of its state can't be saved ({problem})")
 
 
 @functools.cache

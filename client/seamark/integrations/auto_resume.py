@@ -17,7 +17,9 @@ import zlib
 
 from seamark._base.after_import import AfterImport
 from seamark._base.environment import AUTO_RESUME
-from seamark.integrations.found_trainings import leave_alone, tell_that_nothing_is_found
+from seamark._worker import launched
+from seamark.integrations.attaching import attaching
+from seamark.integrations.found_trainings import tell_that_nothing_is_found
 from seamark.integrations.own_loops import hooks
 
 FRAMEWORKS = {
@@ -36,7 +38,12 @@ def is_on() -> bool:
 
 def install() -> None:
     """Call it once, before the script."""
-    _seed_as_at_first(zlib.crc32(f"{os.environ[AUTO_RESUME]} {os.environ.get('RANK')}".encode()))
+    seed_as_at_first(os.environ.get("RANK"))
+    install_hooks()
+
+
+def install_hooks() -> None:
+    """The part of that which does not depend on the rank."""
     # The script knows nothing of Seamark, so its own logs must not get these lines, or keep them from the terminal.
     logging.getLogger("seamark").propagate = False
     for trainer, own in FRAMEWORKS.items():
@@ -47,23 +54,25 @@ def install() -> None:
 
 def attach(module: str) -> None:
     """Lets one of the modules in `FRAMEWORKS` attach itself, or tells the user why it can't."""
-    try:
+    # The script may only import the framework, and train in a loop of its own.
+    with attaching(is_trainer=False):
         importlib.import_module(module).attach()
-    except (ImportError, AttributeError) as error:
-        # The script may only import the framework, and train in a loop of its own.
-        leave_alone(f"Seamark does not know this version of its framework ({error})", is_trainer=False)
 
 
-def _seed_as_at_first(seed: int) -> None:
+def seed_as_at_first(rank: object) -> None:
     """Gives each process of this rank the same random seed.
 
     So after a fault, a script that sets no seed splits its data and makes its frozen layers as it did before.
     """
+    seed = zlib.crc32(f"{os.environ[AUTO_RESUME]} {rank}".encode(errors="replace"))
     random.seed(seed)
     AfterImport("numpy.random", lambda: sys.modules["numpy.random"].seed(seed)).install()
     AfterImport("torch", lambda: sys.modules["torch"].default_generator.manual_seed(seed)).install()
 
 
 def _at_exit(pid: int) -> None:
-    if os.getpid() == pid and not hasattr(sys, "last_value"):
+    # Of the programs below a worker, most are not meant to train.
+    worker = launched.Worker.read()
+    is_script = os.getpid() == pid and (worker is None or (worker.pid == pid and not launched.has_launched_ranks()))
+    if is_script and not hasattr(sys, "last_value"):
         tell_that_nothing_is_found()

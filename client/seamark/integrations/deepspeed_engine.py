@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 from seamark._base.patching import patch
 from seamark._state.stateful import Value
 from seamark._torch.tensors import on_gpu, to_gpu
-from seamark.integrations.attached import Unsupported
+from seamark.integrations.attaching import Unsupported, missing_name, refuse
 from seamark.integrations.attributes import AttributeState, Holder
 
 OLDEST, NEWEST = (0, 20), (0, 20)
@@ -75,13 +75,9 @@ def state_of(
     Raises:
         Unsupported: see `why_not`.
     """
-    try:
-        if reason := why_not(engine):
-            raise Unsupported(reason)
-        partitions = _Partitions(engine, set(map(id, frozen)))
-        own_frozen = [part for part in map(_without_padding, frozen) if part.numel()]
-    except AttributeError as error:
-        raise Unsupported(f"Seamark does not know DeepSpeed {_version()} ({error})") from None
+    refuse(why_not(engine))
+    partitions = _Partitions(engine, set(map(id, frozen)))
+    own_frozen = [part for part in map(_without_padding, frozen) if part.numel()]
     objects = {
         "model": engine.module,
         "optimizer": partitions,
@@ -107,6 +103,8 @@ def why_not(engine: Any) -> str:
         return "it uses DeepSpeed without ZeRO: set its stage to 1, 2 or 3"
     if kind not in NAMES:
         return f"Seamark does not know the state of DeepSpeed's {kind}"
+    if missing := missing_name(engine, _needed(engine)):
+        return f"Seamark does not know DeepSpeed {_version()}, whose engine has no {missing}"
     inner = type(zero.optimizer).__name__
     offloads = [offload for offload in (engine.zero_offload_optimizer(), engine.zero_offload_param()) if offload]
     reasons = {
@@ -118,6 +116,16 @@ def why_not(engine: Any) -> str:
         "DeepSpeed's data_efficiency has a state of its own": engine.data_efficiency_enabled(),
     }
     return next((reason for reason, holds in reasons.items() if holds), "")
+
+
+def _needed(engine: Any) -> Iterator[str]:
+    """The names that would otherwise be missed only after a fault, or never."""
+    zero = engine.optimizer
+    yield from (*COUNTERS["engine"], *(f"optimizer.{name}" for name in NAMES[type(zero).__name__]))
+    if engine.zero_optimization_stage() < 3:
+        yield "optimizer._hp_optimizer_states_linked"
+    if getattr(zero, "dynamic_loss_scale", False):
+        yield from (f"optimizer.loss_scaler.{name}" for name in COUNTERS["scaler"])
 
 
 def name_of(engine: Any) -> str:

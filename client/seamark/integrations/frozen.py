@@ -15,7 +15,7 @@ from seamark._base.exceptions import RestartAbort
 from seamark._state.checksums import checksum
 from seamark._state.encoding import bytes_of
 from seamark._torch.group import on_all_ranks, world_size
-from seamark._torch.tensors import addresses_of, is_sharded, local, version_of
+from seamark._torch.tensors import addresses_of, is_sharded, local, plain_parts, version_of
 
 SAMPLE_BYTES = 64
 
@@ -30,7 +30,7 @@ class FrozenWeights:
     def __init__(self, weights: Iterable[torch.Tensor]) -> None:
         self._weights = list(weights)
         self.ids = set(map(id, self._weights))
-        self._checksums = {id(weight): (_version(weight), checksum(local(weight))) for weight in self._weights}
+        self._checksums = {id(weight): (_version(weight), _checksum_of(weight)) for weight in self._weights}
         self._addresses: list[int] = []
         self._views: list[torch.Tensor] = []
 
@@ -54,17 +54,22 @@ class FrozenWeights:
         """Only a weight that torch has seen change is read again."""
         for weight in self._weights:
             if (version := _version(weight)) != self._checksums[id(weight)][0]:
-                self._checksums[id(weight)] = version, checksum(local(weight))
+                self._checksums[id(weight)] = version, _checksum_of(weight)
         return sum(own for _, own in self._checksums.values())
 
     def _sample(self) -> torch.Tensor:
         """The version of a tensor would not show a change by ``.data``, with which PEFT merges an adapter."""
-        addresses = addresses_of(self._weights)
+        parts = [part for weight in self._weights for part in plain_parts(weight)]
+        addresses = addresses_of(parts)
         if addresses != self._addresses:
-            whole = (bytes_of(local(weight)) for weight in self._weights)
+            whole = (bytes_of(local(part)) for part in parts)
             self._addresses, self._views = addresses, [data[len(data) // 2 :][:SAMPLE_BYTES] for data in whole]
         device = self._views[0].device
         return torch.cat([view if view.device == device else view.to(device) for view in self._views])
+
+
+def _checksum_of(weight: torch.Tensor) -> int:
+    return sum(checksum(local(part)) for part in plain_parts(weight))
 
 
 def _version(weight: torch.Tensor) -> int:

@@ -36,11 +36,12 @@ from seamark._state.encoding import to_bytes
 from seamark._state.random_numbers import get_random_numbers, set_random_numbers
 from seamark._torch import gpu
 from seamark._torch.group import on_all_ranks
-from seamark._worker.host_memory import host_memory
+from seamark._worker.launched import rank_memory
 from seamark._worker.notices import tell_user
 from seamark._worker.preemption import take_sigterm_back
 from seamark.checkpointing.saving import writing
 from seamark.inprocess.call_wrapper import CallWrapper
+from seamark.integrations import auto_resume
 from seamark.integrations.attached import AttachedTraining
 from seamark.integrations.directories import directory_of, next_training, tell_of_continuing
 from seamark.integrations.first_checkpoint import check_first_checkpoint, has_restarted
@@ -54,7 +55,7 @@ from seamark.integrations.lightning_loop import (
     states_in,
     trained_batches,
 )
-from seamark.integrations.lightning_snapshots import WithSeeds, attach, why_not, with_own_loading
+from seamark.integrations.lightning_snapshots import WithSeeds, why_not, with_own_loading
 
 KEEP = 2
 """The newest checkpoints that are kept."""
@@ -75,7 +76,7 @@ class AutoResume(Callback):  # type: ignore[misc] # Lightning may not be install
     """
 
     def __new__(cls) -> Any:
-        attach()
+        auto_resume.attach("seamark.integrations.lightning_snapshots")
         other = getattr(sys.modules.get("pytorch_lightning"), "Callback", Callback)
         return super().__new__(cls if issubclass(cls, other) else _with_base(cls, other))  # type: ignore[arg-type]
 
@@ -137,7 +138,7 @@ def fit(
     place, newest, own_seed = trainer.strategy.broadcast((place, newest, _own_seed(training)))
     with ExitStack() as stack:
         # What a script takes from a checkpoint by a hook of its own may be in no snapshot.
-        can_have = on_all_ranks(host_memory() is not None) and not why_not(trainer) and not with_own_loading(trainer)
+        can_have = on_all_ranks(rank_memory() is not None) and not why_not(trainer) and not with_own_loading(trainer)
         run = TrainingRun(call, save_schedule.FOR_FIT(every))
         attached = stack.enter_context(AttachedTraining(None, run=run)) if can_have else None
         left_out = None

@@ -9,7 +9,6 @@ import builtins
 import contextlib
 import dataclasses
 import functools
-import operator
 import signal
 import sys
 import threading
@@ -23,6 +22,7 @@ from lightning_utilities.core.apply_func import apply_to_collection
 from torchmetrics import Metric
 
 from seamark._base.patching import patch, replaced, wrapped
+from seamark.integrations import attaching
 from seamark.integrations.attributes import Holder
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
@@ -39,6 +39,7 @@ VALUES = (
 )
 """Beside the counters, these attributes of a trainer say where its loop is."""
 LAST_METRICS = {"last": "_callback_metrics", "logged": "_logged_metrics", "shown": "_progress_bar_metrics"}
+RESULT = "trainer.connectors.logger_connector.result._ResultMetric"
 NEEDED = (
     *VALUES,
     *(f"_logger_connector.{name}" for name in LAST_METRICS.values()),
@@ -52,6 +53,11 @@ NEEDED = (
     "_signal_connector.register_signal_handlers",
     *(f"fetcher.{name}" for name in ("iterator", "fetched", "done", "length")),
     "package.loggers.csv_logs.ExperimentWriter._check_log_dir_exists",
+    *(f"package.loggers.CSVLogger.{name}" for name in ("_experiment", "_version")),
+    *(f"package.{RESULT}.{name}" for name in ("_forward_cache", "_defaults", "_update_count")),
+    "package.overrides.distributed._DatasetSamplerWrapper._sampler",
+    "package.core.optimizer._MockOptimizer",
+    "package.strategies.Strategy._checkpoint_io",
 )
 """From a trainer, from a new fetcher of batches, or from Lightning's package."""
 OPTIONS = (
@@ -84,12 +90,7 @@ def missing_name(trainer: Any) -> str:
     package = package_of(trainer)
     fetcher = getattr(getattr(package.loops, "fetchers", None), "_PrefetchDataFetcher", object)()
     root = SimpleNamespace(**vars(trainer), package=package, fetcher=fetcher)
-    for name in NEEDED:
-        try:
-            operator.attrgetter(name)(root)
-        except AttributeError:
-            return name
-    return ""
+    return attaching.missing_name(root, NEEDED)
 
 
 # --- hooks -------------------------------------------------------------------------------------------------

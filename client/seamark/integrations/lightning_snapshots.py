@@ -28,7 +28,8 @@ from seamark._torch.group import own_rank, world_size
 from seamark._worker.notices import some, tell_user
 from seamark.integrations import auto_resume, found_trainings
 from seamark.integrations import lightning_loop as inside
-from seamark.integrations.attached import DIRECTORY, AttachedTraining, Unsupported
+from seamark.integrations.attached import DIRECTORY, AttachedTraining, refused_together
+from seamark.integrations.attaching import Unsupported, attaching, refuse
 from seamark.integrations.attributes import SCALARS, Holder
 from seamark.integrations.lightning_data import Loaders
 from seamark.integrations.lightning_files import Files
@@ -62,18 +63,17 @@ def _resuming(trainer: Any) -> Iterator[None]:
         original()
         if _has_callback(trainer, "SeamarkCallback"):
             found_trainings.note_found()
-        elif not auto_resume.is_on() and not _has_callback(trainer, "AutoResume"):
-            return
-        elif reason := why_not(trainer):
-            found_trainings.leave_alone(reason)
-        else:
-            root = os.getcwd() if "://" in trainer.default_root_dir else trainer.default_root_dir
-            training = stack.enter_context(AttachedTraining(root, _directory_of_command()))
-            stack.enter_context(AsWithoutSeamark(trainer, training).attached())
+        elif auto_resume.is_on() or _has_callback(trainer, "AutoResume"):
+            with attaching(hooks := stack.enter_context(contextlib.ExitStack())):
+                refuse(why_not(trainer))
+                root = os.getcwd() if "://" in trainer.default_root_dir else trainer.default_root_dir
+                training = hooks.enter_context(AttachedTraining(root, _directory_of_command()))
+                hooks.enter_context(AsWithoutSeamark(trainer, training).attached())
 
     with contextlib.ExitStack() as stack:
         if not _fitting:
-            stack.enter_context(wrapped(trainer.strategy, setup_environment=setup_environment))
+            with attaching():
+                stack.enter_context(wrapped(trainer.strategy, setup_environment=setup_environment))
         _fitting.append(trainer)
         stack.callback(_fitting.pop)
         yield
@@ -190,12 +190,14 @@ class FitLoop:
 
     def _begin(self, name: str = "") -> None:
         trainer, training = self._trainer, self._training
-        automatic = trainer.lightning_module.automatic_optimization
-        # With manual optimization, global_step counts the step of each optimizer.
-        step = trainer.global_step if automatic else inside.trained_batches(trainer)[0]
+        with refused_together():
+            automatic = trainer.lightning_module.automatic_optimization
+            # With manual optimization, global_step counts the step of each optimizer.
+            step = trainer.global_step if automatic else inside.trained_batches(trainer)[0]
+            objects, holders = self._objects(), self._holders()
         # Outside of a step, the parameters of FSDP1 are plain tensors with this rank's part.
         shard = (own_rank(),) if _is_a(trainer.strategy, "FSDPStrategy") else ()
-        training.begin(name, step, self._objects(), self._holders(), self._beside, shard=shard)
+        training.begin(name, step, objects, holders, self._beside, shard=shard)
         if self._left_out and training.saved is None:
             cure = f"remove {training.directory}" if training.directory else "start the job again"
             with explained():

@@ -10,6 +10,7 @@ import contextlib
 import functools
 import inspect
 import json
+import operator
 import re
 import time
 from collections import Counter
@@ -26,7 +27,8 @@ from seamark._base.patching import patch, replaced, wrapped
 from seamark._torch.group import gather
 from seamark._worker.notices import tell_user
 from seamark.integrations import auto_resume, deepspeed_engine, found_trainings
-from seamark.integrations.attached import AttachedTraining, Unsupported
+from seamark.integrations.attached import AttachedTraining, refused_together
+from seamark.integrations.attaching import Unsupported, attaching, missing_name, refuse
 from seamark.integrations.attributes import Holder
 from seamark.integrations.framework_checkpoints import is_torn, newest_of_trainer
 
@@ -39,6 +41,10 @@ EPOCH_ARGUMENTS = {
     "epochs_trained",
     "steps_trained_in_current_epoch",
 }
+NEEDED = ("_run_epoch", "_save_checkpoint", "_load_rng_state", "_load_from_checkpoint")
+NEEDED_IN_NEWEST = ("get_resumed_dataloader",)
+FUNCTIONS = ("speed_metrics", "skip_first_batches")
+"""The methods of the trainer, and the functions of its module, that this module replaces or calls."""
 SUMS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "current_flos")
 """The trainer's attributes from which it computes the loss that it logs."""
 BEGAN_AT = ("_initial_global_step", "_initial_num_input_tokens_seen")
@@ -69,7 +75,7 @@ class AutoResume(TrainerCallback):  # type: ignore[misc] # transformers has no t
 
     def __init__(self, *, keep_frozen: bool = False) -> None:
         self.keep_frozen = keep_frozen
-        attach()
+        auto_resume.attach(__name__)
 
 
 @functools.cache
@@ -85,23 +91,23 @@ def attach() -> None:
         is_wanted = auto_resume.is_on() or any(isinstance(callback, AutoResume) for callback in callbacks)
         if not is_wanted or any(isinstance(callback, TrainerLoop) for callback in callbacks):
             return run(resume_from_checkpoint)
-        if reason := why_not(trainer, is_trial=trial is not None):
-            found_trainings.leave_alone(reason)
+        with contextlib.ExitStack() as hooks:
+            with attaching(hooks):
+                refuse(why_not(trainer, is_trial=trial is not None))
+                training = hooks.enter_context(AttachedTraining(trainer.args.output_dir))
+                hooks.enter_context(TrainerLoop(trainer, training, is_named=True).attached())
+                has_snapshot = training.run.prefers_snapshot()
+                resume_from_checkpoint = None if has_snapshot else _usable(resume_from_checkpoint, trainer)
             return run(resume_from_checkpoint)
-        with (
-            AttachedTraining(trainer.args.output_dir) as training,
-            TrainerLoop(trainer, training, is_named=True).attached(),
-        ):
-            return run(None if training.run.prefers_snapshot() else _usable(resume_from_checkpoint, trainer))
 
     patch(Trainer, "train", train)
 
 
 def why_not(trainer: Trainer, *, is_trial: bool = False) -> str:
     """Why this trainer can't have snapshots; empty if it can."""
-    run_epoch = getattr(Trainer, "_run_epoch", None)
-    if run_epoch is None or not inspect.signature(run_epoch).parameters.keys() >= EPOCH_ARGUMENTS:
-        return f"it needs transformers {_text(OLDEST)} to {_text(NEWEST)}, and this is {transformers.__version__}"
+    if missing := _missing_name():
+        wanted = f"{_text(OLDEST)} to {_text(NEWEST)}"
+        return f"it needs transformers {wanted}, and this is {transformers.__version__}, which has no {missing}"
     fsdp = getattr(trainer.accelerator.state, "fsdp_plugin", None) if trainer.is_fsdp_enabled else None
     reasons = {
         "the trials of a search differ from run to run": is_trial,
@@ -110,6 +116,22 @@ def why_not(trainer: Trainer, *, is_trial: bool = False) -> str:
         f"it runs on {trainer.args.device.type}": trainer.args.device.type not in ("cpu", "cuda"),
     }
     return next((reason for reason, holds in reasons.items() if holds), "")
+
+
+def _missing_name() -> str:
+    methods = (*NEEDED, *SUMS, *(BEGAN_AT + NEEDED_IN_NEWEST if _release() >= NEWEST else ()))
+    module = transformers.trainer
+    if missing := missing_name(module, [*(f"Trainer.{name}" for name in methods), *FUNCTIONS]):
+        return missing
+    arguments = {"Trainer._run_epoch": EPOCH_ARGUMENTS, "speed_metrics": {"split", "start_time"}}
+    for function, names in arguments.items():
+        for name in sorted(names - inspect.signature(operator.attrgetter(function)(module)).parameters.keys()):
+            return f"argument {name} in {function}"
+    return ""
+
+
+def _release() -> tuple[int, ...]:
+    return tuple(map(int, re.findall(r"\d+", transformers.__version__)[:2]))
 
 
 def load_weights(trainer: Trainer, checkpoint: str) -> None:
@@ -176,12 +198,13 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         """Called when the model and the optimizer are ready."""
         trainer, training = self._trainer, self._training
         try:
-            objects, holders, frozen, left_out = self._objects(), self._holders(), self._frozen(), set[int]()
-            if trainer.is_deepspeed_enabled:
-                objects, frozen, left_out = deepspeed_engine.state_of(
-                    trainer.deepspeed, objects["schedule"], holders, frozen
-                )
-            name = self._name() if self._is_named else ""
+            with refused_together():
+                objects, holders, frozen, left_out = self._objects(), self._holders(), self._frozen(), set[int]()
+                if trainer.is_deepspeed_enabled:
+                    objects, frozen, left_out = deepspeed_engine.state_of(
+                        trainer.deepspeed, objects["schedule"], holders, frozen
+                    )
+                name = self._name() if self._is_named else ""
             training.begin(name, state.global_step, objects, holders, self._beside, frozen, left_out)
         except Unsupported as reason:
             found_trainings.leave_alone(str(reason))
@@ -218,9 +241,10 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
 
     # --- the loop ------------------------------------------------------------------------------------------
 
-    def _run_epoch(self, run_epoch: Callable[..., Any], **given: Any) -> Any:
+    def _run_epoch(self, run_epoch: Callable[..., Any], *in_order: Any, **given: Any) -> Any:
         if not self._is_on:
-            return run_epoch(**given)
+            return run_epoch(*in_order, **given)
+        given |= zip(list(inspect.signature(Trainer._run_epoch).parameters)[1:], in_order, strict=False)
         trainer, saved, loader = self._trainer, self._saved, given["train_dataloader"]
         self._has_epoch, self._epoch, self._skipped = True, given["epoch"], 0
         if saved is not None and self._training.has_ended:
@@ -351,9 +375,8 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
             "DDP": isinstance(trainer.model_wrapped, torch.nn.parallel.DistributedDataParallel),
             "PEFT": hasattr(trainer.model, "peft_config"),
         }
-        version = tuple(map(int, re.findall(r"\d+", transformers.__version__)[:2]))
         untested = {
-            "this version": not OLDEST <= version <= NEWEST,
+            "this version": not OLDEST <= _release() <= NEWEST,
             "quantized weights": getattr(trainer.model, "is_quantized", False),
             "tensor or context parallelism": getattr(trainer.accelerator, "parallelism_config", None) is not None,
             "training on generated text": hasattr(trainer, "generation_config"),

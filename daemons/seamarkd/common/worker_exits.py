@@ -31,6 +31,9 @@ LOG_DISK_FULL = "no room is left on the disk with its log"
 RECORDED_ERROR = "recorded error:"
 """The beginning of a line that the agent adds if the script has written its exception to an error file."""
 
+LAUNCHED_RANK = "the first of its ranks to fail: rank"
+"""The beginning of a line that the agent adds if the status is that of a rank below a launcher."""
+
 NO_MEMORY = "because its host had no memory left"
 CRASHES = frozenset({signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV})
 
@@ -79,14 +82,16 @@ def exit_cause(status: int, log_tail: Sequence[str] = (), *, oom_kill: bool = Fa
         return Cause(kind="exit", status=status, text="exit status unknown: its keeper was killed before it")
     if status == NOT_STARTED:
         return Cause(kind="exit", status=status, text="could not be started")
+    rank = next((line.removeprefix(LAUNCHED_RANK) for line in log_tail[-3:] if line.startswith(LAUNCHED_RANK)), "")
+    where = rank and f" in the launcher's rank{rank}"
     if status < 0:
-        why = f", {NO_MEMORY}" if oom_kill else ""
+        why = where + (f", {NO_MEMORY}" if oom_kill else "")
         return Cause(kind="signal", status=-status, text=f"killed by {signal_name(-status)}{why}")
     recorded = next((line for line in log_tail[-2:] if line.startswith(RECORDED_ERROR)), "")
     error = recorded.removeprefix(RECORDED_ERROR).strip()
     if not error and status == UNCAUGHT_EXCEPTION:
         error = shortened(exception_in(log_tail), LONGEST_EXCEPTION)
-    return Cause(kind="exit", status=status, text=f"exited with code {status}{error and ': '}{error}")
+    return Cause(kind="exit", status=status, text=f"exited with code {status}{where}{error and ': '}{error}")
 
 
 def signal_name(number: int) -> str:

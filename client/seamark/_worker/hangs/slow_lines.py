@@ -13,7 +13,8 @@ from contextlib import suppress
 
 from seamark._worker.hangs.callstack import own_line
 from seamark._worker.hangs.stacks import main_calls
-from seamark._worker.host_memory import Area, host_memory
+from seamark._worker.host_memory import Area
+from seamark._worker.launched import rank_memory
 from seamark._worker.notices import tell_user
 from seamark._worker.progress import Phase, ProgressPage
 from seamark._worker.timeouts import MORE_TIME
@@ -78,7 +79,7 @@ class SlowLines:
     @functools.cached_property
     def _area(self) -> Area | None:
         with suppress(OSError):
-            if (memory := host_memory()) is not None:
+            if (memory := rank_memory()) is not None:
                 return memory.area(f"hangs of rank {self._rank}")
         return None
 

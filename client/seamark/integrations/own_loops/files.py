@@ -60,6 +60,10 @@ class ScriptFiles:
         os.supports_dir_fd.update((os.mkdir, os.unlink))
         vars(shutil)["rmtree"] = _Hook(shutil.rmtree, self._remove)
 
+    def follow_fork(self) -> None:
+        """Call it in a forked child that takes the place of the script."""
+        self._pid = os.getpid()
+
     def watch_saves(self, module: Any, name: str, path_name: str) -> None:
         """Keeps the code that runs again from replacing a checkpoint by one with later weights.
 

@@ -18,7 +18,8 @@ from types import CodeType, FunctionType, TracebackType
 from typing import TYPE_CHECKING, Any
 
 from seamark._base.after_import import AfterImport
-from seamark._base.patching import after_call, before_call
+from seamark._base.environment import STARTUP_DIRECTORY, WORKER
+from seamark._base.patching import after_call, before_call, patch
 from seamark._base.user_code import SEAMARK, is_users_file
 from seamark.integrations.own_loops.files import FILES
 from seamark.integrations.own_loops.index import INDEX
@@ -111,6 +112,7 @@ def install() -> None:
     get_script = vars(runpy)["_get_code_from_file"]
     loader.get_code, vars(runpy)["_get_code_from_file"] = get_rewritten_code, get_rewritten_script
     AfterImport("torch", _watch_torch).install()
+    AfterImport("multiprocessing.process", _watch_processes).install()
     AfterImport("safetensors.torch", _watch_safetensors).install()
     AfterImport("numba.core.bytecode", _give_numba_the_original).install()
 
@@ -128,11 +130,27 @@ def with_hooks(code: CodeType, source: bytes, module: str) -> CodeType:
     return new or code
 
 
+def begin_script(command: Sequence[str]) -> None:
+    """Call it before a script. The Python programs that it starts get the hooks too, since they may be ranks."""
+    INDEX.open(command)
+    FILES.watch(INDEX)
+    startup, paths = os.path.dirname(SEAMARK) + STARTUP_DIRECTORY, os.environ.get("PYTHONPATH", "")
+    if WORKER in os.environ and startup not in paths.split(os.pathsep):
+        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (startup, paths)))
+
+
+def run_as_main(path: str) -> None:
+    """Runs a script in ``__main__``, with hooks in its loops."""
+    main, loader = vars(sys.modules["__main__"]), importlib.machinery.SourceFileLoader("__main__", path)
+    main.update(__file__=path, __loader__=loader, **({"__cached__": None} if sys.version_info < (3, 15) else {}))
+    code = compile(source := loader.get_data(path), path, "exec", dont_inherit=True)
+    exec(with_hooks(code, source, "__main__"), main)
+
+
 @contextlib.contextmanager
 def running_script(command: Sequence[str]) -> Iterator[None]:
     """Around the script."""
-    INDEX.open(command)
-    FILES.watch(INDEX)
+    begin_script(command)
     try:
         yield
     except BaseException as error:
@@ -141,6 +159,31 @@ def running_script(command: Sequence[str]) -> Iterator[None]:
         _hide_own_frames()
         raise
     INDEX.remove_at_exit()
+
+
+def _watch_processes() -> None:
+    """The function of a child of ``multiprocessing`` stands for the script in that process."""
+    module = sys.modules["multiprocessing.process"]
+    run = module.BaseProcess._bootstrap
+
+    def run_and_remove_state(*arguments: Any, **named: Any) -> Any:
+        code = run(*arguments, **named)
+        # A child of mp.spawn ends with 0 also when it is interrupted, because its parent has died.
+        if code == 0 and _script and _script[0] == os.getpid() and module.parent_process().is_alive():
+            INDEX.remove()
+        return code
+
+    patch(module.BaseProcess, "_bootstrap", run_and_remove_state)
+
+
+def _join_group(store: Any, ranks: int) -> None:
+    """A forked child has no hooks until it makes a process group, so that a loader's workers stay as they are."""
+    global _script, _tracker
+    if _script and _script[0] != os.getpid() and WORKER in os.environ:
+        _script, _tracker = (os.getpid(), threading.get_ident()), None
+        cold.clear()
+        FILES.follow_fork()
+    INDEX.offer(store, ranks)
 
 
 def _watch_safetensors() -> None:
@@ -166,7 +209,7 @@ def _watch_torch() -> None:
     after_call(torch.optim.Optimizer, "__init__", optimizers.add)
     # The tracker watches all loaders, also those that begin a pass before the first loop.
     after_call(torch.utils.data.DataLoader, "__init__", lambda _: _is_script() and tracker())
-    after_each_default_group(INDEX.offer)
+    after_each_default_group(_join_group)
     FILES.watch_saves(torch, "save", "f")
 
 

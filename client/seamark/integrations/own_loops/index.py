@@ -19,7 +19,8 @@ import msgspec
 
 from seamark._base import files
 from seamark._base.environment import CHECKPOINT_DIR
-from seamark._worker.host_memory import Area, host_memory
+from seamark._worker import launched
+from seamark._worker.host_memory import Area
 from seamark._worker.notices import report_found
 
 DIRECTORY = "_seamark"
@@ -55,14 +56,23 @@ class Index:
         self.directory, self.earlier, self.own = "", IndexEntry(), IndexEntry()
         self.is_used = False
         self._store: Any = None
+        self._name = ""
+        self._place: tuple[int, int] | None = None
+        """The number of the set of ranks, and the rank, for which it was read."""
 
     def open(self, command: Sequence[str]) -> None:
         """Call it before the script, which may change its arguments and its working directory."""
         # Many experiments run in one directory, and each has to find its own state.
-        words = [os.path.basename(command[0]), *(word for word in command[1:] if not word.startswith("--local"))]
-        name = f"{DIRECTORY}-{zlib.crc32(ascii(words).encode()):08x}"
-        self.directory = os.path.abspath(os.path.join(os.environ.get(CHECKPOINT_DIR, ""), name))
-        self.earlier, self.own = self._read(), self._read()
+        name = f"{DIRECTORY}-{zlib.crc32(ascii(launched.command_words(command)).encode()):08x}"
+        self._name, self._place = os.path.abspath(os.path.join(os.environ.get(CHECKPOINT_DIR, ""), name)), None
+        self.find_place()
+
+    def find_place(self) -> None:
+        """Reads it. A process below a launcher does so again when it has a process group, and with that a rank."""
+        if not self.is_used and self._place != (place := (launched.set_number(), launched.own_rank())):
+            self._place, number = place, place[0]
+            self.directory = f"{self._name}-{number}" if number > 1 else self._name
+            self.earlier, self.own = (self._read(), self._read()) if number else (IndexEntry(), IndexEntry())
 
     def directory_of(self, number: int) -> str:
         """That of a training, counted from 0."""
@@ -70,6 +80,7 @@ class Index:
 
     def offer(self, store: Any, ranks: int) -> None:
         """Tells the ranks of a new process group what this one knows. A new host knows nothing."""
+        self.find_place()
         if self.own.trainings:
             store.set(KEY, msgspec.json.encode((self.directory, self.own.trainings)))
         if store.add(f"{KEY}/ranks", 1) == ranks:
@@ -99,15 +110,14 @@ class Index:
 
     def remove_at_exit(self) -> None:
         """Call it when the script has ended well. The same command then trains from the start, as without Seamark."""
+        atexit.register(lambda pid: os.getpid() == pid and self.remove(), os.getpid())
 
-        def remove(pid: int) -> None:
-            if os.getpid() == pid:
-                shutil.rmtree(self.directory, ignore_errors=True)
-                for number in range(len(self.own.trainings)):
-                    report_found(Path(self.directory_of(number)), None)
-
+    def remove(self) -> None:
+        """The same at once."""
         if self.is_used and os.environ.get("LOCAL_RANK", "0") == "0":
-            atexit.register(remove, os.getpid())
+            shutil.rmtree(self.directory, ignore_errors=True)
+            for number in range(len(self.own.trainings)):
+                report_found(Path(self.directory_of(number)), None)
 
     def _read(self) -> IndexEntry:
         """A file that is missing or damaged is noticed when the first training finds a state."""
@@ -119,11 +129,15 @@ class Index:
         return IndexEntry()
 
     def _area(self) -> Area | None:
-        memory = host_memory()
-        return memory.area(f"own loops {os.environ.get('RANK', '0')}") if memory else None
+        memory = launched.rank_memory()
+        return memory.area(f"own loops {self._rank}") if memory else None
 
     def _file(self) -> Path:
-        return Path(self.directory, f"rank-{os.environ.get('RANK', '0')}.json")
+        return Path(self.directory, f"rank-{self._rank}.json")
+
+    @property
+    def _rank(self) -> int:
+        return self._place[1] if self._place else 0
 
 
 INDEX = Index()

@@ -28,7 +28,7 @@ from seamark._torch import gpu
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import is_in_wrapped_function
 from seamark.integrations import found_trainings
-from seamark.integrations.attached import Unsupported
+from seamark.integrations.attaching import Unsupported, reason_of
 from seamark.integrations.own_loops.by_hand import ByHand
 from seamark.integrations.own_loops.index import INDEX
 from seamark.integrations.own_loops.level import Level, Saved
@@ -306,9 +306,9 @@ class Tracker:
             if len(INDEX.own.trainings) >= MOST_TRAININGS:
                 raise Unsupported(f"the script has made {MOST_TRAININGS} trainings, and a restart passes through each")
             self._training = OwnTraining(self._levels, owner, optimizer, self.by_hand)
-        except Unsupported as reason:
+        except Exception as error:
             self._given_up = owner
-            found_trainings.leave_alone(str(reason), is_trainer=False)
+            found_trainings.leave_alone(reason_of(error), is_trainer=False)
 
     def _cold_sites_around(self) -> set[str]:
         """Those of the loops that the script is in."""

@@ -31,9 +31,9 @@ from seamark._state.variables.scopes import Scopes
 from seamark._state.variables.variables import Variables
 from seamark._torch.group import default_store, gather, own_rank, world_size
 from seamark._worker.notices import tell_user
-from seamark._worker.running_calls import current_call
+from seamark._worker.running_calls import current_call, why_no_rank
 from seamark._worker.state_settings import StateSettings
-from seamark.integrations.attached import Unsupported
+from seamark.integrations.attaching import Unsupported, refuse
 from seamark.integrations.own_loops.by_hand import ByHand
 from seamark.integrations.own_loops.files import FILES
 from seamark.integrations.own_loops.index import INDEX
@@ -132,6 +132,7 @@ class OwnTraining:
     def __init__(self, levels: Sequence[Level], outermost: Level, optimizer: Any, by_hand: ByHand) -> None:
         assert outermost.start is not None
         self.outermost, self.start, self._levels = outermost, outermost.start, levels
+        refuse(why_no_rank())
         self.state = self.start.state(optimizer, self._position, by_hand)
         self.run: TrainingRun | None = None
         self.pending: PendingState | None = None

@@ -21,7 +21,7 @@ from seamarkd.agent.host.oom import OomKills
 from seamarkd.agent.rules.effects import ToCoordinator
 from seamarkd.agent.rules.state import Worker
 from seamarkd.agent.rules.workers import hung_at_exit
-from seamarkd.common.worker_exits import UNKNOWN_STATUS
+from seamarkd.common.worker_exits import LAUNCHED_RANK, UNKNOWN_STATUS
 
 log = logging.getLogger(__name__)
 
@@ -72,14 +72,19 @@ class Exits:
 
     def _worker_exited(self, job: str, running: RunningJob, ended: ProcessInfo, status: int) -> None:
         worker = running.workers.pop(ended.incarnation, None)
-        in_hand, worked = None, True
+        in_hand, worked, rank_failure = None, True, ""
         if worker is None:
             running.early_exits.add(ended.incarnation)
         else:
-            in_hand, worked = worker.watch.page.in_hand, worker.watch.page.got_somewhere
-            running.was_tracked = running.was_tracked or worker.watch.page.tracked
+            page = worker.launched.page
+            in_hand, worked = page.in_hand, page.got_somewhere
+            running.was_tracked = running.was_tracked or page.tracked
+            if failure := worker.launched.failure:
+                # The status of the launcher would only say that this agent has killed it.
+                rank, status = failure[0], (status or -signal.SIGKILL) if failure[1] == UNKNOWN_STATUS else failure[1]
+                rank_failure = f"{LAUNCHED_RANK} {rank.rank} (pid {rank.pid})"
             # Before the exit itself, whose consequences depend on this.
-            self._perform([ToCoordinator(reached(job, worker.watch.page))])
+            self._perform([ToCoordinator(reached(job, page))])
             worker.close()
         if not running.workers:
             running.emptied.set()
@@ -94,7 +99,7 @@ class Exits:
                 status,
                 ended.at if ended.at is not None else now,
                 str(path or ""),
-                self._failure_log(path, error) if status != 0 else [],
+                self._failure_log(path, error, rank_failure) if status != 0 else [],
                 discarded=ended.discarded,
                 oom_kill=status == -signal.SIGKILL and self._oom_kills.rose(),
                 in_hand=in_hand,
@@ -111,11 +116,11 @@ class Exits:
         now = time.monotonic()
         self._perform(self._core.workers.exited(now, job, worker.incarnation, status, now, str(path or ""), tail))
 
-    def _failure_log(self, path: Path | None, error: str) -> list[str]:
+    def _failure_log(self, path: Path | None, error: str, rank: str = "") -> list[str]:
         if path is None:
             return []
         if self._jobs.directories.answers(str(path.parent)):
-            return failure_log(path, error)
+            return failure_log(path, error, rank)
         return [f"its log can't be read, because {path.parent} does not answer"]
 
     async def acknowledge(self, job: str, slot: str, incarnation: str) -> None:

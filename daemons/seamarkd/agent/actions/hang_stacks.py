@@ -23,6 +23,7 @@ from seamark._base.proc import stat_fields
 from seamark._worker.hangs.callstack import collective, dumped_threads, in_users_code
 from seamark._worker.progress import Phase, ProgressPage
 from seamark.protocol.messages import RANKS, Cause, Failure, FailureEvent, Stamps, Timeline, Whereabouts
+from seamarkd.agent.actions.launched_ranks import LaunchedRanks
 from seamarkd.agent.actions.worker_watch import Hang, WorkerWatch
 from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.effects import Effect, ToCoordinator, ToWorker
@@ -64,11 +65,13 @@ class HangFinder:
         """Workers that have not reacted to a hang: the count of their monitor thread's turns, and when it last
         changed."""
 
-    def look(self, job: str, incarnation: str, pid: int, watch: WorkerWatch) -> None:
+    def look(
+        self, job: str, incarnation: str, pid: int, watch: WorkerWatch, launched: LaunchedRanks | None = None
+    ) -> None:
         """Has a worker interrupted or ended if it hangs. Call it a few times a second."""
         now = time.monotonic()
         sessions = self._core.sessions
-        hang = watch.look(now, sessions.failed_iteration(job))
+        hang = watch.look(now, sessions.failed_iteration(job)) or (launched.look(now) if launched else None)
         found = self._core.node.find(job, incarnation)
         name = found[1].member if found else f"process {pid}"
         if hang is not None and hang.iteration < 0 and found and found[0].spec.independent:
@@ -76,7 +79,7 @@ class HangFinder:
             hang = Hang(hang.iteration, Verdict("hard", hang.verdict.text), 0.0)
         if hang is not None and hang.verdict.kind in ("hard", "stopped"):
             log.warning("job %s: %s: %s", job, name, hang.verdict.text)
-            self._spawn(self._end(job, incarnation, pid, watch.page, hang))
+            self._spawn(self._end(job, incarnation, pid, watch.page, hang, launched))
         elif hang is not None:
             if hang.verdict.kind != "idle":
                 # An idle rank may only wait for another one: not worth a warning.
@@ -91,14 +94,19 @@ class HangFinder:
         else:
             self._silent.pop(incarnation, None)
 
-    async def _end(self, job: str, incarnation: str, pid: int, page: ProgressPage, hang: Hang) -> None:
+    async def _end(
+        self, job: str, incarnation: str, pid: int, page: ProgressPage, hang: Hang, launched: LaunchedRanks | None
+    ) -> None:
         """Ends a worker, after its log says where it was."""
         found = self._core.node.find(job, incarnation)
         if found is not None:
             # Set first: the worker may end in any way from now on.
             found[1].hang = hang.verdict.text
         why = f"is ended: {hang.verdict.text}"
-        await self.ask_where(job, incarnation, pid, page, why, stopped=hang.verdict.kind == "stopped")
+        if launched and launched.living():
+            await self.ask_launched(job, incarnation, launched, why)
+        else:
+            await self.ask_where(job, incarnation, pid, page, why, stopped=hang.verdict.kind == "stopped")
         self._perform(self._core.workers.hangs(time.monotonic(), job, incarnation, *hang))
 
     async def ask_where(
@@ -110,7 +118,17 @@ class HangFinder:
             locked = not stopped and await self._ask(job, incarnation, page)
             await self._explain(job, incarnation, pid, page, why, locked=locked)
 
-    async def _ask(self, job: str, incarnation: str, page: ProgressPage) -> bool:
+    async def ask_launched(self, job: str, incarnation: str, launched: LaunchedRanks, why: str) -> None:
+        """The same for the ranks below a worker. If none answers, this agent looks at the first one."""
+        with contextlib.suppress(ValueError):
+            if ranks := launched.living():
+                asked = (self._ask(job, incarnation, rank.watch.page, str(rank.listed.rank)) for rank in ranks)
+                locked, (first, _, watch) = (await asyncio.gather(*asked))[0], ranks[0]
+                await self._explain(job, incarnation, first.pid, watch.page, why, locked=locked, rank=first.rank)
+                # The ranks write their stacks side by side, and only the first answer was waited for.
+                await asyncio.sleep(PATIENCE)
+
+    async def _ask(self, job: str, incarnation: str, page: ProgressPage, launched_rank: str = "") -> bool:
         """Asks the worker where it is. True if even its monitor thread is blocked."""
         sessions, iteration, turns = self._core.sessions, page.watched_iteration, page.turns
         found = self._core.node.find(job, incarnation)
@@ -119,7 +137,7 @@ class HangFinder:
         now = time.monotonic()
         cause = Cause(kind="hang")
         failure = Failure("faulted", found[1].member, incarnation, 0, "", iteration, cause, -1.0, now, now, "agent")
-        route = incarnation + PLAIN_LOOP_ROUTE if iteration < 0 else incarnation
+        route = incarnation + PLAIN_LOOP_ROUTE + launched_rank if iteration < 0 else incarnation
         self._perform([ToWorker(route, FailureEvent(job, RANKS, 0, 0, failure))])
         while time.monotonic() < now + PATIENCE:
             await asyncio.sleep(LOOK_AGAIN)
@@ -128,7 +146,7 @@ class HangFinder:
         return page.turns == turns
 
     async def _explain(
-        self, job: str, incarnation: str, pid: int, page: ProgressPage, why: str, *, locked: bool
+        self, job: str, incarnation: str, pid: int, page: ProgressPage, why: str, *, locked: bool, rank: int = -1
     ) -> None:
         """Writes a rank's stacks to its log and reports where it is, once in an iteration.
 
@@ -136,6 +154,7 @@ class HangFinder:
             job, incarnation, pid, page: which worker.
             why: the reason, for users.
             locked: no thread runs Python there, so the signal handler is safe.
+            rank: that of a launcher's rank; -1 for the worker's own.
         """
         iteration = page.watched_iteration
         found = self._core.node.find(job, incarnation)
@@ -146,7 +165,8 @@ class HangFinder:
         members = found[0].quorum.members if found[0].quorum else []
         # Ranks that work alone have no quorum: their rank is the number of their place.
         place = member.rpartition("/")[2]
-        rank = members.index(member) if member in members else int(place) if place.isdecimal() else 0
+        if rank < 0:
+            rank = members.index(member) if member in members else int(place) if place.isdecimal() else 0
         loop = asyncio.get_running_loop()
         done: asyncio.Future[Whereabouts] = loop.create_future()
         way = Way(pid, *(page.stacks if locked else (0, 0)), page.monitor)

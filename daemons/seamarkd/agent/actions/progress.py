@@ -4,18 +4,27 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from msgspec.structs import replace
 
+from seamark._base.environment import AUTO_RESUME, COMMAND
+from seamark._base.passwords import without_passwords
 from seamark._worker.progress import ProgressPage
+from seamark.protocol.legacy import worker_report
 from seamark.protocol.messages import JobProgress, Join, Message, Reached, StepTime, Welcome
 from seamarkd.agent.actions.hang_stacks import HangFinder
-from seamarkd.agent.actions.running_jobs import AgentContext
+from seamarkd.agent.actions.launched_ranks import unreached_program
+from seamarkd.agent.actions.running_jobs import AgentContext, WorkerProcess
+from seamarkd.agent.rules.effects import ToCoordinator
 
 PROGRESS_INTERVAL = 1.0
 HANG_INTERVAL = 0.5
 """Seconds. Timeouts are tens of seconds, and each look takes time from a processor that trains."""
+UNREACHED = (
+    "--auto-resume can't reach into '{}', which runs as without it. It comes by PYTHONPATH: keep what that has, as in "
+    "PYTHONPATH=src:$PYTHONPATH, and start Python without -I and -E"
+)
 
 
 class ProgressReader:
@@ -27,7 +36,9 @@ class ProgressReader:
     """
 
     def __init__(self, context: AgentContext, tell: Callable[[JobProgress], None]) -> None:
-        self._jobs = context.jobs
+        self._jobs, self._node, self._perform = context.jobs, context.core.node, context.perform
+        self._named: WeakSet[ProgressPage] = WeakSet()
+        """The pages of the workers below which a program without ``--auto-resume`` was found."""
         self._finder = HangFinder(context.core, context.perform, context.tasks.spawn)
         self._tell = tell
         self._timed: WeakKeyDictionary[ProgressPage, int] = WeakKeyDictionary()
@@ -36,7 +47,7 @@ class ProgressReader:
     def report_progress(self) -> float:
         """Tells the coordinator about new steps and checkpoints. Returns the seconds until the next look."""
         for name, running in self._jobs.items():
-            pages = {worker.handle.process.slot: worker.watch.page for worker in running.workers.values()}
+            pages = {worker.handle.process.slot: worker.launched.page for worker in running.workers.values()}
             steps = {member: page.pings for member, page in pages.items()}
             checkpoints = {member: page.checkpoint for member, page in pages.items()}
             tracked = any(page.tracked for page in pages.values())
@@ -72,8 +83,18 @@ class ProgressReader:
         """Has workers that hang interrupted or ended. Returns the seconds until the next look."""
         for name, running in self._jobs.items():
             for incarnation, worker in list(running.workers.items()):
-                self._finder.look(name, incarnation, worker.handle.process.pid, worker.watch)
+                self._finder.look(name, incarnation, worker.handle.process.pid, worker.watch, worker.launched)
+                self._name_unreached(name, incarnation, worker)
         return HANG_INTERVAL
+
+    def _name_unreached(self, job: str, incarnation: str, worker: WorkerProcess) -> None:
+        """Such a program can't say itself that it gets no snapshots. Its import of torch takes longer than a look."""
+        found, page = self._node.find(job, incarnation), worker.launched.page
+        is_waiting = found and {COMMAND, AUTO_RESUME} <= found[0].spec.env.keys() and not page.tracked
+        if is_waiting and page not in self._named and (program := unreached_program(worker.handle.process.pid)):
+            self._named.add(page)
+            text = UNREACHED.format(without_passwords(program))
+            self._perform([ToCoordinator(worker_report(job, worker.handle.process.slot, incarnation, notice=text))])
 
 
 def reached(job: str, page: ProgressPage) -> JobProgress:

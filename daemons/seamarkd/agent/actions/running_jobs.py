@@ -15,6 +15,7 @@ from msgspec import Struct, field
 from seamark.protocol.messages import JobSpec
 from seamarkd.agent.actions.keeper_answers import KeeperError, ProcessHandle
 from seamarkd.agent.actions.keeper_client import KeeperClient
+from seamarkd.agent.actions.launched_ranks import LaunchedRanks
 from seamarkd.agent.actions.orphans import Orphan
 from seamarkd.agent.actions.worker_watch import WorkerWatch
 from seamarkd.agent.host.directory_watch import DirectoryWatch
@@ -36,9 +37,11 @@ class WorkerProcess(Struct):
 
     handle: ProcessHandle
     watch: WorkerWatch
+    launched: LaunchedRanks
 
     def close(self) -> None:
         """Closes its descriptors."""
+        self.launched.close()
         self.watch.close()
         self.handle.close()
 

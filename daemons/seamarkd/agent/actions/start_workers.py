@@ -7,7 +7,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable, Mapping
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +24,7 @@ from seamarkd.agent.actions.job_code import CodeChecks
 from seamarkd.agent.actions.keeper_answers import KeeperError, ProcessHandle, ProcessInfo
 from seamarkd.agent.actions.keeper_client import KeeperClient
 from seamarkd.agent.actions.keepers import Keepers
+from seamarkd.agent.actions.launched_ranks import LaunchedRanks
 from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob, WorkerProcess
 from seamarkd.agent.actions.worker_watch import WorkerWatch
 from seamarkd.agent.host.binding import cpu_sets, host_topology, with_visible_gpus
@@ -134,7 +135,9 @@ class WorkerStarter:
 
         timeout = attempt_timeout(self._core.node.spec(job))
         watch = WorkerWatch(handle.process.pid, handle.pidfd, page, dying, timeout)
-        running.workers[incarnation] = WorkerProcess(handle, watch)
+        is_ending = partial(self._core.node.is_ending, job, incarnation)
+        launched = LaunchedRanks(handle.process.pid, handle.pidfd, page, is_ending)
+        running.workers[incarnation] = WorkerProcess(handle, watch, launched)
 
     def watch_canaries(self, job: str, incarnation: str) -> None:
         """Watches the worker's canary threads, which its progress page names by now."""
@@ -186,11 +189,14 @@ class WorkerStarter:
         spec = roster.spec
         variables = environment(roster, slot, incarnation, self._address, self._digests(roster.job), self._gpus)
         variables[names.SNAPSHOT_DIR] = str(self._snapshots(roster.job))
+        threads = threads_per_worker(spec, usable_processors())
+        if spec.nproc_per_node == 1 and "OMP_NUM_THREADS" not in spec.env:
+            variables[names.CHOSEN_THREADS] = str(threads)
         return {
             "argv": [argument.replace(LOCAL_RANK, str(slot.local_rank)) for argument in spec.argv],
             "env": with_defaults(variables, self._defaults) | self._overrides,
             "cwd": spec.cwd,
-            "num_threads": threads_per_worker(spec, usable_processors()),
+            "num_threads": threads,
             "module": spec.module,
             "cpus": cpus(roster, slot, self._gpus),
         }

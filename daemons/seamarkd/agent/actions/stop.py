@@ -113,7 +113,11 @@ class Stopper:
                 self._hangs.ask_where(job, incarnation, worker.handle.process.pid, worker.watch.page, NO_ANSWER)
                 for incarnation, worker in running.workers.items()
                 if worker.watch.page.in_plain_loop
-            )
+            ),
+            *(
+                self._hangs.ask_launched(job, incarnation, worker.launched, NO_ANSWER)
+                for incarnation, worker in running.workers.items()
+            ),
         )
 
     async def end_job(self, job: str, running: RunningJob, grace: float, *, final: bool = True) -> None:

@@ -43,10 +43,10 @@ def log_tail(path: Path) -> list[str]:
     return without_passwords(C_STACK.sub("", text)).splitlines()[-TAIL_LINES:]
 
 
-def failure_log(path: Path, error: str = "") -> list[str]:
-    """What to report of a failed worker's log: the last lines, the exception that the script has recorded in an error
-    file, and whether the disk is full."""
-    recorded = [f"{RECORDED_ERROR} {error}"] if error else []
+def failure_log(path: Path, error: str = "", rank: str = "") -> list[str]:
+    """What to report of a failed worker's log: the last lines, the line about a launcher's rank, the exception that
+    the script has recorded in an error file, and whether the disk is full."""
+    recorded = [*filter(None, [rank]), *([f"{RECORDED_ERROR} {error}"] if error else [])]
     return [*log_tail(path), *recorded, *([f"{LOG_DISK_FULL} ({path.parent})"] if is_full(path.parent) else [])]
 
 

@@ -210,7 +210,7 @@ class Agent:
                 return self.workers.stuck(now, incarnation, message)
             case Timeline() | AbortJob() | SharedState():
                 if isinstance(message, Timeline) and message.whereabouts is not None:
-                    self.sessions.explain(incarnation.removesuffix(PLAIN_LOOP_ROUTE), message.ended_iteration)
+                    self.sessions.explain(incarnation.partition(PLAIN_LOOP_ROUTE)[0], message.ended_iteration)
                 return [ToCoordinator(message)]
             case ShardRequest() | ShardsRequest() | ReportFailure():
                 return self._about_shards(incarnation, message)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
+from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
 from seamark._worker.progress import InHand, OpenSection, Phase, ProgressPage, Timeouts
@@ -91,6 +92,13 @@ def _judge_late(limits: Timeouts, clocks: Clocks) -> Verdict | None:
         what = f"did not leave its iteration for {clocks.given_up:.1f} s ({limits.stepless:g} s are allowed)"
         return Verdict("hard", f"it works, but {what}")
     return None
+
+
+def of_all_ranks(now: float, idle: Sequence[tuple[float, Verdict] | None]) -> Verdict | None:
+    """The verdict for a worker with these ranks below it, given each one's last ``idle`` verdict and its time."""
+    known = [found for found in idle if found]
+    holds = min((at + verdict.holds - now for at, verdict in known), default=0.0)
+    return known[0][1]._replace(holds=holds) if len(known) == len(idle) and holds > 0 else None
 
 
 class Observed:

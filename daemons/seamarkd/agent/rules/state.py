@@ -170,6 +170,11 @@ class Node:
         """Whether the job's workers have to end because the node drains."""
         return self.draining != "" and job not in self.staying
 
+    def is_ending(self, job: str, incarnation: str) -> bool:
+        """Whether this worker was asked to end, or is about to be."""
+        found = self.find(job, incarnation)
+        return found is None or found[0].stopping is not None or found[1].end_ordered or self.is_leaving(job)
+
     def grace_of(self, job: str) -> float:
         """While the node drains: the seconds that the job's workers have between SIGTERM and SIGKILL."""
         return preemption_grace(self.spec(job).env, self.grace)

@@ -18,12 +18,13 @@ import click
 import msgspec
 from click.core import ParameterSource
 
-from seamark._base.environment import AUTO_RESUME, LEAVE_SLOW_HOSTS, SEPARATE_STDERR, VERIFY_SEED
+from seamark._base.environment import AUTO_RESUME, COMMAND, LEAVE_SLOW_HOSTS, SEPARATE_STDERR, VERIFY_SEED
 from seamark.protocol.messages import CpuBinding, FailurePattern, GpuBinding, JobSpec, Policy, Resume
 from seamark.runtime_config import RuntimeConfig
 from seamarkd.agent.keeper.imports.preload import PRELOAD
 from seamarkd.cli.options import config_option
 from seamarkd.cli.run.follower import Follower
+from seamarkd.cli.run.launchers import is_program, refuse_options_for_ranks
 from seamarkd.cli.run.nonblocking_output import make_stderr_nonblocking
 from seamarkd.cli.run.rank_logs import RankLogs
 from seamarkd.cli.run.rank_output import RankOutput, streams_are_joined
@@ -49,9 +50,8 @@ from seamarkd.remote.client import DaemonClient, first_request
 
 T = TypeVar("T")
 PROGRAM = "seamark.program"
-"""The module that a worker runs for ``--no-python``. It starts the user's program."""
-ONE_STREAM = "seamark: with --no-python, what the ranks write to stderr counts as their stdout"
-NOT_RESUMED = "seamark: --auto-resume can't reach into a program of --no-python, which runs as without it"
+"""The module that a worker runs for ``--no-python`` or a command. It starts the user's program."""
+ONE_STREAM = "seamark: with {}, what the ranks write to stderr counts as their stdout"
 ONLY_THIS_HOST = "seamark: this command prints the ranks whose logs are on this host; seamark logs -f {} prints all"
 
 
@@ -128,7 +128,7 @@ class NodeRange(click.ParamType[tuple[int, int]]):
 @click.option(
     "--auto-resume",
     is_flag=True,
-    help="An unchanged script loses at most one step in a fault, and saves its step at SIGTERM: with a loop of its own "
+    help="An unchanged script loses about one step in a fault, and saves its step at SIGTERM: with a loop of its own "
     "(docs/train/own-loops.md), or with the trainer of transformers, TRL, Lightning or torchtitan.",
 )
 @click.option(
@@ -271,6 +271,11 @@ def run(
       seamark run --standalone --nproc-per-node 4 --auto-resume finetune.py      a Trainer, unchanged
 
     \b
+    In front of a command that starts its own ranks (docs/start/launchers.md):
+      seamark run --standalone --auto-resume -- accelerate launch --config_file fsdp.yaml train.py
+      seamark run --standalone --auto-resume -- bash run.sh
+
+    \b
     On the suite that seamark up started:
       seamark run --nnodes 2 --nproc-per-node 8 train.py
       seamark run --checkpoint-dir /data/run7 -m mypackage.train
@@ -318,12 +323,18 @@ def run(
         raise click.UsageError(f"--standalone has one node, but --nnodes asks for at least {nnodes[0]}")
     if given.no_python and module:
         raise click.UsageError("--no-python and --module contradict each other: remove one of them")
-    if not module and not Path(script).is_file() and not (given.no_python and shutil.which(script)):
-        raise click.UsageError(f"{script}: no such script (current directory: {Path.cwd()}); use -m for a module")
+    is_command = not module and not given.no_python and is_program(script)
+    if is_command:
+        refuse_options_for_ranks(script)
+        nproc_per_node = 1
+    elif not module and not Path(script).is_file() and not (given.no_python and shutil.which(script)):
+        raise click.UsageError(
+            f"{script}: no such script or command (current directory: {Path.cwd()}); use -m for a module"
+        )
     stem = script.rpartition(".")[2] if module else Path(script).stem.lstrip(".")
     # Symbolic links are not resolved, because Python also gives a script its path as it was written.
     argv = [script if module else str(Path(script).absolute()), *arguments]
-    if given.no_python:
+    if given.no_python or is_command:
         argv, module = [PROGRAM, script, *arguments], True
         preload = "none" if _source("preload") is ParameterSource.DEFAULT else preload
     settings = None if standalone else load(config, os.environ, {})
@@ -348,9 +359,9 @@ def run(
     shown = given.shown_ranks(workers)
     separate = not quiet and (shown.streams_differ or not streams_are_joined())
     variables = worker_environment(os.environ, env, role=given.role, virtual_local_rank=given.virtual_local_rank)
-    if auto_resume and given.no_python:
-        click.echo(NOT_RESUMED, err=True)
-    elif auto_resume:
+    if is_command:
+        variables[COMMAND] = "1"
+    if auto_resume:
         variables[AUTO_RESUME] = os.environ.get(VERIFY_SEED) or secrets.token_hex(8)
     if leave_slow_hosts:
         variables[LEAVE_SLOW_HOSTS] = str(leave_slow_hosts)
@@ -391,8 +402,8 @@ def run(
         click.echo(note, err=True)
     if last_run and resume is None and not continues:
         click.echo(f"{last_run}, the last run of this command, left shards: --resume continues with them", err=True)
-    if separate and given.no_python:
-        click.echo(ONE_STREAM, err=True)
+    if separate and (given.no_python or is_command):
+        click.echo(ONE_STREAM.format("a command" if is_command else "--no-python"), err=True)
     if common and not quiet:
         click.echo(ONLY_THIS_HOST.format(job), err=True)
 

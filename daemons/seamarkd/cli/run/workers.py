@@ -15,7 +15,15 @@ from typing import Literal, cast, get_args
 
 import click
 
-from seamark._base.environment import AUTO_RESUME, MIRROR_INTERFACE, SEPARATE_STDERR, VIRTUAL_LOCAL_RANK
+from seamark._base.environment import (
+    AUTO_RESUME,
+    CHOSEN_THREADS,
+    COMMAND,
+    MIRROR_INTERFACE,
+    SEPARATE_STDERR,
+    VIRTUAL_LOCAL_RANK,
+    WORKER,
+)
 from seamark._worker.state_settings import StateSettings
 from seamark.protocol.messages import CoordinatorStatus, StatusRequest
 from seamarkd.config.slots import Gpus, find_gpus, visible_devices
@@ -143,6 +151,6 @@ def worker_environment(
         raise click.UsageError(str(problem)) from None
     # Rank 0 makes the store at MASTER_PORT itself. A launcher around this command may have said otherwise.
     env |= {"ROLE_NAME": role, "TORCHELASTIC_USE_AGENT_STORE": "False"}
-    for name in (VIRTUAL_LOCAL_RANK, SEPARATE_STDERR, AUTO_RESUME):
+    for name in (VIRTUAL_LOCAL_RANK, SEPARATE_STDERR, AUTO_RESUME, COMMAND, WORKER, CHOSEN_THREADS):
         env.pop(name, None)
     return env | ({VIRTUAL_LOCAL_RANK: "1"} if virtual_local_rank else {})

@@ -18,6 +18,7 @@ from seamark.verifying.comparison import FEWEST_STEPS, Tolerance, lengths, plan_
 from seamark.verifying.guard import has_landlock
 from seamark.verifying.records import ProbePlan
 from seamarkd.cli.run.command import run
+from seamarkd.cli.run.launchers import is_program
 from seamarkd.cli.run.torchrun_options import given_options
 from seamarkd.cli.verify.report import NAMES_SHOWN, judge, kill_lines
 from seamarkd.cli.verify.runs import FoundOutputs, Runs
@@ -153,6 +154,10 @@ def verify(
 
 
 def _check_options(script: str, run_options: dict[str, Any]) -> None:
+    if not run_options["module"] and not given_options().no_python and is_program(script):
+        raise click.UsageError(
+            f"{script} is a command, and verify has to start the ranks itself: seamark verify --nproc-per-node N SCRIPT"
+        )
     if not run_options["module"] and not Path(script).is_file() and not given_options().no_python:
         raise click.UsageError(f"{script}: no such script (current directory: {Path.cwd()}); use -m for a module")
     refused = {

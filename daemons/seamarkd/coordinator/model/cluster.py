@@ -10,6 +10,7 @@ from typing import get_args, get_type_hints
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from seamark._base.environment import COMMAND
 from seamark.protocol.messages import (
     Cause,
     Failure,
@@ -181,7 +182,8 @@ class Cluster:
                 used[node] = used.get(node, 0) + count
         for job in self.jobs.values():
             for node, count in slots_by_node(job).items() if job.state not in ENDED and job is not without else ():
-                used[node] = used.get(node, 0) + count
+                is_whole = COMMAND in job.spec.env and node in self.nodes
+                used[node] = used.get(node, 0) + (self.nodes[node].slots if is_whole else count)
         return used
 
     def jobs_on(self, node: str) -> list[str]:
@@ -193,14 +195,15 @@ class Cluster:
 
         A job runs only on nodes of its own user. The nodes of a shared suite are all on one host and share its slots.
         A job keeps a node in quarantine only if it is there already, and can't run without it.
+        A command that starts its own ranks may use any GPU, so it shares no node with another job.
         """
         taken = self.used_slots(without=job)
         if any(node.user for node in self.nodes.values()):
             taken = dict.fromkeys(self.nodes, sum(taken.values()))
-        own = [node for node in slots_by_node(job) if node in self.nodes]
+        own, is_whole = [node for node in slots_by_node(job) if node in self.nodes], COMMAND in job.spec.env
         others = sorted(self.nodes, key=lambda name: self.suspects.get(name, 0)) if self.suspects else self.nodes
         found = {
-            name: self.nodes[name].slots - taken.get(name, 0)
+            name: 0 if is_whole and taken.get(name) else self.nodes[name].slots - taken.get(name, 0)
             for name in dict.fromkeys([*own, *others])
             if self.beats(now, name)
             and self.has_told(now, name)

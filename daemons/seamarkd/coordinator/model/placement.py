@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from types import MappingProxyType
 
+from seamark._base.environment import COMMAND
 from seamark._base.shortening import listed
 from seamark.protocol.codec import MAX_BODY, UnsendableError, encode
 from seamark.protocol.messages import JobSpec, PrepareJob, Slot
@@ -104,6 +105,7 @@ def waits_for(
     most_first = sorted(free_slots.items(), key=lambda item: -item[1])
     several = spec.min_nodes > 1
     slots = f"{spec.nproc_per_node} free slot{'s' * (spec.nproc_per_node > 1)}{' each' * several}"
+    slots = "no other job" if COMMAND in spec.env else slots
     parts = [
         f"waits for {spec.min_nodes} node{'s' * several} with {slots}",
         f"free now: {listed(f'{count} on {node}' for node, count in most_first) or 'no slot'}",

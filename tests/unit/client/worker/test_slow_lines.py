@@ -55,7 +55,7 @@ class Rank:
 @pytest.fixture(params=[False, True], ids=["new processes", "in process without host memory"])
 def rank(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Rank:
     rank, memory = Rank(request.param), None if request.param else HostMemory.private()
-    monkeypatch.setattr(slow_lines, "host_memory", lambda: memory)
+    monkeypatch.setattr(slow_lines, "rank_memory", lambda: memory)
     monkeypatch.setattr(slow_lines, "main_calls", lambda: rank.calls)
     monkeypatch.setattr(slow_lines, "tell_user", rank.told.add)
     return rank

@@ -9,12 +9,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from ..linked.system_calls import sealed_memfd
+from .marks import lives, mark_on
 from .requests import Message, Refused, process_key
 
 # The layout of the page, as in seamark._worker.progress. The positions are in bytes.
 PROGRESS_FD = "SEAMARK_PROGRESS_FD"
 PROGRESS_DISCARDED = 8 * 13
 PROGRESS_IDENTITY = 8 * 160
+PROGRESS_LAUNCHED, MOST_LAUNCHED, PID_SHIFT = 8 * 400, 64, 42
 PROGRESS_STATUS = 8 * 507
 PROGRESS_NAME = "seamark-progress"
 PROGRESS_BYTES = 4096
@@ -57,6 +59,12 @@ class Record:
         self.at = at
         # Copied from the page, which a later agent doesn't get.
         self.discarded = says_discarded(self.page)
+
+    def launched_ranks(self) -> list[int]:
+        """The process ids of the living ranks that a launcher below this worker has started."""
+        words = struct.unpack(f"={MOST_LAUNCHED}Q", os.pread(self.page, 8 * MOST_LAUNCHED, PROGRESS_LAUNCHED))
+        pids = (word >> PID_SHIFT for word in words if word)
+        return [pid for pid in pids if self.mark and mark_on(pid) == self.mark and lives(pid)]
 
     def open_gate(self) -> None:
         """Let a worker run that waits at its gate."""
@@ -113,6 +121,10 @@ class Records:
         """The process ids of living stores."""
         return {pid for pid, record in self.living.items() if record.kind == "store"}
 
+    def launched_ranks(self) -> dict[int, list[int]]:
+        """The same for the ranks below each living worker that has any."""
+        return {pid: ranks for pid, record in self.living.items() if (ranks := record.launched_ranks())}
+
     def workers(self) -> set[int]:
         """The process ids of living workers."""
         return self.living.keys() - self.stores()
@@ -149,5 +161,5 @@ def write_identity(page: int, names: tuple[str, str, str, str], pid: int, start_
     text = "\0".join(names).encode(errors="surrogateescape")
     head = struct.pack("=4Q", pid, start_time, mark, len(text))
     # Any socket path and job name fit. Longer names are left out: cut off, they could be those of another worker.
-    if PROGRESS_IDENTITY + len(head) + len(text) <= PROGRESS_STATUS:
+    if PROGRESS_IDENTITY + len(head) + len(text) <= PROGRESS_LAUNCHED:
         os.pwrite(page, head + text, PROGRESS_IDENTITY)

@@ -30,6 +30,7 @@ from .stderr_copy import copy_stderr
 
 # As in seamark._base.environment.
 AUTO_RESUME = "SEAMARK_AUTO_RESUME"
+WORKER = "SEAMARK_WORKER"
 CHECKPOINT_DIR = "SEAMARK_CHECKPOINT_DIR"
 CHECKPOINT_SECONDS = "SEAMARK_CHECKPOINT_SECONDS"
 
@@ -90,6 +91,8 @@ class Worker:
         copy_stderr()
         if MEMORY_FD in os.environ:
             keep_in_this_process(int(os.environ[MEMORY_FD]))
+            numbers = (os.environ[PROGRESS_FD], os.environ[MEMORY_FD], os.environ.get("WORLD_SIZE", "1"))
+            os.environ[WORKER] = ":".join([str(os.getpid()), *numbers])
         try:
             os.chdir(self.cwd)
         except OSError as error:

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Set
 from dataclasses import dataclass, field
 from signal import SIGCONT, SIGKILL, SIGTERM
+from types import MappingProxyType
 from typing import NamedTuple
 
 from ..base.marks import slot_of
@@ -33,6 +34,8 @@ LEFTOVER_GIVE_UP_SECONDS = 4.0
 STOP_CHECK_SECONDS = 0.2
 STOP_KILL_SECONDS = 0.02
 STOP_GIVE_UP_SECONDS = 10.0
+
+NONE: Mapping[int, list[int]] = MappingProxyType({})
 
 
 class WaitingWorkers:
@@ -119,11 +122,13 @@ class Alive(NamedTuple):
     Attributes:
         workers, stores: process ids of those that the keeper started.
         all: every live process: pid → process group. None if there is none, and no zombie either.
+        has_launched_ranks: whether a worker has a launcher whose ranks live.
     """
 
     workers: Set[int]
     stores: Set[int]
     all: Mapping[int, int] | None
+    has_launched_ranks: bool = False
 
     def pids(self, *, stores: bool) -> list[int]:
         """All live processes, with or without the stores."""
@@ -140,6 +145,8 @@ class Stop:
     """Process ids that were sent SIGTERM."""
     hasty: bool = False
     """A job waits for it: workers whose script has failed or left are killed if they have no work left."""
+    _launchers: set[int] = field(default_factory=set)
+    """Workers that are asked when their ranks have ended."""
 
     def hasten(self, deadline: float, final: bool) -> None:
         """Apply another request to stop: the earlier deadline counts, and one final request makes the stop final."""
@@ -156,25 +163,30 @@ class Stop:
         ended = alive.all is None or not (self.final or alive.workers or alive.pids(stores=False))
         return ended or now >= self.deadline + STOP_GIVE_UP_SECONDS
 
-    def first_signals(self, workers: Iterable[int]) -> list[Signal]:
+    def first_signals(self, workers: Iterable[int], launched: Mapping[int, list[int]] = NONE) -> list[Signal]:
         """Ask the workers to end. The other processes of a worker's group are asked once the worker itself has ended.
 
-        If the processes of a DataLoader ended first, the training would fail before it has saved.
+        If the processes of a DataLoader ended first, the training would fail before it has saved. A launcher might end
+        them, or might not pass the signal on. So the ranks in ``launched`` are asked in the place of their worker.
         """
         found: list[Signal] = []
         for worker in workers:
-            self.asked.add(worker)
+            ranks = launched.get(worker, [worker])
+            self.asked.update(ranks)
+            self._launchers |= {worker} - self.asked
             # A stopped process would handle SIGTERM only at the end of the grace period.
-            found += [Signal(worker, SIGTERM), Signal(worker, SIGCONT, group=True)]
+            found += [*(Signal(rank, SIGTERM) for rank in ranks), Signal(worker, SIGCONT, group=True)]
         return found
 
     def signals(self, now: float, alive: Alive) -> list[Signal]:
         """The signals to send now."""
         if now >= self.deadline:
             return [Signal(pid, SIGKILL) for pid in alive.pids(stores=self.final)]
+        if alive.has_launched_ranks:
+            return []
         found: list[Signal] = []
         for pid, group in (alive.all or {}).items():
-            if pid not in alive.stores | self.asked and group not in alive.workers:
+            if pid not in alive.stores | self.asked and (group not in alive.workers or pid in self._launchers):
                 self.asked.add(pid)
                 found.append(Signal(pid, SIGTERM))
         # Workers may need the store for their last checkpoints, so it ends last. It ignores SIGTERM.

@@ -382,7 +382,9 @@ class Keeper:
         elif record.status is None:
             if number == signal.SIGKILL and record.kind == "worker":
                 self._waiting.failed(record)
-            reached = int(kill_group(record.pid, number) if whole_group else kill(record.pid, number))
+            # The ranks of a launcher save at SIGTERM, and it might not pass that on.
+            pids = (number == signal.SIGTERM and record.launched_ranks()) or [record.pid]
+            reached = int(kill_group(record.pid, number)) if whole_group else sum(kill(pid, number) for pid in pids)
         elif whole_group:
             # The group's number may have been given to another group since, so signal only descendants of the keeper.
             members = [pid for pid, group in descendants(os.getpid()).items() if group == record.pid]
@@ -449,7 +451,8 @@ class Keeper:
             self._waiting = WaitingWorkers()
             self._search_failed = False
             self._stop = Stop(deadline, final)
-            send_signals(self._stop.first_signals(self._records.workers() - self._endings.keys()))
+            running = self._records.workers() - self._endings.keys()
+            send_signals(self._stop.first_signals(running, self._records.launched_ranks()))
         self._stop.hasten(deadline, final)
 
     def _advance_stop(self, stop: Stop, now: float) -> bool:
@@ -470,7 +473,9 @@ class Keeper:
             below = {pid: group for pid, group in below.items() if pid not in ignored and not {pid, group} & spared}
             if self._writer.pids and not (below or awaited or self._records.living):
                 below = None
-        alive = Alive(self._records.workers() | awaited, self._records.stores(), below)
+        alive = Alive(
+            self._records.workers() | awaited, self._records.stores(), below, bool(self._records.launched_ranks())
+        )
         is_over = stop.over(now, alive)
         if stop.final and (is_over or not alive.workers):
             self._writer.finish(now)

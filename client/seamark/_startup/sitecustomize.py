@@ -1,0 +1,47 @@
+"""Python imports this module when it starts. It brings ``--auto-resume`` into a program that may become a rank.
+
+That program may run in any Python, also in an old one, or in one that lacks the packages which Seamark needs.
+"""
+
+import importlib
+import os
+import sys
+
+
+class _TellAtTorch:
+    """Most programs never train, so a failure is only worth a line in one that imports torch."""
+
+    def __init__(self, error: Exception) -> None:
+        self._text = (
+            f"seamark: {sys.executable} runs as without --auto-resume, because it can't import Seamark ({error}): "
+            "install Seamark for that Python\n"
+        )
+
+    def find_spec(self, name: str, *_: object) -> None:
+        if name == "torch":
+            sys.stderr.write(self._text)
+            self._text = ""
+
+
+def _run_hidden_module() -> None:
+    """The user or the system may have a module of the same name, which Python would have imported instead."""
+    own = sys.modules.pop(__name__)
+    sys.path[:] = [path for path in sys.path if path != os.path.dirname(__file__)]
+    try:
+        importlib.import_module(__name__)
+    except ModuleNotFoundError as error:
+        if error.name != __name__:
+            raise
+    finally:
+        sys.modules.setdefault(__name__, own)
+
+
+if __name__ == "sitecustomize":
+    try:
+        _run_hidden_module()
+    finally:
+        try:
+            if "SEAMARK_WORKER" in os.environ and "SEAMARK_AUTO_RESUME" in os.environ:
+                importlib.import_module("seamark.integrations.launched_programs").install()
+        except Exception as error:
+            sys.meta_path.insert(0, _TellAtTorch(error))

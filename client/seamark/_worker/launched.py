@@ -1,0 +1,289 @@
+"""Ranks that a launcher below a worker has started: ``accelerate launch``, a nested torchrun, or ``mp.spawn``.
+
+A process becomes such a rank when its first training begins, so a loader's worker or a server never does. It opens the
+memory and the progress page of its worker through /proc, which the kernel allows only to the same user. Then it lists
+its own page in the worker's, where the agent and the keeper find it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import resource
+import secrets
+import sys
+import zlib
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+
+from seamark._base.environment import AUTO_RESUME, COMMAND, GENERATION, MEMORY_FD, WORKER
+from seamark._base.proc import stat_fields
+from seamark._worker import progress
+from seamark._worker.canaries import forget_worker_page
+from seamark._worker.host_memory import MEMFD_NAME, HostMemory, host_memory
+from seamark._worker.notices import some, tell_user
+from seamark._worker.progress import PROGRESS_FD, LaunchedRank, ProgressPage
+from seamark._worker.rank_sets import SIDE_PROCESS, RankSets
+
+RLIMIT_LOCKS = 10
+"""This limit has the mark that all processes below a worker inherit (``keeper/base/marks.py``)."""
+SETS = "launched ranks"
+TOKEN_KEY = "seamark/launched ranks"
+TOO_MANY = f"more than {progress.MOST_LAUNCHED} ranks were started below one worker"
+SET_FOR_EACH_RANK = ("RANK", "LOCAL_", "WORLD_SIZE", "GROUP_", "ROLE_", "MASTER_", "TORCHELASTIC_", "SEAMARK_", "OMP_")
+"""Seamark gives these variables to its own ranks too."""
+OF_NO_MEANING = (
+    "PYTHONPATH",
+    "SHLVL",
+    "_",
+    "PWD",
+    "OLDPWD",
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING",
+    "TORCHINDUCTOR_CACHE_DIR",
+)
+
+
+class Worker(NamedTuple):
+    """The worker above this process, or this process itself. The numbers are those of its descriptors."""
+
+    pid: int
+    page: int
+    memory: int
+    ranks_of_job: int
+
+    @classmethod
+    def read(cls) -> Worker | None:
+        """None outside of a job, and from the moment on at which this process or one above it has begun to train."""
+        with contextlib.suppress(KeyError, ValueError, TypeError):
+            return cls(*map(int, os.environ[WORKER].split(":")))
+        return None
+
+    def is_this_rank(self) -> bool:
+        """Whether this process is a rank that Seamark has started, and no launcher that is one of its own ranks."""
+        return self.pid == os.getpid() and PROGRESS_FD in os.environ and _place()[1] <= self.ranks_of_job
+
+
+class _Process:
+    """What has become of this process.
+
+    Attributes:
+        memory: the part of the job's memory for its set, once it is a rank.
+        refusal: why it is none, although it trains.
+    """
+
+    def __init__(self) -> None:
+        self.memory: HostMemory | None = None
+        self.number = 0
+        self.refusal = ""
+
+
+_process = _Process()
+
+
+def is_launched_rank() -> bool:
+    """Whether this process has become one."""
+    return _process.number > 0
+
+
+def own_rank() -> int:
+    """The rank of this process, as far as that is known without importing torch."""
+    worker = Worker.read()
+    if is_launched_rank() or (worker and not worker.is_this_rank()):
+        return _place()[0]
+    return int(rank) if (rank := os.environ.get("RANK", "")).isdecimal() else 0
+
+
+def rank_memory() -> HostMemory | None:
+    """The memory for the snapshots of this rank, also before it has begun to train; None if it gets none."""
+    if is_launched_rank() or _process.refusal:
+        return _process.memory
+    if (worker := Worker.read()) is None or worker.is_this_rank():
+        return host_memory()
+    number = set_number()
+    return _memory_of_set(worker, number) if number else None
+
+
+def set_number() -> int:
+    """That of the set which this process belongs to, or would. It is 1 for Seamark's own ranks, and 0 for no rank."""
+    if is_launched_rank() or _process.refusal:
+        return _process.number
+    if (worker := Worker.read()) is None or worker.is_this_rank():
+        return 1
+    with contextlib.suppress(OSError), _known_sets(worker) as known:
+        return 0 if _page_of(worker).tracked else known[0].number_for(_token())
+    return 0
+
+
+def count_start(kind: Sequence[object]) -> int:
+    """How many processes of this kind have started on this host since the job's last restart, with this one."""
+    key = zlib.crc32(ascii(kind).encode())
+    if worker := Worker.read():
+        with contextlib.suppress(OSError), _known_sets(worker) as known:
+            known[0].starts[key] = count = known[0].starts.get(key, 0) + 1
+            return count
+    return secrets.randbits(32)
+
+
+def has_launched_ranks() -> bool:
+    """Whether a training has begun in a process below this worker."""
+    with contextlib.suppress(OSError):
+        return bool((worker := Worker.read()) and _page_of(worker).launched)
+    return False
+
+
+def begin_training() -> str:
+    """Call it before a training uses the memory or the page. Returns why this process is no rank, or nothing."""
+    if worker := Worker.read():
+        is_launched = not worker.is_this_rank()
+        # Without the variable, the processes that this one starts can't become ranks.
+        del os.environ[WORKER]
+        if is_launched:
+            try:
+                _process.refusal = _join(worker)
+            except OSError as error:
+                _process.refusal = f"its process can't reach the job's memory ({error.strerror or error})"
+    return _process.refusal
+
+
+def _join(worker: Worker) -> str:
+    page, command, (rank, ranks) = _page_of(worker), zlib.crc32(ascii(command_words(sys.argv)).encode()), _place()
+    # A forked process has the descriptors of the worker itself.
+    os.environ.pop(MEMORY_FD, None)
+    os.environ.pop(PROGRESS_FD, None)
+    data: Any = sys.modules.get("torch.utils.data")
+    if page.tracked or (data and data.get_worker_info()):
+        return SIDE_PROCESS
+    token = _token()
+    with _known_sets(worker) as known:
+        before = known[0]
+        known[0], refusal = before.admit(token, os.getpid(), set(_ancestors()), command)
+        listed = [other for other in page.launched if other.pid in before.pids]
+        if known[0].are_side_by_side:
+            # Such a command ends its trainings as it likes, so the death of one is no fault of the job.
+            page.launched = []
+        if refusal or len(listed) >= progress.MOST_LAUNCHED:
+            return refusal or TOO_MANY
+        number = known[0].number
+        for earlier in before.outdated(number, command) if number != before.number else ():
+            for area in _memory_of_set(worker, earlier).areas().values():
+                area.free()
+        _process.memory, _process.number = _memory_of_set(worker, number), number
+        os.environ[PROGRESS_FD] = str(own_page := progress.create())
+        page.launched = [*listed, LaunchedRank(os.getpid(), own_page, rank)]
+    forget_worker_page()
+    os.register_at_fork(after_in_child=_forget)
+    if rank == 0 and (note := _advice(worker, number, ranks)):
+        tell_user(note)
+    return ""
+
+
+def _forget() -> None:
+    _process.memory, _process.number, _process.refusal = None, 0, SIDE_PROCESS
+
+
+def command_words(argv: Sequence[str]) -> list[str]:
+    """What tells a training's command from others. It is the same for all ranks, and in any directory."""
+    return [os.path.basename(argv[0]), *(word for word in argv[1:] if not word.startswith("--local"))]
+
+
+def _advice(worker: Worker, number: int, ranks: int) -> str:
+    if number > 1:
+        return "a fault starts the whole command again, with its earlier trainings: start a job for each training"
+    main = sys.modules["__main__"]
+    script = f"-m {main.__spec__.name}" if getattr(main, "__spec__", None) and main.__spec__ else sys.argv[0]
+    if ranks == 1 or "RANK" not in _environment_of(os.getpid()) or _is_child_of_multiprocessing():
+        return ""
+    ignored = _environment_of(worker.pid) | set(OF_NO_MEANING)
+    own = sorted(name for name in _environment_of(os.getpid()) - ignored if not name.startswith(SET_FOR_EACH_RANK))
+    options = (
+        f"--nproc-per-node {os.environ.get('LOCAL_WORLD_SIZE', ranks)}{' --auto-resume' * (AUTO_RESUME in os.environ)}"
+    )
+    what = "command" if COMMAND in os.environ else "script"
+    return (
+        f"a fault starts the whole {what} again. A restart is faster if Seamark starts the ranks: seamark run "
+        f"{options} {script}{' ...' * (len(sys.argv) > 1)}"
+        + (f", with the launcher's values of {some(own, ', ')}" if own else "")
+    )
+
+
+def _is_child_of_multiprocessing() -> bool:
+    return bool((module := sys.modules.get("multiprocessing")) and module.parent_process())
+
+
+def _environment_of(pid: int) -> set[str]:
+    """The names of the variables with which a process has started."""
+    with contextlib.suppress(OSError), open(f"/proc/{pid}/environ", "rb") as file:
+        return {os.fsdecode(entry.partition(b"=")[0]) for entry in file.read().split(b"\0") if entry}
+    return set()
+
+
+def _place() -> tuple[int, int]:
+    """The rank and the number of ranks. The variables count only until there is a process group."""
+    if (dist := _distributed()) is not None:
+        return dist.get_rank(), dist.get_world_size()
+    return int(rank) if (rank := os.environ.get("RANK", "")).isdecimal() else 0, 1
+
+
+def _token() -> str:
+    """A text that only the ranks of this process's group have. It waits for no other rank."""
+    if _place()[1] == 1:
+        return f"process {os.getpid()}"
+    from seamark._torch.group import default_store
+
+    return str(default_store().compare_set(TOKEN_KEY, "", secrets.token_hex(8)).decode())
+
+
+def _distributed() -> Any:
+    """torch.distributed, if it has a process group."""
+    dist: Any = sys.modules.get("torch.distributed")
+    return dist if hasattr(dist, "is_initialized") and dist.is_initialized() else None
+
+
+def _ancestors() -> Iterator[int]:
+    pid = os.getppid()
+    with contextlib.suppress(OSError):
+        while pid > 1:
+            yield pid
+            pid = int(stat_fields(f"/proc/{pid}/stat")[1])
+
+
+def _is_alive(pid: int) -> bool:
+    with contextlib.suppress(OSError):
+        return stat_fields(f"/proc/{pid}/stat")[0] not in "ZX"
+    return False
+
+
+@contextlib.contextmanager
+def _known_sets(worker: Worker) -> Iterator[list[RankSets]]:
+    """No other process reads them during the block, after which the list's item is written back."""
+    area = HostMemory(_open(worker.pid, worker.memory, MEMFD_NAME)).area(SETS)
+    with area.held():
+        read = msgspec.msgpack.decode(header, type=RankSets) if (header := area.read_header()) else RankSets()
+        known = [read.now(int(os.environ.get(GENERATION, "0")), set(filter(_is_alive, read.pids)))]
+        try:
+            yield known
+        finally:
+            area.write_header(msgspec.msgpack.encode(known[0]))
+
+
+def _memory_of_set(worker: Worker, number: int) -> HostMemory:
+    return HostMemory(_open(worker.pid, worker.memory, MEMFD_NAME), f"L{number}:")
+
+
+def _page_of(worker: Worker) -> ProgressPage:
+    page = ProgressPage(_open(worker.pid, worker.page, progress.MEMFD_NAME), is_writable=True)
+    # The variable may have been copied from elsewhere, or the worker's number may belong to another process by now.
+    if (who := page.identity) is None or (who.mark and who.mark != resource.getrlimit(RLIMIT_LOCKS)[0]):
+        raise OSError(f"process {worker.pid} is not its worker")
+    return page
+
+
+@functools.cache
+def _open(pid: int, number: int, name: str) -> int:
+    path = f"/proc/{pid}/fd/{number}"
+    if not os.readlink(path).startswith(f"/memfd:{name}"):
+        raise OSError(f"process {pid} has closed it")
+    return os.open(path, os.O_RDWR | os.O_CLOEXEC)

@@ -1,0 +1,156 @@
+"""Watches the ranks that a launcher below a worker has started. They list their pages in that of the worker.
+
+To the rest of the job they are one member: it makes the steps of its first rank, hangs if all of them do, and fails
+when one fails. The launcher is not waited for, because it may wait long for the other ranks, or end with code 0.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+from collections.abc import Callable
+from typing import NamedTuple
+
+from seamark._base.environment import STARTUP_DIRECTORY
+from seamark._base.system_calls import pidfd_open, pidfd_send_signal
+from seamark._worker.progress import LaunchedRank, ProgressPage
+from seamarkd.agent.actions.worker_watch import Hang, WorkerWatch
+from seamarkd.agent.host.processes import exit_status
+from seamarkd.agent.keeper.base.marks import mark_on, marked
+from seamarkd.agent.rules.hang import Verdict, of_all_ranks
+from seamarkd.common.worker_exits import UNKNOWN_STATUS
+
+
+class Rank(NamedTuple):
+    """One of them. Its page stays readable after its end."""
+
+    listed: LaunchedRank
+    pidfd: int
+    watch: WorkerWatch
+
+
+class LaunchedRanks:
+    """Those of one worker.
+
+    Args:
+        pid, pidfd, page: the worker's, which the caller closes.
+        is_ending: whether the worker was asked to end. Then its ranks save, and one may be done before the others.
+
+    Attributes:
+        failure: the first rank that has failed, and its exit status.
+    """
+
+    def __init__(self, pid: int, pidfd: int, page: ProgressPage, is_ending: Callable[[], bool]) -> None:
+        self._pid, self._pidfd, self._page, self._is_ending = pid, pidfd, page, is_ending
+        self._loop = asyncio.get_running_loop()
+        self._ranks: dict[LaunchedRank, Rank] = {}
+        self._ended: set[LaunchedRank] = set()
+        self._idle: dict[LaunchedRank, tuple[float, Verdict]] = {}
+        self.failure: tuple[LaunchedRank, int] | None = None
+
+    @property
+    def page(self) -> ProgressPage:
+        """The page that stands for the worker."""
+        self._follow_list()
+        if self._page.tracked or not self._ranks:
+            return self._page
+        return min(self._ranks.values(), key=lambda rank: rank.listed.rank).watch.page
+
+    def living(self) -> list[Rank]:
+        """Those that have not ended, by rank."""
+        self._follow_list()
+        found = (rank for rank in self._ranks.values() if rank.listed not in self._ended)
+        return sorted(found, key=lambda rank: rank.listed.rank)
+
+    def look(self, now: float) -> Hang | None:
+        """Whether they hang. Call it a few times a second."""
+        living = self.living()
+        for rank in living:
+            if (hang := rank.watch.look(now, -1)) is None:
+                continue
+            if hang.verdict.kind != "idle":
+                return hang._replace(
+                    verdict=hang.verdict._replace(text=f"rank {rank.listed.rank}: {hang.verdict.text}")
+                )
+            self._idle[rank.listed] = now, hang.verdict
+        verdict = of_all_ranks(now, [self._idle.get(rank.listed) for rank in living])
+        return verdict and Hang(-1, verdict, 0.0)
+
+    def kill(self) -> None:
+        """Kills them all. Their snapshots are in the host's memory, and a launcher would give them many seconds."""
+        for rank in self.living():
+            _send(rank.pidfd, signal.SIGKILL)
+
+    def close(self) -> None:
+        """Closes its descriptors."""
+        for listed in list(self._ranks):
+            self._forget(listed)
+
+    def _follow_list(self) -> None:
+        listed = self._page.launched
+        for old in self._ranks.keys() - listed:
+            self._forget(old)
+        for new in set(listed) - self._ranks.keys() - self._ended:
+            try:
+                self._ranks[new] = self._watch(new)
+            except (OSError, ValueError):
+                self._ended.add(new)
+
+    def _watch(self, listed: LaunchedRank) -> Rank:
+        with contextlib.ExitStack() as on_error:
+            on_error.callback(os.close, pidfd := pidfd_open(listed.pid))
+            # Checked after the pidfd was opened, which from then on can't stand for a later process of this number.
+            if mark_on(listed.pid) != mark_on(self._pid):
+                raise ValueError("the process is not below the worker")
+            with open(f"/proc/{listed.pid}/fd/{listed.page}", "rb", buffering=0) as file:
+                watch = WorkerWatch(listed.pid, pidfd, ProgressPage(file.fileno()), lambda *_: None)
+            on_error.pop_all()
+        self._loop.add_reader(pidfd, self._rank_ended, listed)
+        return Rank(listed, pidfd, watch)
+
+    def _forget(self, listed: LaunchedRank) -> None:
+        rank = self._ranks.pop(listed)
+        self._idle.pop(listed, None)
+        self._loop.remove_reader(rank.pidfd)
+        os.close(rank.pidfd)
+        rank.watch.close()
+
+    def _rank_ended(self, listed: LaunchedRank) -> None:
+        rank = self._ranks[listed]
+        self._loop.remove_reader(rank.pidfd)
+        self._ended.add(listed)
+        status = exit_status(listed.pid, rank.pidfd)
+        # Before Linux 6.15, the status is lost once the launcher has read it.
+        has_failed = rank.watch.page.in_plain_loop if status == UNKNOWN_STATUS else status != 0
+        if has_failed and listed in self._page.launched and self.failure is None:
+            self.failure = listed, status
+        if self.failure and not self._is_ending():
+            _send(self._pidfd, signal.SIGKILL)
+            self.kill()
+        elif self.failure and not self.living():
+            _send(self._pidfd, signal.SIGTERM)
+
+
+def unreached_program(worker: int) -> str:
+    """The command line of a process below a worker that uses torch, and has started without ``--auto-resume``."""
+    mark = mark_on(worker)
+    for pid in (pid for pid, other in marked().items() if other == mark):
+        with contextlib.suppress(OSError):
+            words = _read(pid, "cmdline").split(b"\0")
+            is_isolated = b"-I" in words[1:2] or b"-E" in words[1:2]
+            has_hook = os.fsencode(STARTUP_DIRECTORY) in _read(pid, "environ") and not is_isolated
+            if not has_hook and b"/libtorch_python" in _read(pid, "maps"):
+                return " ".join(map(os.fsdecode, words[:3])).strip()
+    return ""
+
+
+def _read(pid: int, name: str) -> bytes:
+    with open(f"/proc/{pid}/{name}", "rb") as file:
+        return file.read()
+
+
+def _send(pidfd: int, number: int) -> None:
+    with contextlib.suppress(OSError):
+        pidfd_send_signal(pidfd, number)

@@ -1,0 +1,34 @@
+"""``seamark run -- COMMAND``: what counts as a command that starts its own ranks, and which options don't fit one."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import click
+from click.core import ParameterSource
+
+OPTIONS_FOR_RANKS = ("nproc_per_node", "gpu_binding", "cpu_binding", "independent", "virtual_local_rank")
+
+
+def is_program(word: str) -> bool:
+    """Whether the first word names something that can be executed, and is no file of Python."""
+    if shutil.which(word) is None:
+        return False
+    if not Path(word).is_file():
+        return True
+    with open(word, "rb") as file:
+        line = file.readline(256)
+    return line.startswith(b"\x7fELF") or (line.startswith(b"#!") and b"python" not in line and word[-3:] != ".py")
+
+
+def refuse_options_for_ranks(program: str) -> None:
+    """Raises a click.UsageError for an option that describes the ranks. A PET_ variable is meant for the launcher."""
+    context = click.get_current_context()
+    for option in context.command.params:
+        is_given = context.get_parameter_source(option.name or "") is ParameterSource.COMMANDLINE
+        if option.name in OPTIONS_FOR_RANKS and is_given and str(context.params.get(option.name)) not in ("1", "none"):
+            raise click.UsageError(
+                f"{option.opts[0]}: {program} is a command, which runs once on each node and starts the ranks itself. "
+                "Give this option to that command, or add --no-python to run it once for each rank"
+            )
