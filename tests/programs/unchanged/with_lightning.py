@@ -1,6 +1,6 @@
-"""A classifier with Lightning: with_lightning.py [ddp | fsdp | fsdp2 | tensor | gan] [pytorch_lightning]
+"""A classifier with Lightning: with_lightning.py [ddp | fsdp | fsdp2 | tensor | gan] [pytorch_lightning | two]
 
-It knows nothing of Seamark. An epoch has 6 steps.
+It knows nothing of Seamark. An epoch has 6 steps. With "two", Lightning starts two ranks itself.
 """
 
 import importlib
@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, TensorDataset, random_split
 from torchmetrics import Accuracy
 
 L = importlib.import_module("pytorch_lightning" if "pytorch_lightning" in sys.argv else "lightning.pytorch")
-KIND, RANKS = [*sys.argv[1:], "ddp"][0], int(os.environ.get("WORLD_SIZE", "1"))
+KIND, RANKS = [*sys.argv[1:], "ddp"][0], 2 if "two" in sys.argv else int(os.environ.get("WORLD_SIZE", "1"))
 
 
 class Classifier(L.LightningModule):
