@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shlex
 import subprocess
 import sys
@@ -127,8 +128,7 @@ def test_a_hang_of_a_launched_rank_is_found_and_its_log_says_where(tmp_path: Pat
 @slow
 def test_a_bug_fails_the_job_although_the_command_would_end_with_0(tmp_path: Path) -> None:
     terminal = in_shell(tmp_path, f"{ALONE} only bug; sleep 100", "--max-restarts", "0", code=1)
-    assert "exited with code 1 in the launcher's rank 0" in terminal
-    assert "ZeroDivisionError: a bug" in terminal
+    assert "), which exited with code 1: ZeroDivisionError: a bug" in terminal
     assert "launched_programs" not in terminal
 
 
@@ -157,3 +157,22 @@ def test_a_program_below_a_worker_starts_as_under_python_and_has_no_rank(tmp_pat
     plain = subprocess.run([*prefix, "sh", "-c", line], capture_output=True, text=True, check=True).stdout
     assert found[::2] == list(map(json.loads, plain.splitlines()))[::2]
     assert found[1::2] == [["NODE_RANK"]] * 2
+
+
+BECOMES_A_RANK = """
+import os, sys
+from seamark._worker import launched
+os.setuid(int(sys.argv[1]))
+print("refused:", launched.begin_training() or "no", launched.rank_memory() is not None)
+"""
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to be another user")
+def test_a_process_of_another_user_gets_no_memory(tmp_path: Path) -> None:
+    python = shlex.join([sys.executable, "-c", BECOMES_A_RANK])
+    with standalone(tmp_path, script="sh", arguments=("-c", f"{python} 61001; {python} 0"), quiet=False) as run:
+        assert run.finish() == 0, run.text()
+        assert [line for line in run.text().splitlines() if line.startswith("refused:")] == [
+            "refused: its process can't reach the job's memory (Permission denied) False",
+            "refused: no True",
+        ]

@@ -41,7 +41,7 @@ def check_kills_and_sigterm(home: Path, command: Sequence[str | Path], plain: Se
     """Returns the terminal's text of the first job. ``plain`` is the command without Seamark, if that is another."""
     terminal = run_with_faults(home, KILLS_AND_SIGTERM, command, code=143)
     assert terminal.count("auto-resume is attached to") == 1, terminal
-    assert "in the launcher's rank 1" in terminal
+    assert "had started rank 1 (pid " in terminal
     assert not [false for false in ("found no training", "warning: the script is started") if false in terminal]
     assert "to start again, remove" in run_with_faults(home, KILLS_AND_SIGTERM, command)
     assert check_same_training(home / "out", run_plainly(home / "plain", plain or command))[-1] == 0

@@ -83,15 +83,15 @@ def exit_cause(status: int, log_tail: Sequence[str] = (), *, oom_kill: bool = Fa
     if status == NOT_STARTED:
         return Cause(kind="exit", status=status, text="could not be started")
     rank = next((line.removeprefix(LAUNCHED_RANK) for line in log_tail[-3:] if line.startswith(LAUNCHED_RANK)), "")
-    where = rank and f" in the launcher's rank{rank}"
+    whose = rank and f"had started rank{rank}, which "
     if status < 0:
-        why = where + (f", {NO_MEMORY}" if oom_kill else "")
-        return Cause(kind="signal", status=-status, text=f"killed by {signal_name(-status)}{why}")
+        why, whose = f", {NO_MEMORY}" if oom_kill else "", whose and f"{whose}was "
+        return Cause(kind="signal", status=-status, text=f"{whose}killed by {signal_name(-status)}{why}")
     recorded = next((line for line in log_tail[-2:] if line.startswith(RECORDED_ERROR)), "")
     error = recorded.removeprefix(RECORDED_ERROR).strip()
     if not error and status == UNCAUGHT_EXCEPTION:
         error = shortened(exception_in(log_tail), LONGEST_EXCEPTION)
-    return Cause(kind="exit", status=status, text=f"exited with code {status}{where}{error and ': '}{error}")
+    return Cause(kind="exit", status=status, text=f"{whose}exited with code {status}{error and ': '}{error}")
 
 
 def signal_name(number: int) -> str:

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from seamark._worker.progress import OpenSection, Phase, Timeouts
-from seamarkd.agent.rules.hang import WINDOW, HangWatch, Observed, Reading
+from seamarkd.agent.rules.hang import WINDOW, HangWatch, Observed, Reading, of_all_ranks
 
 LIMITS = Timeouts(soft=2.0, hard=3.0, grace=5.0)
 EVERY = 0.25
@@ -324,3 +324,11 @@ def test_writes_in_the_background_do_not_shorten_the_calculated_timeout() -> Non
     worker.is_writing = False
     assert worker.go(40.0, signs=True).said == []
     assert worker.go(20.0, signs=True).said != []
+
+
+def test_the_ranks_of_a_launcher_hang_only_while_all_of_them_are_idle() -> None:
+    idle = Verdict("idle", "no step", holds=2.0)
+    assert of_all_ranks(11.0, [(10.0, idle), (10.5, idle)]) == idle._replace(holds=1.0)
+    assert of_all_ranks(11.0, [(10.0, idle), None]) is None
+    assert of_all_ranks(12.0, [(10.0, idle), (11.5, idle)]) is None
+    assert of_all_ranks(12.0, []) is None

@@ -64,3 +64,13 @@ def test_a_running_job_is_restarted_while_another_one_waits() -> None:
     bench.exit(0, -9)
     bench.all_stopped()
     assert started(bench) == ["job"]
+
+
+def test_a_command_that_starts_its_own_ranks_has_its_node_for_itself() -> None:
+    bench = Bench()
+    submit(bench, "command", nproc_per_node=1, env={"SEAMARK_COMMAND": "1"})
+    assert started(bench) == ["job"]
+    assert "waits for 1 node with no other job" in bench.core.jobs["command"].sentence
+    cancel(bench, "job")
+    submit(bench, "small", nproc_per_node=1)
+    assert started(bench) == ["command"]

@@ -163,8 +163,8 @@ def running_script(command: Sequence[str]) -> Iterator[None]:
 
 def _watch_processes() -> None:
     """The function of a child of ``multiprocessing`` stands for the script in that process."""
-    module = sys.modules["multiprocessing.process"]
-    run = module.BaseProcess._bootstrap
+    module, name = sys.modules["multiprocessing.process"], "_bootstrap"
+    run = getattr(module.BaseProcess, name)
 
     def run_and_remove_state(*arguments: Any, **named: Any) -> Any:
         code = run(*arguments, **named)
@@ -173,7 +173,7 @@ def _watch_processes() -> None:
             INDEX.remove()
         return code
 
-    patch(module.BaseProcess, "_bootstrap", run_and_remove_state)
+    patch(module.BaseProcess, name, run_and_remove_state)
 
 
 def _join_group(store: Any, ranks: int) -> None:

@@ -9,7 +9,7 @@ from seamark.protocol.messages import Cause
 from seamarkd.common.detectors import is_bad_step
 from seamarkd.common.hardware_signs import sign_in_cause
 
-_UNCAUGHT = re.compile(r"exited with code \d+: ")
+_UNCAUGHT = re.compile(r"(had started rank [^,]*, which )?exited with code \d+: ")
 _MAY_PASS = re.compile(
     r"(Connection\w*Error|Timeout(Error)?|BrokenPipeError|Dist(Backend|Network|Store)Error)(: |$)|gloo/transport"
 )

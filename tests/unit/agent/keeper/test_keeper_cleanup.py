@@ -237,3 +237,10 @@ def test_a_process_that_leads_no_group_yet_is_signalled_alone() -> None:
         assert not kill_group(process.pid, signal.SIGTERM)
     finally:
         process.kill()
+
+
+def test_a_stop_asks_the_ranks_of_a_launcher_first_and_the_rest_when_they_have_ended() -> None:
+    stop, others = Stop(10.0, final=True), {7: 7, 8: 7, 21: 20}
+    assert stop.first_signals([7], {7: [20]}) == [Signal(20, TERM), Signal(7, CONT, True)]
+    assert stop.signals(1.0, Alive({7}, set(), others | {20: 20}, has_launched_ranks=True)) == []
+    assert stop.signals(2.0, Alive({7}, set(), others)) == [Signal(7, TERM), Signal(21, TERM)]
