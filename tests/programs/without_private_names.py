@@ -1,4 +1,4 @@
-"""``without_private_names.py transformers|lightning|deepspeed [NAMES]``: a release with one name changed, for each name.
+"""``without_private_names.py transformers|lightning|deepspeed [NAMES]``: releases with one name changed.
 
 The names are the framework's private ones that Seamark's integration has in its code. For each, a forked process gives
 the name another spelling in all of the framework's code, so that the framework itself still works. Then it trains with
