@@ -13,7 +13,7 @@ import pytest
 
 from support.checkout import PROGRAMS
 from support.launchers import LAUNCHED, check_kills_and_sigterm, run_plainly, run_with_faults, with_hooks
-from support.standalone import standalone, wait_for
+from support.standalone import Run, standalone, wait_for
 from support.suite import free_ports, suite
 from support.unchanged_scripts import EACH_STEP, UNCHANGED, WITH_TRANSFORMERS, check_same_training
 
@@ -79,7 +79,7 @@ def test_two_hosts_run_the_command_once_each_and_share_it_with_no_other_job(tmp_
     more = {"script": "sh", "arguments": ("-c", line), "prefix": with_hooks(out, faults)}
     with suite(tmp_path / "suite") as hosts:
         for code in (143, 0):
-            run = hosts.run(out.parent, "--nnodes", "2", "--auto-resume", *EACH_STEP, "--", **more)
+            run = Run(out.parent, "--nnodes", "2", "--auto-resume", *EACH_STEP, "--", env=hosts.env, **more)
             try:
                 wait_for("a step", (out / "rank_0.jsonl").exists, 300)
                 if code:

@@ -113,7 +113,7 @@ def set_number() -> int:
     if (worker := Worker.read()) is None or worker.is_this_rank():
         return 1
     with contextlib.suppress(OSError), _known_sets(worker) as known:
-        return 0 if _page_of(worker).tracked else known[0].number_for(_token())
+        return 0 if _page_of(worker).attached else known[0].number_for(_token())
     return 0
 
 
@@ -129,8 +129,9 @@ def count_start(kind: Sequence[object]) -> int:
 
 def has_launched_ranks() -> bool:
     """Whether a training has begun in a process below this worker."""
-    with contextlib.suppress(OSError):
-        return bool((worker := Worker.read()) and _page_of(worker).launched)
+    if worker := Worker.read():
+        with contextlib.suppress(OSError), _known_sets(worker) as known:
+            return known[0].number > 0 or known[0].are_side_by_side
     return False
 
 
@@ -154,7 +155,8 @@ def _join(worker: Worker) -> str:
     os.environ.pop(MEMORY_FD, None)
     os.environ.pop(PROGRESS_FD, None)
     data: Any = sys.modules.get("torch.utils.data")
-    if page.tracked or (data and data.get_worker_info()):
+    # A worker that reports its own progress is a rank itself.
+    if page.attached or (data and data.get_worker_info()):
         return SIDE_PROCESS
     token = _token()
     with _known_sets(worker) as known:

@@ -13,7 +13,7 @@ import signal
 from collections.abc import Callable
 from typing import NamedTuple
 
-from seamark._base.environment import STARTUP_DIRECTORY
+from seamark._base.environment import STARTUP_DIRECTORY, WORKER
 from seamark._base.system_calls import pidfd_open, pidfd_send_signal
 from seamark._worker.progress import LaunchedRank, ProgressPage
 from seamarkd.agent.actions.worker_watch import Hang, WorkerWatch
@@ -54,7 +54,7 @@ class LaunchedRanks:
     def page(self) -> ProgressPage:
         """The page that stands for the worker."""
         self._follow_list()
-        if self._page.tracked or not self._ranks:
+        if self._page.attached or not self._ranks:
             return self._page
         return min(self._ranks.values(), key=lambda rank: rank.listed.rank).watch.page
 
@@ -140,8 +140,10 @@ def unreached_program(worker: int) -> str:
         with contextlib.suppress(OSError):
             words = _read(pid, "cmdline").split(b"\0")
             is_isolated = b"-I" in words[1:2] or b"-E" in words[1:2]
-            has_hook = os.fsencode(STARTUP_DIRECTORY) in _read(pid, "environ") and not is_isolated
-            if not has_hook and b"/libtorch_python" in _read(pid, "maps"):
+            environ = _read(pid, "environ")
+            has_hook = os.fsencode(STARTUP_DIRECTORY) in environ and not is_isolated
+            # A process that sets its title overwrites its variables, and then nothing is known.
+            if not has_hook and f"{WORKER}=".encode() in environ and b"/libtorch_python" in _read(pid, "maps"):
                 return " ".join(map(os.fsdecode, words[:3])).strip()
     return ""
 
