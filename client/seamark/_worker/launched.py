@@ -25,7 +25,7 @@ from seamark._worker import progress
 from seamark._worker.canaries import forget_worker_page
 from seamark._worker.host_memory import MEMFD_NAME, HostMemory, host_memory
 from seamark._worker.notices import some, tell_user
-from seamark._worker.progress import PROGRESS_FD, LaunchedRank, ProgressPage
+from seamark._worker.progress import PROGRESS_FD, ListedRank, ProgressPage
 from seamark._worker.rank_sets import SIDE_PROCESS, RankSets
 
 RLIMIT_LOCKS = 10
@@ -174,7 +174,7 @@ def _join(worker: Worker) -> str:
                 area.free()
         _process.memory, _process.number = _memory_of_set(worker, number), number
         os.environ[PROGRESS_FD] = str(own_page := progress.create())
-        page.launched = [*listed, LaunchedRank(os.getpid(), own_page, rank)]
+        page.launched = [*listed, ListedRank(os.getpid(), own_page, rank)]
     forget_worker_page()
     os.register_at_fork(after_in_child=_forget)
     if rank == 0 and (note := _advice(worker, number, ranks)):

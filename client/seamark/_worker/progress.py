@@ -175,7 +175,7 @@ class Identity(NamedTuple):
     """The mark by which all processes are found that the worker has started (``keeper/base/marks.py``)."""
 
 
-class LaunchedRank(NamedTuple):
+class ListedRank(NamedTuple):
     """A process below the worker that has become a rank (``launched.py``). ``page`` is its own descriptor."""
 
     pid: int
@@ -508,13 +508,13 @@ class ProgressPage:
         return Identity(door, job, member, incarnation, *self._words[_PID:_NAMES_BYTES])
 
     @property
-    def launched(self) -> list[LaunchedRank]:
+    def launched(self) -> list[ListedRank]:
         """The ranks of the latest training below the worker. They write this list themselves, one at a time."""
         mask, words = (1 << _FIELD_BITS) - 1, itertools.takewhile(bool, map(self._words.__getitem__, _LAUNCHED))
-        return [LaunchedRank(word >> 2 * _FIELD_BITS, word >> _FIELD_BITS & mask, word & mask) for word in words]
+        return [ListedRank(word >> 2 * _FIELD_BITS, word >> _FIELD_BITS & mask, word & mask) for word in words]
 
     @launched.setter
-    def launched(self, ranks: Sequence[LaunchedRank]) -> None:
+    def launched(self, ranks: Sequence[ListedRank]) -> None:
         words = [(pid << _FIELD_BITS | page) << _FIELD_BITS | rank for pid, page, rank in ranks]
         for place, word in itertools.zip_longest(_LAUNCHED, words, fillvalue=0):
             self._words[place] = word

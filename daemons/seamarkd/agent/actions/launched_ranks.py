@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from seamark._base.environment import STARTUP_DIRECTORY, WORKER
 from seamark._base.system_calls import pidfd_open, pidfd_send_signal
-from seamark._worker.progress import LaunchedRank, ProgressPage
+from seamark._worker.progress import ListedRank, ProgressPage
 from seamarkd.agent.actions.worker_watch import Hang, WorkerWatch
 from seamarkd.agent.host.processes import exit_status
 from seamarkd.agent.keeper.base.marks import mark_on, marked
@@ -26,7 +26,7 @@ from seamarkd.common.worker_exits import UNKNOWN_STATUS
 class Rank(NamedTuple):
     """One of them. Its page stays readable after its end."""
 
-    listed: LaunchedRank
+    listed: ListedRank
     pidfd: int
     watch: WorkerWatch
 
@@ -45,10 +45,10 @@ class LaunchedRanks:
     def __init__(self, pid: int, pidfd: int, page: ProgressPage, is_ending: Callable[[], bool]) -> None:
         self._pid, self._pidfd, self._page, self._is_ending = pid, pidfd, page, is_ending
         self._loop = asyncio.get_running_loop()
-        self._ranks: dict[LaunchedRank, Rank] = {}
-        self._ended: set[LaunchedRank] = set()
-        self._idle: dict[LaunchedRank, tuple[float, Verdict]] = {}
-        self.failure: tuple[LaunchedRank, int] | None = None
+        self._ranks: dict[ListedRank, Rank] = {}
+        self._ended: set[ListedRank] = set()
+        self._idle: dict[ListedRank, tuple[float, Verdict]] = {}
+        self.failure: tuple[ListedRank, int] | None = None
 
     @property
     def page(self) -> ProgressPage:
@@ -98,7 +98,7 @@ class LaunchedRanks:
             except (OSError, ValueError):
                 self._ended.add(new)
 
-    def _watch(self, listed: LaunchedRank) -> Rank:
+    def _watch(self, listed: ListedRank) -> Rank:
         with contextlib.ExitStack() as on_error:
             on_error.callback(os.close, pidfd := pidfd_open(listed.pid))
             # Checked after the pidfd was opened, which from then on can't stand for a later process of this number.
@@ -110,14 +110,14 @@ class LaunchedRanks:
         self._loop.add_reader(pidfd, self._rank_ended, listed)
         return Rank(listed, pidfd, watch)
 
-    def _forget(self, listed: LaunchedRank) -> None:
+    def _forget(self, listed: ListedRank) -> None:
         rank = self._ranks.pop(listed)
         self._idle.pop(listed, None)
         self._loop.remove_reader(rank.pidfd)
         os.close(rank.pidfd)
         rank.watch.close()
 
-    def _rank_ended(self, listed: LaunchedRank) -> None:
+    def _rank_ended(self, listed: ListedRank) -> None:
         rank = self._ranks[listed]
         self._loop.remove_reader(rank.pidfd)
         self._ended.add(listed)
