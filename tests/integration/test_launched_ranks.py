@@ -81,6 +81,7 @@ def test_two_hosts_run_the_command_once_each_and_share_it_with_no_other_job(tmp_
         for code in (143, 0):
             run = Run(out.parent, "--nnodes", "2", "--auto-resume", *EACH_STEP, "--", env=hosts.env, **more)
             try:
+                (out / "command.pid").write_text(str(run.process.pid))
                 wait_for("a step", (out / "rank_0.jsonl").exists, 300)
                 if code:
                     assert {node["used"] == node["slots"] for node in hosts.status()["coordinator"]["nodes"]} == {True}

@@ -76,6 +76,9 @@ def reach(moment, before=lambda: None):
 def preempt():
     if job := os.environ.get("SLURM_JOB_ID"):
         subprocess.run(["scancel", "--batch", "--signal=TERM", job], check=True)
+    elif (OUT / "command.pid").exists():
+        # In a suite, the ranks are not below seamark run.
+        os.kill(int((OUT / "command.pid").read_text()), signal.SIGTERM)
     else:
         next(parent for parent in psutil.Process().parents() if "seamarkd.cli" in parent.cmdline()).terminate()
 
