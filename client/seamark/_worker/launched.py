@@ -19,12 +19,13 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from seamark._base.environment import AUTO_RESUME, COMMAND, GENERATION, MEMORY_FD, WORKER
+from seamark._base.environment import GENERATION, MEMORY_FD, WORKER
 from seamark._base.proc import stat_fields
 from seamark._worker import progress
 from seamark._worker.canaries import forget_worker_page
 from seamark._worker.host_memory import MEMFD_NAME, HostMemory, host_memory
-from seamark._worker.notices import some, tell_user
+from seamark._worker.launcher_advice import advice
+from seamark._worker.notices import tell_user
 from seamark._worker.progress import PROGRESS_FD, ListedRank, ProgressPage
 from seamark._worker.rank_sets import SIDE_PROCESS, RankSets
 
@@ -33,17 +34,7 @@ RLIMIT_LOCKS = 10
 SETS = "launched ranks"
 TOKEN_KEY = "seamark/launched ranks"
 TOO_MANY = f"more than {progress.MOST_LAUNCHED} ranks were started below one worker"
-SET_FOR_EACH_RANK = ("RANK", "LOCAL_", "WORLD_SIZE", "GROUP_", "ROLE_", "MASTER_", "TORCHELASTIC_", "SEAMARK_", "OMP_")
-"""Seamark gives these variables to its own ranks too."""
-OF_NO_MEANING = (
-    "PYTHONPATH",
-    "SHLVL",
-    "_",
-    "PWD",
-    "OLDPWD",
-    "TORCH_NCCL_ASYNC_ERROR_HANDLING",
-    "TORCHINDUCTOR_CACHE_DIR",
-)
+IN_TURN = "a fault starts the whole command again, with its earlier trainings: start a job for each training"
 
 
 class Worker(NamedTuple):
@@ -63,7 +54,12 @@ class Worker(NamedTuple):
 
     def is_this_rank(self) -> bool:
         """Whether this process is a rank that Seamark has started, and no launcher that is one of its own ranks."""
-        return self.pid == os.getpid() and PROGRESS_FD in os.environ and _place()[1] <= self.ranks_of_job
+        if self.pid != os.getpid() or PROGRESS_FD not in os.environ:
+            return False
+        with contextlib.suppress(OSError):
+            # A job of the wrapper may have grown, but then this process has used its page already.
+            return self.ranks_of_job > 1 or _place()[1] == 1 or _page_of(self).attached
+        return True
 
 
 class _Process:
@@ -91,9 +87,7 @@ def is_launched_rank() -> bool:
 def own_rank() -> int:
     """The rank of this process, as far as that is known without importing torch."""
     worker = Worker.read()
-    if is_launched_rank() or (worker and not worker.is_this_rank()):
-        return _place()[0]
-    return int(rank) if (rank := os.environ.get("RANK", "")).isdecimal() else 0
+    return _place()[0] if is_launched_rank() or (worker and not worker.is_this_rank()) else _rank_in_variable()
 
 
 def rank_memory() -> HostMemory | None:
@@ -177,7 +171,7 @@ def _join(worker: Worker) -> str:
         page.launched = [*listed, ListedRank(os.getpid(), own_page, rank)]
     forget_worker_page()
     os.register_at_fork(after_in_child=_forget)
-    if rank == 0 and (note := _advice(worker, number, ranks)):
+    if rank == 0 and (note := IN_TURN if number > 1 else advice(worker.pid, ranks)):
         tell_user(note)
     return ""
 
@@ -191,42 +185,15 @@ def command_words(argv: Sequence[str]) -> list[str]:
     return [os.path.basename(argv[0]), *(word for word in argv[1:] if not word.startswith("--local"))]
 
 
-def _advice(worker: Worker, number: int, ranks: int) -> str:
-    if number > 1:
-        return "a fault starts the whole command again, with its earlier trainings: start a job for each training"
-    main = sys.modules["__main__"]
-    script = f"-m {main.__spec__.name}" if getattr(main, "__spec__", None) and main.__spec__ else sys.argv[0]
-    if ranks == 1 or "RANK" not in _environment_of(os.getpid()) or _is_child_of_multiprocessing():
-        return ""
-    ignored = _environment_of(worker.pid) | set(OF_NO_MEANING)
-    own = sorted(name for name in _environment_of(os.getpid()) - ignored if not name.startswith(SET_FOR_EACH_RANK))
-    options = (
-        f"--nproc-per-node {os.environ.get('LOCAL_WORLD_SIZE', ranks)}{' --auto-resume' * (AUTO_RESUME in os.environ)}"
-    )
-    what = "command" if COMMAND in os.environ else "script"
-    return (
-        f"a fault starts the whole {what} again. A restart is faster if Seamark starts the ranks: seamark run "
-        f"{options} {script}{' ...' * (len(sys.argv) > 1)}"
-        + (f", with the launcher's values of {some(own, ', ')}" if own else "")
-    )
-
-
-def _is_child_of_multiprocessing() -> bool:
-    return bool((module := sys.modules.get("multiprocessing")) and module.parent_process())
-
-
-def _environment_of(pid: int) -> set[str]:
-    """The names of the variables with which a process has started."""
-    with contextlib.suppress(OSError), open(f"/proc/{pid}/environ", "rb") as file:
-        return {os.fsdecode(entry.partition(b"=")[0]) for entry in file.read().split(b"\0") if entry}
-    return set()
-
-
 def _place() -> tuple[int, int]:
     """The rank and the number of ranks. The variables count only until there is a process group."""
     if (dist := _distributed()) is not None:
         return dist.get_rank(), dist.get_world_size()
-    return int(rank) if (rank := os.environ.get("RANK", "")).isdecimal() else 0, 1
+    return _rank_in_variable(), 1
+
+
+def _rank_in_variable() -> int:
+    return int(rank) if (rank := os.environ.get("RANK", "")).isdecimal() else 0
 
 
 def _token() -> str:
