@@ -134,6 +134,23 @@ def test_a_bug_fails_the_job_although_the_command_would_end_with_0(tmp_path: Pat
 
 
 @slow
+def test_a_start_that_fails_unseen_after_a_fault_is_no_success(tmp_path: Path) -> None:
+    terminal = in_shell(
+        tmp_path, f"if [ -e only.happened ] && mkdir once; then false; else {ALONE} only kill; fi | cat"
+    )
+    assert "ended with code 0, although the training that it had started has not come to its end" in terminal
+    assert steps_of(tmp_path, "only") == [*range(6), *range(5, 10)]
+
+
+@slow
+def test_a_later_job_goes_on_although_the_script_gets_other_arguments(tmp_path: Path) -> None:
+    line = f"{ALONE} only bug $$"
+    in_shell(tmp_path, line, "--max-restarts", "0", code=1)
+    assert "an earlier run has left that state" in in_shell(tmp_path, line, "--max-restarts", "0", code=1)
+    assert steps_of(tmp_path, "only") == [*range(6), 5]
+
+
+@slow
 def test_a_program_that_the_flag_cannot_reach_is_named(tmp_path: Path) -> None:
     terminal = in_shell(tmp_path, f"PYTHONPATH=. {ALONE} only")
     assert f"--auto-resume can't reach into '{sys.executable}" in terminal

@@ -84,10 +84,14 @@ def is_launched_rank() -> bool:
     return _process.number > 0
 
 
+def is_below_launcher() -> bool:
+    """Whether this process has become one, or may become one."""
+    return is_launched_rank() or bool((worker := Worker.read()) and not worker.is_this_rank())
+
+
 def own_rank() -> int:
     """The rank of this process, as far as that is known without importing torch."""
-    worker = Worker.read()
-    return _place()[0] if is_launched_rank() or (worker and not worker.is_this_rank()) else _rank_in_variable()
+    return _place()[0] if is_below_launcher() else _rank_in_variable()
 
 
 def rank_memory() -> HostMemory | None:
@@ -144,7 +148,7 @@ def begin_training() -> str:
 
 
 def _join(worker: Worker) -> str:
-    page, command, (rank, ranks) = _page_of(worker), zlib.crc32(ascii(command_words(sys.argv)).encode()), _place()
+    page, command, (rank, ranks) = _page_of(worker), checksum_of(sys.argv), _place()
     # A forked process has the descriptors of the worker itself.
     os.environ.pop(MEMORY_FD, None)
     os.environ.pop(PROGRESS_FD, None)
@@ -180,9 +184,10 @@ def _forget() -> None:
     _process.memory, _process.number, _process.refusal = None, 0, SIDE_PROCESS
 
 
-def command_words(argv: Sequence[str]) -> list[str]:
-    """What tells a training's command from others. It is the same for all ranks, and in any directory."""
-    return [os.path.basename(argv[0]), *(word for word in argv[1:] if not word.startswith("--local"))]
+def checksum_of(argv: Sequence[str]) -> int:
+    """Tells a training's command from others. It is the same for all ranks, and in any directory."""
+    words = [os.path.basename(argv[0]), *(word for word in argv[1:] if not word.startswith("--local"))]
+    return zlib.crc32(ascii(words).encode())
 
 
 def _place() -> tuple[int, int]:

@@ -12,7 +12,7 @@ from seamark._worker.notices import some
 
 SET_BY_SEAMARK = (
     "RANK", "LOCAL_", "WORLD_SIZE", "GROUP_", "ROLE_", "MASTER_", "TORCHELASTIC_", "SEAMARK_", "OMP_", "PYTHONPATH",
-    "TORCH_NCCL_ASYNC_ERROR_HANDLING",
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING", "KMP_",
 )  # fmt: skip
 """The beginnings of the names of variables that its own ranks have too, or don't need."""
 SET_ON_THE_WAY = {"SHLVL", "_", "PWD", "OLDPWD", "TORCHINDUCTOR_CACHE_DIR"}
@@ -53,5 +53,6 @@ def advice(worker: int, ranks: int) -> str:
 
 def _variables_at_start(pid: int) -> set[str]:
     with contextlib.suppress(OSError), open(f"/proc/{pid}/environ", "rb") as file:
-        return {os.fsdecode(entry.partition(b"=")[0]) for entry in file.read().split(b"\0") if entry}
+        # accelerate repeats each variable in capitals.
+        return {os.fsdecode(entry.partition(b"=")[0]).upper() for entry in file.read().split(b"\0") if entry}
     return set()

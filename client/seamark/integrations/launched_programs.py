@@ -28,6 +28,8 @@ def install() -> None:
     if os.environ.get("OMP_NUM_THREADS") == os.environ.get(CHOSEN_THREADS, ""):
         # That number is for a worker that is alone on its host. A launcher chooses its own if the variable is missing.
         del os.environ["OMP_NUM_THREADS"]
+    if sys.argv[0] not in ("", "-", "-c", "-m") and not os.path.exists(sys.argv[0]):
+        return
     auto_resume.install_hooks()
     if "--multiprocessing-fork" in sys.argv:
         # Such a process gets its name and its arguments from its parent, just before it imports the script.

@@ -33,6 +33,8 @@ RECORDED_ERROR = "recorded error:"
 
 LAUNCHED_RANK = "the first of its ranks to fail: rank"
 """The beginning of a line that the agent adds if the status is that of a rank below a launcher."""
+UNFINISHED = "ended with code 0, although the training that it had started has not come to its end"
+"""The line that the agent adds if a command hides a failure, as a pipe does."""
 
 NO_MEMORY = "because its host had no memory left"
 CRASHES = frozenset({signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV})
@@ -70,6 +72,20 @@ def failure(status: int, log_tail: list[str], *, oom_kill: bool = False) -> str:
     return f"{how}; {full}" if full else how
 
 
+def launcher_status(status: int, failure: tuple[int, int, int] | None, *, is_interrupted: bool) -> tuple[int, str]:
+    """The status that counts for a worker which may have started ranks, and a line for the end of its log.
+
+    Args:
+        status: its own, which after the failure of a rank only says that the agent has killed it.
+        failure: the first of its ranks to fail, with its pid and its status.
+        is_interrupted: whether its training, or that of the worker before it, is not finished.
+    """
+    if failure:
+        rank, pid, own = failure
+        return (status or -signal.SIGKILL) if own == UNKNOWN_STATUS else own, f"{LAUNCHED_RANK} {rank} (pid {pid})"
+    return (UNCAUGHT_EXCEPTION, UNFINISHED) if is_interrupted and status == 0 else (status, "")
+
+
 def exit_cause(status: int, log_tail: Sequence[str] = (), *, oom_kill: bool = False) -> Cause:
     """The cause for an exit status, which is an exit code or minus the number of a signal.
 
@@ -82,6 +98,8 @@ def exit_cause(status: int, log_tail: Sequence[str] = (), *, oom_kill: bool = Fa
         return Cause(kind="exit", status=status, text="exit status unknown: its keeper was killed before it")
     if status == NOT_STARTED:
         return Cause(kind="exit", status=status, text="could not be started")
+    if UNFINISHED in log_tail[-3:]:
+        return Cause(kind="exit", status=status, text=UNFINISHED)
     rank = next((line.removeprefix(LAUNCHED_RANK) for line in log_tail[-3:] if line.startswith(LAUNCHED_RANK)), "")
     whose = rank and f"had started rank{rank}, which "
     if status < 0:

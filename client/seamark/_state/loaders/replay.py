@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Callable
 
 from seamark._base.environment import INCARNATION
 from seamark._torch.group import own_rank
@@ -16,9 +17,9 @@ SIGN_EVERY, LINE_EVERY = 0.5, 10.0
 
 
 class ReplayProgress:
-    """That of one way back to a position, which lies after so many batches."""
+    """That of one way back to a position, which lies after so many batches. Only a pass knows the name."""
 
-    def __init__(self, name: str, until: int) -> None:
+    def __init__(self, name: Callable[[], str], until: int) -> None:
         self._name, self._until = name, until
         self._signed = self._printed = time.monotonic()
 
@@ -30,7 +31,7 @@ class ReplayProgress:
         worker_page(os.environ.get(INCARNATION, "")).count_batch()
         if now - self._printed >= LINE_EVERY and own_rank() == 0:
             self._printed = now
-            print_line(f"going back to the position in {self._name}: {taken} of {self._until} batches")
+            print_line(f"going back to the position in {self._name()}: {taken} of {self._until} batches")
 
 
 def name_long_replay(name: str) -> None:

@@ -10,7 +10,6 @@ import atexit
 import contextlib
 import os
 import shutil
-import zlib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -18,7 +17,7 @@ from typing import Any
 import msgspec
 
 from seamark._base import files
-from seamark._base.environment import CHECKPOINT_DIR
+from seamark._base.environment import CHECKPOINT_DIR, LOOPS_DIRECTORY
 from seamark._worker import launched
 from seamark._worker.host_memory import Area
 from seamark._worker.notices import report_found
@@ -56,22 +55,28 @@ class Index:
         self.directory, self.earlier, self.own = "", IndexEntry(), IndexEntry()
         self.is_used = False
         self._store: Any = None
-        self._name = ""
-        self._place: tuple[int, int] | None = None
-        """The number of the set of ranks, and the rank, for which it was read."""
+        self._name, self._command = "", 0
+        self._place: tuple[bool, int, int] | None = None
+        """For whom it was read: whether that is below a launcher, the number of its set of ranks, and its rank."""
 
     def open(self, command: Sequence[str]) -> None:
         """Call it before the script, which may change its arguments and its working directory."""
         # Many experiments run in one directory, and each has to find its own state.
-        name = f"{DIRECTORY}-{zlib.crc32(ascii(launched.command_words(command)).encode()):08x}"
-        self._name, self._place = os.path.abspath(os.path.join(os.environ.get(CHECKPOINT_DIR, ""), name)), None
+        self._command, self._place = launched.checksum_of(command), None
+        name = os.path.join(os.environ.get(CHECKPOINT_DIR, ""), f"{DIRECTORY}-{self._command:08x}")
+        if not launched.is_below_launcher() or LOOPS_DIRECTORY not in os.environ:
+            # What the user has typed counts, because a shell script may give its ranks other arguments each time.
+            os.environ[LOOPS_DIRECTORY] = os.path.abspath(name)
+        self._name = os.environ[LOOPS_DIRECTORY]
         self.find_place()
 
     def find_place(self) -> None:
         """Reads it. A process below a launcher does so again when it has a process group, and with that a rank."""
-        if not self.is_used and self._place != (place := (launched.set_number(), launched.own_rank())):
-            self._place, number = place, place[0]
-            self.directory = f"{self._name}-{number}" if number > 1 else self._name
+        place = is_launched, number, _ = launched.is_below_launcher(), launched.set_number(), launched.own_rank()
+        if not self.is_used and self._place != place:
+            self._place = place
+            ending = f"-{number}" + f"-{self._command:08x}" * (number > 1)
+            self.directory = self._name + ending * is_launched
             self.earlier, self.own = (self._read(), self._read()) if number else (IndexEntry(), IndexEntry())
 
     def directory_of(self, number: int) -> str:
@@ -137,7 +142,7 @@ class Index:
 
     @property
     def _rank(self) -> int:
-        return self._place[1] if self._place else 0
+        return self._place[2] if self._place else 0
 
 
 INDEX = Index()

@@ -21,7 +21,7 @@ from seamarkd.agent.host.oom import OomKills
 from seamarkd.agent.rules.effects import ToCoordinator
 from seamarkd.agent.rules.state import Worker
 from seamarkd.agent.rules.workers import hung_at_exit
-from seamarkd.common.worker_exits import LAUNCHED_RANK, UNKNOWN_STATUS
+from seamarkd.common.worker_exits import UNKNOWN_STATUS, launcher_status
 
 log = logging.getLogger(__name__)
 
@@ -79,10 +79,11 @@ class Exits:
             page = worker.launched.page
             in_hand, worked = page.in_hand, page.got_somewhere
             running.was_tracked = running.was_tracked or page.tracked
-            if failure := worker.launched.failure:
-                # The status of the launcher would only say that this agent has killed it.
-                rank, status = failure[0], (status or -signal.SIGKILL) if failure[1] == UNKNOWN_STATUS else failure[1]
-                rank_failure = f"{LAUNCHED_RANK} {rank.rank} (pid {rank.pid})"
+            if (are_interrupted := worker.launched.are_interrupted()) is not None:
+                running.is_interrupted = are_interrupted
+            rank = worker.launched.failure
+            failure = (rank[0].rank, rank[0].pid, rank[1]) if rank and rank[0].pid != ended.pid else None
+            status, rank_failure = launcher_status(status, failure, is_interrupted=running.is_interrupted)
             # Before the exit itself, whose consequences depend on this.
             self._perform([ToCoordinator(reached(job, page))])
             worker.close()

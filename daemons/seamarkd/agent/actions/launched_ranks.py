@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from seamark._base.environment import STARTUP_DIRECTORY, WORKER
+from seamark._base.shortening import shortened
 from seamark._base.system_calls import pidfd_open, pidfd_send_signal
 from seamark._worker.progress import ListedRank, ProgressPage
 from seamarkd.agent.actions.worker_watch import Hang, WorkerWatch
@@ -21,6 +22,8 @@ from seamarkd.agent.host.processes import exit_status
 from seamarkd.agent.keeper.base.marks import mark_on, marked
 from seamarkd.agent.rules.hang import Verdict, of_all_ranks
 from seamarkd.common.worker_exits import UNKNOWN_STATUS
+
+LONGEST_COMMAND = 200
 
 
 class Rank(NamedTuple):
@@ -63,6 +66,12 @@ class LaunchedRanks:
         self._follow_list()
         found = (rank for rank in self._ranks.values() if rank.listed not in self._ended)
         return sorted(found, key=lambda rank: rank.listed.rank)
+
+    def are_interrupted(self) -> bool | None:
+        """When the worker has ended: whether its ranks have not finished their training; None if it had none."""
+        self._follow_list()
+        is_in_loop = any(rank.watch.page.in_plain_loop for rank in self._ranks.values())
+        return bool(self.failure or is_in_loop) if self._page.launched else None
 
     def look(self, now: float) -> Hang | None:
         """Whether they hang. Call it a few times a second."""
@@ -144,7 +153,7 @@ def unreached_program(worker: int) -> str:
             has_hook = os.fsencode(STARTUP_DIRECTORY) in environ and not is_isolated
             # A process that sets its title overwrites its variables, and then nothing is known.
             if not has_hook and f"{WORKER}=".encode() in environ and b"/libtorch_python" in _read(pid, "maps"):
-                return " ".join(map(os.fsdecode, words[:3])).strip()
+                return shortened(" ".join(map(os.fsdecode, words)).strip(), LONGEST_COMMAND)
     return ""
 
 

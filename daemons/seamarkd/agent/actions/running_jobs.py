@@ -92,6 +92,8 @@ class RunningJob(Struct):
     """The coordinator was told that a worker uses ``seamark.track``."""
     was_tracked: bool = False
     """A worker that has ended used it."""
+    is_interrupted: bool = False
+    """The last ranks that a launcher had here have not finished their training."""
     stepped_at: float | None = None
     """When this agent last saw a new step of a worker."""
     emptied: asyncio.Event = field(default_factory=asyncio.Event)

@@ -24,7 +24,7 @@ from seamark.runtime_config import RuntimeConfig
 from seamarkd.agent.keeper.imports.preload import PRELOAD
 from seamarkd.cli.options import config_option
 from seamarkd.cli.run.follower import Follower
-from seamarkd.cli.run.launchers import is_program, refuse_options_for_ranks
+from seamarkd.cli.run.launchers import is_program, named_after, refuse_options_for_ranks
 from seamarkd.cli.run.nonblocking_output import make_stderr_nonblocking
 from seamarkd.cli.run.rank_logs import RankLogs
 from seamarkd.cli.run.rank_output import RankOutput, streams_are_joined
@@ -331,7 +331,8 @@ def run(
         raise click.UsageError(
             f"{script}: no such script or command (current directory: {Path.cwd()}); use -m for a module"
         )
-    stem = script.rpartition(".")[2] if module else Path(script).stem.lstrip(".")
+    named = named_after([script, *arguments]) if is_command else script
+    stem = script.rpartition(".")[2] if module else Path(named).stem.lstrip(".")
     # Symbolic links are not resolved, because Python also gives a script its path as it was written.
     argv = [script if module else str(Path(script).absolute()), *arguments]
     if given.no_python or is_command:

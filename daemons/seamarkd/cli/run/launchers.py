@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
 
 import click
@@ -20,6 +22,11 @@ def is_program(word: str) -> bool:
     with open(word, "rb") as file:
         line = file.readline(256)
     return line.startswith(b"\x7fELF") or (line.startswith(b"#!") and b"python" not in line and word[-3:] != ".py")
+
+
+def named_after(command: Sequence[str]) -> str:
+    """The word from which the job gets its name: the first script in the command, or else its program."""
+    return next((word for word in command if word.endswith((".py", ".sh")) and os.path.isfile(word)), command[0])
 
 
 def refuse_options_for_ranks(program: str) -> None:

@@ -244,3 +244,9 @@ def test_a_stop_asks_the_ranks_of_a_launcher_first_and_the_rest_when_they_have_e
     assert stop.first_signals([7], {7: [20]}) == [Signal(20, TERM), Signal(7, CONT, True)]
     assert stop.signals(1.0, Alive({7}, set(), others | {20: 20}, has_launched_ranks=True)) == []
     assert stop.signals(2.0, Alive({7}, set(), others)) == [Signal(7, TERM), Signal(21, TERM)]
+
+
+def test_a_resource_tracker_is_killed_last() -> None:
+    stop, alive = Stop(10.0, final=False), Alive({7}, set(), {7: 7, 8: 7}, cleaners={8})
+    assert stop.signals(10.0, alive) == [Signal(7, signal.SIGKILL)]
+    assert stop.signals(11.0, alive) == [Signal(7, signal.SIGKILL), Signal(8, signal.SIGKILL)]

@@ -41,6 +41,13 @@ def is_dying(pid: int) -> bool:
     return any(int(mask, 16) & _SIGKILL_PENDING for mask in masks)
 
 
+def is_resource_tracker(pid: int) -> bool:
+    """Whether it is the helper of multiprocessing that empties /dev/shm when the processes which use it have ended."""
+    with contextlib.suppress(OSError), open(f"/proc/{pid}/cmdline", "rb") as file:
+        return b"from multiprocessing.resource_tracker import main" in file.read()
+    return False
+
+
 def show_command_line(argv: Sequence[str]) -> None:
     """Make ps, top and nvidia-smi show this command for the calling process, cut to the space that is there."""
     begin, end = map(int, stat_fields(os.getpid())[45:47])

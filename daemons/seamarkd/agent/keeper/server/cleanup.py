@@ -123,12 +123,14 @@ class Alive(NamedTuple):
         workers, stores: process ids of those that the keeper started.
         all: every live process: pid → process group. None if there is none, and no zombie either.
         has_launched_ranks: whether a worker has a launcher whose ranks live.
+        cleaners: those that remove the semaphores of killed processes, and then end by themselves.
     """
 
     workers: Set[int]
     stores: Set[int]
     all: Mapping[int, int] | None
     has_launched_ranks: bool = False
+    cleaners: Set[int] = frozenset()
 
     def pids(self, *, stores: bool) -> list[int]:
         """All live processes, with or without the stores."""
@@ -181,7 +183,8 @@ class Stop:
     def signals(self, now: float, alive: Alive) -> list[Signal]:
         """The signals to send now."""
         if now >= self.deadline:
-            return [Signal(pid, SIGKILL) for pid in alive.pids(stores=self.final)]
+            spared = alive.cleaners if now < self.deadline + LEFTOVER_GRACE_SECONDS else ()
+            return [Signal(pid, SIGKILL) for pid in alive.pids(stores=self.final) if pid not in spared]
         if alive.has_launched_ranks:
             return []
         found: list[Signal] = []

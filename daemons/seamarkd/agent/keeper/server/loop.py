@@ -17,6 +17,7 @@ from ..base.processes import (
     Signal,
     descendants,
     is_dying,
+    is_resource_tracker,
     kill,
     kill_group,
     send_signals,
@@ -473,9 +474,8 @@ class Keeper:
             below = {pid: group for pid, group in below.items() if pid not in ignored and not {pid, group} & spared}
             if self._writer.pids and not (below or awaited or self._records.living):
                 below = None
-        alive = Alive(
-            self._records.workers() | awaited, self._records.stores(), below, bool(self._records.launched_ranks())
-        )
+        has_ranks, cleaners = bool(self._records.launched_ranks()), set(filter(is_resource_tracker, below or ()))
+        alive = Alive(self._records.workers() | awaited, self._records.stores(), below, has_ranks, cleaners)
         is_over = stop.over(now, alive)
         if stop.final and (is_over or not alive.workers):
             self._writer.finish(now)
