@@ -135,9 +135,7 @@ def test_a_bug_fails_the_job_although_the_command_would_end_with_0(tmp_path: Pat
 
 @slow
 def test_a_start_that_fails_unseen_after_a_fault_is_no_success(tmp_path: Path) -> None:
-    terminal = in_shell(
-        tmp_path, f"if [ -e only.happened ] && mkdir once; then false; else {ALONE} only kill; fi | cat"
-    )
+    terminal = in_shell(tmp_path, f"([ -e only.happened ] && mkdir once || {ALONE} only kill) | cat")
     assert "ended with code 0, although the training that it had started has not come to its end" in terminal
     assert steps_of(tmp_path, "only") == [*range(6), *range(5, 10)]
 

@@ -123,7 +123,7 @@ class Batches(Generic[Batch]):
 
     def skip(self, count: int) -> None:
         """Leaves out so many batches."""
-        progress = replay.ReplayProgress(self._name, count)
+        progress = replay.ReplayProgress(lambda: self._name, count)
         for taken in range(count):
             next(self)
             progress.after(taken + 1)
@@ -237,7 +237,7 @@ class Batches(Generic[Batch]):
 
     def _advance(self, until: int, wanted: Position) -> bool:
         """Leaves out batches until so many of the epoch are taken. Returns whether they are those of before."""
-        is_same, progress = True, replay.ReplayProgress(self._name, wanted.taken)
+        is_same, progress = True, replay.ReplayProgress(lambda: self._name, wanted.taken)
         # Only these need a closer look, and the two last ones tell a pass how far its wrapper loads ahead.
         notable = sorted({1, until - 1, until, *wanted.draws, *wanted.digests})
         try:
