@@ -25,8 +25,9 @@ TORCHRUN = (sys.executable, "-m", "torch.distributed.run")
 ALONE = shlex.join([sys.executable, str(LAUNCHED / "alone.py")])
 
 
-def program(name: str) -> Path:
-    return Path(sys.executable).with_name(name)
+@pytest.fixture(autouse=True)
+def _launchers_in_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
 
 
 def in_shell(home: Path, line: str, *options: str, code: int = 0) -> str:
@@ -54,7 +55,7 @@ def test_a_script_that_starts_its_ranks_with_multiprocessing(tmp_path: Path, met
 def test_accelerate_launch(tmp_path: Path) -> None:
     # This is the way in which it starts several processes itself. The script then chooses the processor.
     options = ["--multi_gpu", "--num_processes", "2", "--main_process_port", str(free_ports(1)[0])]
-    terminal = check_kills_and_sigterm(tmp_path, [program("accelerate"), "launch", *options, WITH_TRANSFORMERS])
+    terminal = check_kills_and_sigterm(tmp_path, ["accelerate", "launch", *options, WITH_TRANSFORMERS])
     assert "with the launcher's values of ACCELERATE_" in terminal
 
 
@@ -67,7 +68,7 @@ def test_lightning_starts_its_own_processes(tmp_path: Path) -> None:
 def test_deepspeed(tmp_path: Path) -> None:
     pytest.importorskip("deepspeed")
     options = ["--num_accelerators", "2", "--master_port", str(free_ports(1)[0]), "--no_local_rank"]
-    check_kills_and_sigterm(tmp_path, [program("deepspeed"), *options, UNCHANGED / "with_deepspeed.py", "zero2"])
+    check_kills_and_sigterm(tmp_path, ["deepspeed", *options, UNCHANGED / "with_deepspeed.py", "zero2"])
 
 
 @slow

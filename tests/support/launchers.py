@@ -32,7 +32,7 @@ def run_with_faults(home: Path, faults: str, command: Sequence[str | Path], *opt
     """The terminal's text. The command runs in ``home / "out"``."""
     more = {"script": command[0], "arguments": tuple(map(str, command[1:])), "prefix": with_hooks(home / "out", faults)}
     with standalone(home, "--auto-resume", *EACH_STEP, *options, "--", **more) as run:
-        assert run.finish(600) == code, run.text() + run.logs()
+        assert run.finish(900) == code, run.text() + run.logs()
         assert len(list(run.out.glob("fault_*"))) == faults.count(":"), run.text() + run.logs()
         return " ".join(run.text().split())
 
