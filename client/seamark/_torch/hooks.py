@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeVar
 
 import torch
@@ -44,6 +45,24 @@ def before_each_update(optimizer: Any, function: Callable[[Any], object]) -> Any
         return None
 
     return optimizer.register_step_pre_hook(never_compiled(hook))
+
+
+@contextlib.contextmanager
+def replayed_update(optimizers: Sequence[Any]) -> Iterator[None]:
+    """Around a CUDA graph that has the step of these optimizers: calls Seamark's hooks of theirs, as a replay does not.
+
+    What the other hooks do is a part of the graph. While it is captured, Seamark's run twice, which does no harm.
+    """
+
+    def call_own(table: str) -> None:
+        for optimizer in optimizers:
+            for hook in list(getattr(optimizer, table).values()):
+                if getattr(hook, "__module__", "").startswith("seamark."):
+                    hook(optimizer, (optimizer,), {})
+
+    call_own("_optimizer_step_pre_hooks")
+    yield
+    call_own("_optimizer_step_post_hooks")
 
 
 def skip_frames_of(function: Callable[..., Any]) -> None:
