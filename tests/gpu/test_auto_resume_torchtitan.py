@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib.metadata
+import itertools
 import json
 import pickle
 import random
@@ -13,16 +15,19 @@ import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from support.checkout import PROGRAMS
-from support.standalone import standalone
+from support.standalone import standalone, torchrun
 from support.unchanged_scripts import EACH_STEP, WITH_FAULTS, check_same_training, train_plainly, train_with_faults
 from support.verifying import verifying
 
-VERSIONS = [found.version for found in importlib.metadata.distributions(name="torchtitan")]
+VERSION = next((found.version for found in importlib.metadata.distributions(name="torchtitan")), "")
+RECIPES = {"0.3.0": "unchanged.titan_recipes_0_3", "0.4.0": "unchanged.titan_recipes_0_4"}
 pytestmark = [
-    pytest.mark.skipif(VERSIONS[:1] != ["0.3.0"], reason="needs torchtitan 0.3.0"),
+    pytest.mark.skipif(VERSION not in RECIPES, reason="needs torchtitan 0.3.0 or 0.4.0"),
     pytest.mark.gpus(2),
     pytest.mark.timeout(1200),
 ]
+only_0_3 = pytest.mark.skipif(VERSION != "0.3.0", reason="needs torchtitan 0.3.0")
+only_0_4 = pytest.mark.skipif(VERSION != "0.4.0", reason="needs torchtitan 0.4.0")
 
 FAULTS = "backward:2,update:5,evaluation:6,save:8,save:12"
 """In a step, where the data begins again, in a validation, in a save, and in the last save, of the model alone."""
@@ -32,7 +37,7 @@ PRELOAD = ("--preload", "torch._inductor.compile_fx,torch.distributed.checkpoint
 
 
 def titan(recipe: str) -> list[str]:
-    return ["-m", "torchtitan.train", "--module", "unchanged.titan_recipes", "--config", recipe]
+    return ["-m", "torchtitan.train", "--module", RECIPES[VERSION], "--config", recipe]
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -44,10 +49,12 @@ def _assets(tmp_path_factory):
     tokenizer = {"version": "1.0", "added_tokens": [], "pre_tokenizer": {"type": "Whitespace"}, "model": model}
     (assets / "tokenizer.json").write_text(json.dumps(tokenizer))
     (assets / "tokenizer_config.json").write_text(json.dumps({"bos_token": "<s>", "eos_token": "</s>"}))
-    texts = (" ".join(chance.choices(words, k=12)) for _ in range(24))
+    texts = [" ".join(chance.choices(words, k=12)) for _ in range(24)]
+    (assets / "texts.jsonl").write_text("\n".join(json.dumps({"text": text}) for text in texts))
     (assets / "texts.txt").write_text("\n".join(texts))
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("TITAN_ASSETS", str(assets))
+        patch.setenv("HF_HUB_OFFLINE", "1")
         patch.setenv("PYTHONPATH", str(PROGRAMS), prepend=":")
         yield
 
@@ -120,14 +127,27 @@ def test_one_line_in_the_recipe_of_a_pipeline_replaces_the_flag(home: Path) -> N
     check_same_files(home / "out", plain)
 
 
-def test_a_trainer_with_other_names_is_left_alone() -> None:
-    from torchtitan.trainer import Trainer
+@only_0_4
+def test_an_update_that_runs_no_hooks_has_snapshots_and_keeps_its_learning_rates(home: Path) -> None:
+    """The recipe imitates a CUDA graph, which simulated GPUs lack. It has no checkpointer."""
+    terminal = train_with_faults(home, "backward:4,update:8", titan("captured_optimizer"), *PRELOAD, timeout=600.0)
+    check_same_training(home / "out", train_plainly(home / "plain", titan("captured_optimizer")))
+    assert terminal.count("note:") == 1, terminal
+    assert "it is not tested with CUDA graphs and torch.compile" in terminal
 
-    from seamark.integrations.torchtitan_loop import why_not
 
-    assert "it needs torchtitan 0.3.0, and this is" in why_not(object.__new__(Trainer))
+def test_without_any_one_of_its_names_the_trainer_trains_with_one_note(tmp_path: Path) -> None:
+    torchrun(PROGRAMS / "titan_without_names.py", str(tmp_path), RECIPES[VERSION], ranks=1, timeout=600.0)
+    results = json.loads((tmp_path / "names.json").read_text())
+    assert "auto-resume is attached" in results.pop("")["notes"][0]
+    assert {"CheckpointManager._should_save", "CheckpointManager._find_load_step"} < results.keys()
+    for name, result in results.items():
+        assert (result["updates"], len(result["notes"])) == (1, 1), (name, result)
+        assert "runs as without auto-resume" in result["notes"][0], name
+        assert f"has no {name.rpartition('.')[2]}" in result["notes"][0], name
 
 
+@only_0_3
 @pytest.mark.parametrize(("is_stream", "is_shuffled"), [(True, True), (True, False), (False, True)])
 def test_only_a_shuffled_stream_has_a_buffer_that_is_lost(is_stream: bool, is_shuffled: bool) -> None:
     import datasets
@@ -145,8 +165,44 @@ def test_only_a_shuffled_stream_has_a_buffer_that_is_lost(is_stream: bool, is_sh
     assert has_shuffle_buffer(loader) == (is_stream and is_shuffled)
 
 
+@only_0_4
+@pytest.mark.parametrize("most_documents", [None, 16])
+@pytest.mark.parametrize("packing", ["ConcatThenSplitPackingConfig", "FirstFitPackingConfig"])
+@pytest.mark.parametrize("source", ["INDEXED", "STREAM"])
+def test_a_grain_loader_goes_on_exactly_from_each_position(
+    source: str, packing: str, most_documents: int | None
+) -> None:
+    """Each batch comes from a new loader, so that one state follows from another, through several epochs."""
+    from torchtitan.components import data, tokenizer
+
+    from seamark._state.encoding import from_bytes, to_bytes
+    from seamark._state.state_dicts import from_builtin, to_builtin
+    from seamark.integrations.torchtitan_loop import has_shuffle_buffer
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(PROGRAMS)
+        patch.setattr(torch.nn.functional, "rms_norm", torch.nn.functional.rms_norm)
+        recipes = importlib.import_module(RECIPES[VERSION])
+    config = recipes.loader(getattr(recipes, source), streaming_shuffle_buffer_size=5, max_num_documents=most_documents)
+    config.dataset = getattr(data, packing)(dataset=config.dataset.dataset)
+    words = tokenizer.HuggingFaceTokenizer.Config().build(tokenizer_path=recipes.ASSETS)
+    sizes = {"dp_world_size": 2, "dp_rank": 1, "max_context_length": 16, "num_tokens_per_microbatch": 32}
+    with contextlib.closing(config.build(tokenizer=words, **sizes)) as whole:
+        assert not has_shuffle_buffer(whole)
+        state = whole.state_dict()
+        for number, expected in enumerate(itertools.islice(whole, 16)):
+            with contextlib.closing(config.build(tokenizer=words, **sizes)) as loader:
+                # The second time is a fault before the first batch.
+                for _ in range(2):
+                    loader.load_state_dict(from_builtin(from_bytes(to_bytes(to_builtin(state))), loader.state_dict()))
+                    state = loader.state_dict()
+                assert torch.equal(next(iter(loader)).labels, expected.labels), number
+                state = loader.state_dict()
+
+
 def test_verify_finds_equal_bits(home: Path) -> None:
-    with verifying(home, "--nproc-per-node", "2", "--auto-resume", *PRELOAD, *titan("fsdp")) as process:
+    recipe = "fsdp" if VERSION == "0.3.0" else "defaults"
+    with verifying(home, "--nproc-per-node", "2", "--auto-resume", *PRELOAD, *titan(recipe)) as process:
         output, _ = process.communicate(timeout=900.0)
     assert process.returncode == 0, output
     assert "EQUAL bit by bit" in output

@@ -1,4 +1,4 @@
-"""Snapshots in the loop of torchtitan's ``Trainer``. It has no callbacks, and only this module uses its names.
+"""Snapshots in the loop of torchtitan's ``Trainer``, which has no callbacks.
 
 A snapshot is from the begin of a step, when the checkpoint and the validation of the step before are done. So a fault
 in one of these repeats that step, and the trainer then saves and validates as it would have.
@@ -9,47 +9,26 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
-import operator
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import datasets
 import torch
-import torchtitan
 from torchtitan.trainer import Trainer
 
 from seamark._base.patching import patch, replaced, wrapped
 from seamark._state.stateful import Value
 from seamark._torch.group import own_rank
+from seamark._torch.hooks import replayed_update
+from seamark._torch.tensors import locals_of, tensors_in
 from seamark._worker.notices import tell_user
 from seamark.integrations import found_trainings
 from seamark.integrations.attached import AttachedTraining, Unsupported
 from seamark.integrations.attributes import Holder
+from seamark.integrations.torchtitan_parts import OF_ONE_PROCESS, TESTED, VERSION, Checkpoints, Method, Parts
 
-TESTED = "0.3.0"
-NAMES = (
-    "step", "train_step", "should_continue_training", "state_dict", "device", "parallel_dims", "model_parts",
-    "optimizers.optimizers", "lr_schedulers.schedulers", "dataloader.state_dict", "checkpointer.load",
-    "checkpointer.save", "checkpointer._should_save", "checkpointer._find_load_step", "config.dump_folder",
-    "config.comm.mode", "config.compile.enable", "config.training.disable_cuda_graphs",
-    "config.training.enable_cpu_offload",
-)  # fmt: skip
-"""What this module needs of a trainer."""
-IN_CHECKPOINTS = ("model", "optimizer", "lr_scheduler", "dataloader", "train_state")
-"""The states that torchtitan gives to its checkpointer. A subclass may add others."""
-MANAGED = ("optimizers", "lr_schedulers", "dataloader", "checkpointer", "metrics_processor")
-"""The trainer's attributes that are saved in another way, or that belong to their process."""
-PARALLELISMS = {
-    "dp_shard": "FSDP2",
-    "dp_replicate": "replicas",
-    "tp": "tensor parallelism",
-    "pp": "pipeline parallelism",
-    "cp": "context parallelism",
-    "ep": "expert parallelism",
-}
-NOT_TESTED = ("dp_replicate", "cp", "ep")
-TO_SOURCES = ("dataset", "_datasets", "_data", "_ex_iterable", "ex_iterable", "ex_iterables")
-"""The attributes that lead from a loader, through torchtitan's datasets, to the stages of a stream."""
+OF_LOADERS = ("torchtitan.", "torch.utils.data.", "grain.", "datasets.iterable_dataset")
+"""The modules whose objects lead from a loader to the stages of a stream."""
 
 
 @functools.cache
@@ -61,7 +40,7 @@ def attach() -> None:
         if reason := why_not(trainer):
             found_trainings.leave_alone(reason)
             return original_train(trainer, *arguments, **named)
-        with AttachedTraining(trainer.config.dump_folder) as training:
+        with AttachedTraining(Parts(trainer).directory) as training:
             with TitanLoop(trainer, training).attached(), _streams_keeping_their_position():
                 result = original_train(trainer, *arguments, **named)
             training.end()
@@ -73,14 +52,13 @@ def attach() -> None:
 def why_not(trainer: Trainer) -> str:
     """Why this trainer can't have snapshots; empty if it can."""
     try:
-        operator.attrgetter(*NAMES)(trainer)
-    except AttributeError as error:
-        return f"it needs torchtitan {TESTED}, and this is {torchtitan.__version__} ({error})"
-    config = trainer.config
+        parts = Parts(trainer)
+    except (AttributeError, TypeError) as error:
+        return f"it needs torchtitan {' or '.join(TESTED)}, and this is {VERSION} ({error})"
     reasons = {
-        f"it has comm.mode={config.comm.mode}": config.comm.mode != "default",
-        "its dump_folder is a URL: name a directory": "://" in str(config.dump_folder),
-        f"it runs on {trainer.device.type}": trainer.device.type != "cuda",
+        f"its communication is {parts.communication}": parts.communication != "default",
+        "its dump_folder is a URL: name a directory": "://" in str(parts.directory),
+        f"it runs on {parts.device.type}": parts.device.type != "cuda",
     }
     return next((reason for reason, holds in reasons.items() if holds), "")
 
@@ -89,55 +67,52 @@ class TitanLoop:
     """Connects one call of ``trainer.train`` with its snapshots."""
 
     def __init__(self, trainer: Trainer, training: AttachedTraining) -> None:
-        self._trainer, self._checkpointer, self._training = trainer, trainer.checkpointer, training
+        self._kind, self._parts, self._training = type(trainer).__name__, Parts(trainer), training
         self._last_saved = 0
         """The step of the last checkpoint that the trainer has begun in this process."""
 
     @contextlib.contextmanager
     def attached(self) -> Iterator[None]:
         """In this block the trainer calls the methods below in place of its own, which they get as an argument."""
-        trainer = self._trainer
-        hooks: list[tuple[Any, str, Callable[..., Any]]] = [
-            (self._checkpointer, "load", self._begin),
-            (trainer, "should_continue_training", self._before_step),
-            (trainer, "train_step", self._step),
-            (self._checkpointer, "save", self._save),
+        parts = self._parts
+        hooks: list[tuple[Method | None, Callable[..., Any]]] = [
+            (parts.load, self._begin),
+            (parts.goes_on, self._before_step),
+            (parts.train_step, self._step),
+            (parts.captured_update, self._update),
+            (parts.validate, self._validate),
         ]
-        if validator := getattr(trainer, "validator", None):
-            hooks.append((validator, "validate", self._validate))
+        if parts.checkpoints:
+            hooks.append((parts.checkpoints.save, functools.partial(self._save, parts.checkpoints)))
         with contextlib.ExitStack() as stack:
-            for owner, name, hook in hooks:
-                stack.enter_context(wrapped(owner, **{name: hook}))
+            for method, hook in hooks:
+                if method:
+                    stack.enter_context(wrapped(method.owner, **{method.name: hook}))
             yield
 
     # --- the loop ------------------------------------------------------------------------------------------
 
-    def _begin(self, load: Callable[..., bool], step: int = -1) -> bool:
-        training = self._training
+    def _begin(self, load: Callable[..., bool], *arguments: Any, **named: Any) -> bool:
+        parts, training = self._parts, self._training
         # A fault may have torn the newest checkpoint, and that of the last step has only the model.
         has_snapshot = training.run.prefers_snapshot()
-        is_loaded = not has_snapshot and load(step)
+        is_loaded = not has_snapshot and load(*arguments, **named)
+        holders = {name: Holder(thing, never=OF_ONE_PROCESS.get(name, ())) for name, thing in parts.holders.items()}
         try:
-            training.begin(
-                self._name(),
-                self._trainer.step,
-                self._objects(),
-                self._holders(),
-                self._beside,
-                managed=self._managed(),
-            )
+            training.begin(self._name(), parts.step(), self._objects(), holders, self._beside, managed=self._managed())
         except Unsupported as reason:
             found_trainings.leave_alone(str(reason))
         else:
             self._name_shuffle_buffer()
         if training.saved is None:
-            return load(step) if has_snapshot else is_loaded
-        training.load()
+            return load(*arguments, **named) if has_snapshot else is_loaded
+        with _rates_staying_tensors(parts.optimizers):
+            training.load()
         self._name_lost_checkpoint(training.saved["writing"])
         return True
 
-    def _before_step(self, should_continue: Callable[[], bool]) -> bool:
-        goes_on = not self._training.has_ended and should_continue()
+    def _before_step(self, should_continue: Callable[..., bool], *arguments: Any, **named: Any) -> bool:
+        goes_on = not self._training.has_ended and should_continue(*arguments, **named)
         if goes_on:
             self._training.before_step()
         return goes_on
@@ -147,94 +122,85 @@ class TitanLoop:
         self._training.after_step()
         return result
 
-    def _save(self, save: Callable[..., bool], curr_step: int, last_step: bool = False) -> bool:
+    def _update(self, update: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+        with replayed_update(self._parts.optimizers):
+            return update(*arguments, **named)
+
+    def _save(self, checkpoints: Checkpoints, save: Callable[..., bool], *arguments: Any, **named: Any) -> bool:
+        step = self._parts.step()
         # The trainer calls this in each step, and most of them write nothing.
-        if not self._checkpointer._should_save(curr_step, last_step):
-            return save(curr_step, last_step)
+        if not checkpoints.is_due(step, any(arguments[1:2]) or named.get("last_step", False)):
+            return save(*arguments, **named)
         self._training.check()
-        self._last_saved = curr_step
+        self._last_saved = step
         with self._training.saving():
-            return save(curr_step, last_step)
+            return save(*arguments, **named)
 
     def _validate(self, validate: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
-        with self._trainer.model_parts[0].register_forward_pre_hook(lambda *_: self._training.ping()):
+        with self._parts.models[0].register_forward_pre_hook(lambda *_: self._training.ping()):
             return validate(*arguments, **named)
 
     # --- the state -----------------------------------------------------------------------------------------
 
     def _objects(self) -> dict[str, Any]:
-        """The container of the optimizers is left out, because its first ``state_dict`` lets them make a step."""
-        trainer = self._trainer
-        states = getattr(self._checkpointer, "states", {})
+        parts = self._parts
         return {
-            "model_parts": list(trainer.model_parts),
-            "optimizers": list(trainer.optimizers.optimizers),
-            "schedules": list(trainer.lr_schedulers.schedulers),
-            "dataloader": _position_of(trainer.dataloader),
-            "train_state": Value(trainer.state_dict, trainer.load_state_dict),
-            **{name: state for name, state in states.items() if name not in IN_CHECKPOINTS},
+            "model_parts": parts.models,
+            "optimizers": parts.optimizers,
+            "schedules": parts.schedules,
+            "dataloader": _position_of(parts.position),
+            "train_state": parts.counters,
+            **({"ema": _averages_in(parts.averages)} if parts.averages else {}),
+            **(parts.checkpoints.added_states if parts.checkpoints else {}),
         }
-
-    def _holders(self) -> dict[str, Holder]:
-        found = {"trainer": self._trainer, "validator": getattr(self._trainer, "validator", None)}
-        return {name: Holder(thing) for name, thing in found.items() if thing is not None}
 
     def _managed(self) -> list[object]:
         """torchtitan often runs from a checkout, where its own classes would be taken for those of the script."""
-        trainer = self._trainer
-        values = [value for holder in self._holders().values() for value in vars(holder.thing).values()]
+        values = [value for thing in self._parts.holders.values() for value in vars(thing).values()]
         own = (value for value in values if type(value).__module__.startswith("torchtitan."))
-        return [
-            *(value for value in own if not isinstance(value, torch.nn.Module)),
-            *(getattr(trainer, name, None) for name in MANAGED),
-            *trainer.model_parts,
-            *trainer.optimizers.optimizers,
-            *trainer.lr_schedulers.schedulers,
-        ]
+        return [*(value for value in own if not isinstance(value, torch.nn.Module)), *self._parts.managed]
 
     def _beside(self) -> dict[str, Any]:
-        write = getattr(self._checkpointer, "save_future", None)
-        return {"writing": self._last_saved if write and not write.done() else 0}
+        checkpoints = self._parts.checkpoints
+        return {"writing": self._last_saved if checkpoints and checkpoints.is_writing() else 0}
 
     def _name_lost_checkpoint(self, step: int) -> None:
         """One that was being written in the background can't be made again, because the state is a later one."""
-        if step and own_rank() == 0 and self._checkpointer._find_load_step() < step:
+        checkpoints = self._parts.checkpoints
+        if step and own_rank() == 0 and checkpoints and checkpoints.newest_step() < step:
             tell_user(
                 f"the training goes on, but the fault has interrupted the write of its checkpoint of step {step}. To "
-                "get each checkpoint, set checkpoint.async_mode=disabled"
+                f"get each checkpoint, set {checkpoints.setting}=disabled"
             )
 
     def _name_shuffle_buffer(self) -> None:
-        if own_rank() == 0 and has_shuffle_buffer(self._trainer.dataloader):
+        if own_rank() == 0 and has_shuffle_buffer(self._parts.loader):
             tell_user(
                 "the state of a shuffled stream lacks the samples in its buffer, so after a fault the training gets "
                 "other samples, as it does from a checkpoint: to avoid that, load the dataset without streaming"
             )
 
     def _name(self) -> str:
-        trainer, config, version = self._trainer, self._trainer.config, torchtitan.__version__
-        used = [axis for axis in PARALLELISMS if getattr(trainer.parallel_dims, axis, 1) > 1]
-        loader = type(trainer.dataloader).__name__
-        untested = {
-            "this version": version != TESTED,
-            "this class": type(trainer) is not Trainer and type(trainer).__module__.startswith("torchtitan."),
-            **{PARALLELISMS[axis]: axis in used for axis in NOT_TESTED},
-            "CUDA graphs": not config.training.disable_cuda_graphs,
-            "torch.compile": config.compile.enable,
-            "CPU offloading": config.training.enable_cpu_offload,
-            loader: loader != "HuggingFaceTextDataLoader",
-            "data that ends": not getattr(config.dataloader, "infinite", True),
-        }
-        name = ", ".join([f"torchtitan {version}", *(PARALLELISMS[axis] for axis in used)])
-        limits = " and ".join(what for what, holds in untested.items() if holds)
-        return f"{type(trainer).__name__} ({name}){limits and f'; it is not tested with {limits}'}"
+        name = ", ".join([f"torchtitan {VERSION}", *self._parts.parallelisms])
+        limits = " and ".join(what for what, holds in self._parts.untested.items() if holds)
+        return f"{self._kind} ({name}){limits and f'; it is not tested with {limits}'}"
 
 
-def has_shuffle_buffer(source: object) -> bool:
-    """Whether a loader, or a part of one, reads a stream of ``datasets`` on which ``shuffle`` was called."""
-    parts = source if isinstance(source, list) else [getattr(source, name, None) for name in TO_SOURCES]
-    is_buffer = type(source).__name__ == "BufferShuffledExamplesIterable"
-    return is_buffer or any(has_shuffle_buffer(part) for part in parts if part is not None)
+def has_shuffle_buffer(loader: object) -> bool:
+    """Whether a loader reads a stream of ``datasets`` on which ``shuffle`` was called."""
+    waiting, seen = [loader], {id(loader)}
+    while waiting:
+        thing = waiting.pop()
+        if type(thing).__name__ == "BufferShuffledExamplesIterable":
+            return True
+        is_stage = any(kind.__module__.startswith(OF_LOADERS) for kind in type(thing).__mro__)
+        inner = (
+            thing if isinstance(thing, list | tuple) else getattr(thing, "__dict__", {}).values() if is_stage else ()
+        )
+        new = {id(part): part for part in inner if id(part) not in seen}
+        seen.update(new)
+        waiting.extend(new.values())
+    return False
 
 
 def _streams_keeping_their_position() -> contextlib.AbstractContextManager[None]:
@@ -251,7 +217,21 @@ def _streams_keeping_their_position() -> contextlib.AbstractContextManager[None]
     return replaced(datasets.IterableDataset, load_state_dict=load)
 
 
-def _position_of(loader: Any) -> Value:
+@contextlib.contextmanager
+def _rates_staying_tensors(optimizers: list[torch.optim.Optimizer]) -> Iterator[None]:
+    """For a CUDA graph, torchtitan has the learning rates in tensors, but its optimizers save them as numbers.
+
+    A graph that is captured with a number would keep that rate for the rest of the training.
+    """
+    before = [[group["lr"] for group in optimizer.param_groups] for optimizer in optimizers]
+    yield
+    for optimizer, rates in zip(optimizers, before, strict=True):
+        for group, rate in zip(optimizer.param_groups, rates, strict=False):
+            if isinstance(rate, torch.Tensor) and not isinstance(group["lr"], torch.Tensor):
+                group["lr"] = rate.fill_(group["lr"])
+
+
+def _position_of(loader: Value) -> Value:
     def load(saved: dict[str, Any]) -> None:
         try:
             loader.load_state_dict(saved)
@@ -262,3 +242,23 @@ def _position_of(loader: Any) -> Value:
         loader.state_dict()
 
     return Value(loader.state_dict, load)
+
+
+def _averages_in(optimizers: list[torch.optim.Optimizer]) -> Value:
+    """torchtitan's own ``state_dict`` would bring offloaded averages to the GPU, which may have no room for them."""
+
+    def tensors() -> list[torch.Tensor]:
+        found = locals_of(tensors_in([list(optimizer.state.values()) for optimizer in optimizers]))
+        if any(tensor.is_cpu for tensor in found):
+            # Offloaded ones are written by a stream of their own.
+            torch.cuda.synchronize()
+        return found
+
+    def load(saved: list[torch.Tensor]) -> None:
+        own = tensors()
+        if [tensor.shape for tensor in own] != [tensor.shape for tensor in saved]:
+            raise ValueError("the saved averages of the weights have other shapes")
+        for tensor, values in zip(own, saved, strict=True):
+            tensor.copy_(values)
+
+    return Value(tensors, load)

@@ -1,24 +1,19 @@
-"""Recipes for ``-m torchtitan.train --module unchanged.titan_recipes --config NAME``.
+"""Recipes for ``-m torchtitan.train --module unchanged.titan_recipes_0_3 --config NAME``.
 
-They train torchtitan's debug model, cut to two layers, on the files in the directory ``$TITAN_ASSETS``, and copy the
-losses from its log to ``losses.txt``.
+They train torchtitan's debug model, cut to two layers, on the files in the directory ``$TITAN_ASSETS``.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import logging
-import os
-import re
 
 import datasets
-import torch
 from torchtitan.hf_datasets import DatasetConfig
 from torchtitan.hf_datasets.text_datasets import DATASETS, HuggingFaceTextDataLoader
 from torchtitan.models.common.attention import ScaledDotProductAttention
 from torchtitan.models.llama3.config_registry import llama3_debugmodel
-
-ASSETS = os.environ["TITAN_ASSETS"]
+from unchanged.titan_common import ASSETS, Losses, attention
 
 
 def texts(path):
@@ -34,30 +29,12 @@ for loader in (texts, stream):
 
 
 class PlainAttention(ScaledDotProductAttention):
-    """Simulated GPUs have no fused kernels. The dropout makes each step depend on the GPU's generator."""
-
     @dataclasses.dataclass(kw_only=True, slots=True)
     class Config(ScaledDotProductAttention.Config):
         pass
 
     def forward(self, q_BLNH, k_BLNH, v_BLNH, **_):  # noqa: N803 - tensor parallelism finds them by these names
-        weights = torch.einsum("bqhd,bkhd->bhqk", q_BLNH, k_BLNH).softmax(-1).tril()
-        return torch.einsum("bhqk,bkhd->bqhd", torch.nn.functional.dropout(weights, 0.1, self.training), v_BLNH)
-
-
-def rms_norm(values, shape, weight, eps):
-    """torch's has a fused kernel too."""
-    return values * (values.square().mean(-1, keepdim=True) + eps).rsqrt() * weight
-
-
-torch.nn.functional.rms_norm = rms_norm
-
-
-class Losses(logging.Handler):
-    def emit(self, record):
-        if found := re.match(r"(validate )?step:.*?(?=memory)", record.getMessage()):
-            with open("losses.txt", "a") as file:
-                print(found[0], file=file)
+        return attention(q_BLNH, k_BLNH, v_BLNH, is_training=self.training)
 
 
 def fsdp():
@@ -76,6 +53,10 @@ def fsdp():
     config.metrics.disable_color_printing = True
     logging.getLogger().addHandler(Losses())
     return config
+
+
+def with_all_parts():
+    return fsdp()
 
 
 def tensor_parallel():
