@@ -8,6 +8,7 @@ import itertools
 import json
 import pickle
 import random
+import types
 from pathlib import Path
 
 import pytest
@@ -34,6 +35,9 @@ FAULTS = "backward:2,update:5,evaluation:6,save:8,save:12"
 
 PRELOAD = ("--preload", "torch._inductor.compile_fx,torch.distributed.checkpoint,torch.distributed.pipelining")
 """Cheaper for two cores than a spare process for each rank that imports these."""
+
+SIZES = {"dp_world_size": 2, "dp_rank": 1, "max_context_length": 16, "num_tokens_per_microbatch": 32}
+"""For a loader of 0.4."""
 
 
 def titan(recipe: str) -> list[str]:
@@ -165,12 +169,34 @@ def test_only_a_shuffled_stream_has_a_buffer_that_is_lost(is_stream: bool, is_sh
     assert has_shuffle_buffer(loader) == (is_stream and is_shuffled)
 
 
+@pytest.fixture
+def recipes(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.syspath_prepend(PROGRAMS)
+    # The import replaces this function, and later tests need torch's.
+    monkeypatch.setattr(torch.nn.functional, "rms_norm", torch.nn.functional.rms_norm)
+    return importlib.import_module(RECIPES[VERSION])
+
+
+@only_0_4
+def test_a_buffer_that_is_lost_is_found_behind_a_grain_loader(recipes) -> None:
+    from torchtitan.components.tokenizer import HuggingFaceTokenizer
+
+    from seamark.integrations.torchtitan_loop import has_shuffle_buffer
+
+    source = recipes.STREAM.build()
+    source._dataset = source._dataset.shuffle(seed=1)
+    config = recipes.loader(types.SimpleNamespace(build=lambda: source))
+    words = HuggingFaceTokenizer.Config().build(tokenizer_path=recipes.ASSETS)
+    with contextlib.closing(config.build(tokenizer=words, **SIZES)) as loader:
+        assert has_shuffle_buffer(loader)
+
+
 @only_0_4
 @pytest.mark.parametrize("most_documents", [None, 16])
 @pytest.mark.parametrize("packing", ["ConcatThenSplitPackingConfig", "FirstFitPackingConfig"])
 @pytest.mark.parametrize("source", ["INDEXED", "STREAM"])
 def test_a_grain_loader_goes_on_exactly_from_each_position(
-    source: str, packing: str, most_documents: int | None
+    recipes, source: str, packing: str, most_documents: int | None
 ) -> None:
     """Each batch comes from a new loader, so that one state follows from another, through several epochs."""
     from torchtitan.components import data, tokenizer
@@ -179,19 +205,14 @@ def test_a_grain_loader_goes_on_exactly_from_each_position(
     from seamark._state.state_dicts import from_builtin, to_builtin
     from seamark.integrations.torchtitan_loop import has_shuffle_buffer
 
-    with pytest.MonkeyPatch.context() as patch:
-        patch.syspath_prepend(PROGRAMS)
-        patch.setattr(torch.nn.functional, "rms_norm", torch.nn.functional.rms_norm)
-        recipes = importlib.import_module(RECIPES[VERSION])
     config = recipes.loader(getattr(recipes, source), streaming_shuffle_buffer_size=5, max_num_documents=most_documents)
     config.dataset = getattr(data, packing)(dataset=config.dataset.dataset)
     words = tokenizer.HuggingFaceTokenizer.Config().build(tokenizer_path=recipes.ASSETS)
-    sizes = {"dp_world_size": 2, "dp_rank": 1, "max_context_length": 16, "num_tokens_per_microbatch": 32}
-    with contextlib.closing(config.build(tokenizer=words, **sizes)) as whole:
+    with contextlib.closing(config.build(tokenizer=words, **SIZES)) as whole:
         assert not has_shuffle_buffer(whole)
         state = whole.state_dict()
         for number, expected in enumerate(itertools.islice(whole, 16)):
-            with contextlib.closing(config.build(tokenizer=words, **sizes)) as loader:
+            with contextlib.closing(config.build(tokenizer=words, **SIZES)) as loader:
                 # The second time is a fault before the first batch.
                 for _ in range(2):
                     loader.load_state_dict(from_builtin(from_bytes(to_bytes(to_builtin(state))), loader.state_dict()))

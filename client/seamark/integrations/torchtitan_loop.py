@@ -193,14 +193,17 @@ def has_shuffle_buffer(loader: object) -> bool:
         thing = waiting.pop()
         if type(thing).__name__ == "BufferShuffledExamplesIterable":
             return True
-        is_stage = any(kind.__module__.startswith(OF_LOADERS) for kind in type(thing).__mro__)
-        inner = (
-            thing if isinstance(thing, list | tuple) else getattr(thing, "__dict__", {}).values() if is_stage else ()
-        )
-        new = {id(part): part for part in inner if id(part) not in seen}
+        new = {id(part): part for part in _stages_in(thing) if id(part) not in seen}
         seen.update(new)
         waiting.extend(new.values())
     return False
+
+
+def _stages_in(thing: object) -> list[object]:
+    if isinstance(thing, list | tuple):
+        return list(thing)
+    is_stage = any(kind.__module__.startswith(OF_LOADERS) for kind in type(thing).__mro__)
+    return list(getattr(thing, "__dict__", {}).values()) if is_stage else []
 
 
 def _streams_keeping_their_position() -> contextlib.AbstractContextManager[None]:

@@ -135,6 +135,7 @@ class Parts:
             self.managed.append(ema)
         self.untested["torch.compile"] = bool(config.model.local_compile_regions)
         self.untested["quantized weights"] = engine.has_quantization
+        self.untested["sdc_replayer"] = config.sdc_replayer is not None
         self._read_loader(config.dataloader, "GrainDataLoader", "repeat")
         self._read_state(engine, engine.optim, engine.parallelism_context)
 

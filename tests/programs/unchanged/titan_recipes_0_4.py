@@ -9,6 +9,7 @@ import contextlib
 import dataclasses
 import logging
 
+import grain.python as grain
 import torch
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.components.data import (
@@ -50,7 +51,18 @@ class PlainAttention(InnerAttention):
         return attention(q_THK, k_THK, v_THV, is_training=self.training)
 
 
+def widening(multiply):
+    """On simulated GPUs, a product with ``out_dtype`` computes nothing. torchtitan makes its gradients that way."""
+
+    def call(*factors, out_dtype=None, **named):
+        return multiply(*(factor.to(out_dtype or factor.dtype) for factor in factors), **named)
+
+    return call
+
+
 def loader(source, **settings):
+    # By default, each new loader would read 500 samples ahead.
+    settings["read_options"] = grain.ReadOptions(num_threads=2, prefetch_buffer_size=4)
     texts = SingleDatasetConfig(source=source, processor=TextProcessor.Config())
     return GrainDataLoader.Config(dataset=ConcatThenSplitPackingConfig(dataset=texts), **settings)
 
@@ -77,6 +89,7 @@ def least(**degrees):
 def defaults():
     """Simulated GPUs can neither compile nor capture, so what torchtitan hands over for that runs as it is."""
     torch.compiler.set_stance("force_eager")
+    torch.mm, torch.addmm = widening(torch.mm), widening(torch.addmm)
     cuda_graph._wrap_with_cuda_graph = lambda function, **_: function
     return least()
 
