@@ -247,11 +247,11 @@ def _position_of(loader: Value) -> Value:
     return Value(loader.state_dict, load)
 
 
-def _averages_in(optimizers: list[torch.optim.Optimizer]) -> Value:
+def _averages_in(tables: list[Callable[[], dict[Any, Any]]]) -> Value:
     """torchtitan's own ``state_dict`` would bring offloaded averages to the GPU, which may have no room for them."""
 
     def tensors() -> list[torch.Tensor]:
-        found = locals_of(tensors_in([list(optimizer.state.values()) for optimizer in optimizers]))
+        found = locals_of(tensors_in([list(table().values()) for table in tables]))
         if any(tensor.is_cpu for tensor in found):
             # Offloaded ones are written by a stream of their own.
             torch.cuda.synchronize()

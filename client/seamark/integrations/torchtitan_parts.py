@@ -76,7 +76,7 @@ class Parts:
         step: returns the number of finished steps.
         load: loads the trainer's own checkpoint.
         captured_update: replays the optimizers' step as a CUDA graph, in which none of their hooks runs.
-        averages: the optimizers in whose states torchtitan has the averages of the weights.
+        averages: each returns a table with averages of the weights. The load of a checkpoint replaces these tables.
         holders: the objects whose attributes a subclass may change, by name.
         managed: what these have that is saved in another way, or that belongs to its process.
         untested: for each feature that no test has, whether this trainer uses it.
@@ -96,7 +96,7 @@ class Parts:
             "CUDA graphs": not config.training.disable_cuda_graphs,
             "CPU offloading": config.training.enable_cpu_offload,
         }
-        self.averages: list[torch.optim.Optimizer] = []
+        self.averages: list[Callable[[], dict[Any, Any]]] = []
         self.checkpoints: Checkpoints | None = None
         self.captured_update: Method | None = None
         self.validate: Method | None = None
@@ -131,7 +131,7 @@ class Parts:
         if config.optim.enable_cuda_graph:
             self.captured_update = _method(engine, "optim_step")
         if (ema := engine.optim.ema) is not None:
-            self.averages = list(ema.optimizers)
+            self.averages = [_reader(optimizer, "state") for optimizer in ema.optimizers]
             self.managed.append(ema)
         self.untested["torch.compile"] = bool(config.model.local_compile_regions)
         self.untested["quantized weights"] = engine.has_quantization
