@@ -35,7 +35,8 @@ for name; do
     echo "== $name"
     case $name in
     trl)
-        install trl peft
+        install trl peft torchao
+        python -m pytest tests/unit/client/integrations/test_frozen_weights.py
         python -m pytest tests/integration/test_auto_resume_trl.py
         python -m pytest --long tests/integration/test_auto_resume_transformers.py -k peft
         on_gpus python -m pytest --long tests/gpu/test_auto_resume_on_gpus.py -k peft
@@ -44,10 +45,14 @@ for name; do
         install deepspeed==0.20.3 ninja peft
         python -m pytest tests/integration/test_auto_resume_deepspeed.py
         python -m pytest --long tests/integration/test_auto_resume_deepspeed.py
+        python -m pytest tests/integration/test_{launched_ranks,changed_frameworks}.py -k deepspeed
         on_gpus python -m pytest --long tests/gpu/test_deepspeed_on_gpus.py
         ;;
     torchtitan)
         install torchtitan==0.3.0
+        on_gpus python -m pytest tests/gpu/test_auto_resume_torchtitan.py
+        # This release can't be imported with an older torch.
+        PIP_CONSTRAINT=<(echo torch==2.15.0) install torchtitan==0.4.0 torch==2.15.0
         on_gpus python -m pytest tests/gpu/test_auto_resume_torchtitan.py
         ;;
     oldest)

@@ -16,6 +16,7 @@ from support.launchers import LAUNCHED, check_kills_and_sigterm, run_plainly, ru
 from support.standalone import Run, standalone, wait_for
 from support.suite import free_ports, suite
 from support.unchanged_scripts import EACH_STEP, UNCHANGED, WITH_TRANSFORMERS, check_same_training
+from support.with_deepspeed import updates_per_step
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 slow = pytest.mark.slow
@@ -68,7 +69,9 @@ def test_lightning_starts_its_own_processes(tmp_path: Path) -> None:
 def test_deepspeed(tmp_path: Path) -> None:
     pytest.importorskip("deepspeed")
     options = ["--num_accelerators", "2", "--master_port", str(free_ports(1)[0]), "--no_local_rank"]
-    check_kills_and_sigterm(tmp_path, ["deepspeed", *options, UNCHANGED / "with_deepspeed.py", "zero2"])
+    check_kills_and_sigterm(
+        tmp_path, ["deepspeed", *options, UNCHANGED / "with_deepspeed.py", "zero2"], updates=updates_per_step("zero2")
+    )
 
 
 @slow

@@ -37,13 +37,20 @@ def run_with_faults(home: Path, faults: str, command: Sequence[str | Path], *opt
         return " ".join(run.text().split())
 
 
-def check_kills_and_sigterm(home: Path, command: Sequence[str | Path], plain: Sequence[str | Path] = ()) -> str:
-    """Returns the terminal's text of the first job. ``plain`` is the command without Seamark, if that is another."""
+def check_kills_and_sigterm(
+    home: Path, command: Sequence[str | Path], plain: Sequence[str | Path] = (), *, updates: int = 1
+) -> str:
+    """Returns the terminal's text of the first job.
+
+    ``plain`` is the command without Seamark, if that is another. ``updates`` are those of an optimizer in one step.
+    """
     terminal = run_with_faults(home, KILLS_AND_SIGTERM, command, code=143)
     assert terminal.count("auto-resume is attached to") == 1, terminal
     assert "had started rank 1 (pid " in terminal
     assert not [false for false in ("found no training", "warning: the script is started") if false in terminal]
     assert "to start again, remove" in run_with_faults(home, KILLS_AND_SIGTERM, command)
-    assert check_same_training(home / "out", run_plainly(home / "plain", plain or command))[-1] == 0
+    assert (
+        check_same_training(home / "out", run_plainly(home / "plain", plain or command), most_repeated=updates)[-1] == 0
+    )
     assert not list(home.rglob("_seamark*"))
     return terminal

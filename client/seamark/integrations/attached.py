@@ -54,8 +54,7 @@ from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import current_call, why_no_rank
 from seamark._worker.state_settings import StateSettings
 from seamark.integrations import found_trainings
-from seamark.integrations.attaching import Unsupported as Unsupported
-from seamark.integrations.attaching import reason_of, refuse
+from seamark.integrations.attaching import Unsupported, reason_of, refuse
 from seamark.integrations.attributes import AttributeState, Holder
 from seamark.integrations.frozen import FrozenWeights
 from seamark.tracking.pending_state import PendingState

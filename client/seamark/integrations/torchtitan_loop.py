@@ -23,7 +23,8 @@ from seamark._torch.hooks import replayed_update
 from seamark._torch.tensors import locals_of, tensors_in
 from seamark._worker.notices import tell_user
 from seamark.integrations import found_trainings
-from seamark.integrations.attached import AttachedTraining, Unsupported
+from seamark.integrations.attached import AttachedTraining, refused_together
+from seamark.integrations.attaching import Unsupported, attaching, refuse
 from seamark.integrations.attributes import Holder
 from seamark.integrations.torchtitan_parts import OF_ONE_PROCESS, TESTED, VERSION, Checkpoints, Method, Parts
 
@@ -37,13 +38,17 @@ def attach() -> None:
     original_train = Trainer.train
 
     def train(trainer: Trainer, *arguments: Any, **named: Any) -> Any:
-        if reason := why_not(trainer):
-            found_trainings.leave_alone(reason)
-            return original_train(trainer, *arguments, **named)
-        with AttachedTraining(Parts(trainer).directory) as training:
-            with TitanLoop(trainer, training).attached(), _streams_keeping_their_position():
-                result = original_train(trainer, *arguments, **named)
-            training.end()
+        with contextlib.ExitStack() as hooks:
+            is_attached = False
+            with attaching(hooks):
+                refuse(why_not(trainer))
+                training = hooks.enter_context(AttachedTraining(Parts(trainer).directory))
+                hooks.enter_context(TitanLoop(trainer, training).attached())
+                hooks.enter_context(_streams_keeping_their_position())
+                is_attached = True
+            result = original_train(trainer, *arguments, **named)
+            if is_attached:
+                training.end()
         return result
 
     patch(Trainer, "train", train)
@@ -97,9 +102,11 @@ class TitanLoop:
         # A fault may have torn the newest checkpoint, and that of the last step has only the model.
         has_snapshot = training.run.prefers_snapshot()
         is_loaded = not has_snapshot and load(*arguments, **named)
-        holders = {name: Holder(thing, never=OF_ONE_PROCESS.get(name, ())) for name, thing in parts.holders.items()}
         try:
-            training.begin(self._name(), parts.step(), self._objects(), holders, self._beside, managed=self._managed())
+            with refused_together():
+                holders = {key: Holder(held, never=OF_ONE_PROCESS.get(key, ())) for key, held in parts.holders.items()}
+                name, objects, managed = self._name(), self._objects(), self._managed()
+            training.begin(name, parts.step(), objects, holders, self._beside, managed=managed)
         except Unsupported as reason:
             found_trainings.leave_alone(str(reason))
         else:
