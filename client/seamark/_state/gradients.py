@@ -61,8 +61,8 @@ class Gradients:
 
     @property
     def are_hidden(self) -> bool:
-        """Whether FSDP may hold gradients elsewhere, until a later step reduces them."""
-        return self._state.is_sharded and not self.has_updated
+        """Whether FSDP or Megatron may hold gradients elsewhere, until a later step uses them."""
+        return (self._state.is_sharded and not self.has_updated) or self._state.megatron.hide_gradients
 
     def packed(self) -> dict[str, torch.Tensor]:
         """The value of ``Metadata.gradients``."""

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from seamark._state import megatron
 from seamark._torch import gpu
 
 BEFORE_STEPS = -(2**62)
@@ -59,6 +60,8 @@ def get_random_numbers() -> dict[str, Any]:
         states["cuda"] = torch.cuda.get_rng_state("cuda" if own is None else own)
         if others := {device: torch.cuda.get_rng_state(device) for device in gpu.devices() if device != own}:
             states["other GPUs"] = others
+        if tracker := megatron.get_tracker():
+            states["Megatron"] = tracker
     return states
 
 
@@ -74,6 +77,8 @@ def put_back_random_numbers(states: dict[str, Any]) -> None:
         # After a fault, a rank may have a GPU with another number.
         own = gpu.own()
         torch.cuda.set_rng_state(states["cuda"], "cuda" if own is None else own)
+    if "Megatron" in states:
+        megatron.set_tracker(states["Megatron"])
 
 
 def drawn_from(before: dict[str, Any]) -> dict[str, Any]:

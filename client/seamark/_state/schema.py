@@ -123,6 +123,8 @@ class Metadata(TypedDict, total=False):
     """By the full names of parameters, the gradients that the next step adds to."""
     buckets: list[list[list[int]]]
     """For each DistributedDataParallel, the numbers of the parameters in its buckets."""
+    gathering_hooks: list[bool]
+    """For each of Megatron's that gathers the weights in the forward pass, whether its hooks for that are on."""
     variables: dict[str, Any]
     """What has changed in the script's variables, and in the objects beside their states (``variables``)."""
     levels: list[dict[str, Any]]

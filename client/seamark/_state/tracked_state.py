@@ -15,6 +15,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 from seamark._base.exceptions import RestartAbort
+from seamark._state import megatron
 from seamark._state.ddp_state import DdpState, is_hook_state
 from seamark._state.encoding import Prepacked, from_bytes, pack, to_bytes
 from seamark._state.gradients import Gradients
@@ -29,6 +30,7 @@ from seamark._state.training_state import TrainingState
 from seamark._state.variables.variables import Variables
 from seamark._torch.ddp import find_earlier_wrappers
 from seamark._torch.group import gather, own_rank, world_size
+from seamark._torch.modules import all_buffers
 from seamark._torch.tensors import local, on_gpu, tensors_in, tree_leaves
 
 HOOKS = "state of DDP's communication hook"
@@ -92,10 +94,13 @@ class TrackedState(LoopState):
     def keep_variables(self, variables: Variables) -> None:
         """From now on, snapshots have what changes beside the states. Call it before the first update."""
         state, self.variables = self.state, variables
+        # The script may have named a model without its wrapper.
+        found = variables.baseline.things((nn.Module, torch.optim.Optimizer))
+        state.megatron = megatron.MegatronModels([thing for _, thing in found])
         models = [model for _, model in state.models()]
         weights = [
             *state.all_parameters(),
-            *(each for model in models for each in (*model.parameters(), *model.buffers())),
+            *(each for model in models for each in (*model.parameters(), *all_buffers(model))),
         ]
         plain = [optimizer.state for _, optimizer in state.optimizers() if _has_torch_state(optimizer)]
         of_parameters = [entry for found in plain for entry in found.values()]
@@ -114,6 +119,7 @@ class TrackedState(LoopState):
         return self.state.packed(planned, is_committed=False) | entries(
             gradients=self.gradients.packed(),
             buckets=self._ddp.buckets(),
+            gathering_hooks=self.state.megatron.packed(),
             objects=self._as_json,
         )
 
@@ -134,6 +140,7 @@ class TrackedState(LoopState):
         """Takes over a packed state, and keeps none of its tensors. All ranks call this together."""
         self._ddp.find_wrappers()
         _reshard(self.state.objects)
+        self.state.megatron.before_load(metadata(saved).get("gathering_hooks", []))
         expect_workers(metadata(saved).get("workers"))
         if self.variables:
             is_other_rank = metadata(saved).get("generators", ())[:2] != (own_rank(), world_size())
@@ -154,6 +161,7 @@ class TrackedState(LoopState):
     def preview(self, saved: Mapping[str, Any]) -> None:
         """Takes over the weights, dicts and lists, for the script's code before the loop that goes on."""
         _reshard(self.state.objects)
+        self.state.megatron.before_load(metadata(saved).get("gathering_hooks", []))
         self.state.load_models(saved, {name: saved[name + BUFFERS] for name, _ in self.state.models()})
         for name, thing in self.state.objects.items():
             if isinstance(thing, dict | list) and (value := as_value(thing)):
@@ -290,6 +298,8 @@ def _parts_of(name: str, thing: Any) -> Iterator[tuple[str, Any]]:
         if not hasattr(thing, "optim"):
             raise TypeError(f"track() got {name!r} with overlap_with_ddp=True, which is not supported: leave that out")
         yield from ((name, thing.optim), (f"{name} settings", _settings_of(thing)))
+    elif megatron.holds_optimizers(thing):
+        yield from megatron.parts_of(name, thing).items()
     elif kind == "Accelerator":
         yield name, Value(lambda: thing.step, lambda step: setattr(thing, "step", step))
         yield from _parts_of(f"{name}.scaler", thing.scaler)

@@ -13,6 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from seamark._state.buffers import Buffers
 from seamark._state.checksums import checksum
 from seamark._state.in_place import FirstTensors, OptimizerTensors
+from seamark._state.megatron import MegatronModels, holds_optimizers
 from seamark._state.resharding import offsets
 from seamark._state.schema import BUFFERS, KEYS, OFFSETS, OPTIMIZED, WITHOUT_MODEL, PackedState, entries, metadata
 from seamark._state.settings import Settings
@@ -26,7 +27,7 @@ from seamark._state.state_dicts import (
 )
 from seamark._state.stateful import Value, as_metric, as_value
 from seamark._torch import gpu
-from seamark._torch.modules import scaler_stages
+from seamark._torch.modules import all_buffers, scaler_stages
 from seamark._torch.tensors import is_sharded, local, map_tensors, on_gpu, to_gpu, tree_leaves
 
 BUILD = "build() returned"
@@ -77,6 +78,7 @@ class TrainingState:
         self._in_modules |= self._metrics
         self.is_sharded = any(is_sharded(weight) for _, _, weight in self._all_parameters())
         """Whether parameters are sharded: then the objects refer to process groups, and don't outlive these."""
+        self.megatron = MegatronModels()
         self._offsets: dict[str, dict[str, list[int]]] = {}
         self._backup: list[tuple[nn.Parameter, torch.Tensor]] = []
         self._loaded_into: list[tuple[torch.device, tuple[int, ...]]] | None = None
@@ -84,7 +86,7 @@ class TrainingState:
         self._not_on_gpu_yet: Mapping[str, list[str]] = {}
         """Loaded tensors that wait for the script to move the models to a GPU."""
         for _, _, parameter in self._all_parameters():
-            if parameter.requires_grad:
+            if parameter.requires_grad and parameter.is_leaf:
                 parameter.register_post_accumulate_grad_hook(_let_signals_in)
 
     def models(self) -> Iterator[tuple[str, nn.Module]]:
@@ -190,7 +192,7 @@ class TrainingState:
     def tensors(self) -> Iterator[torch.Tensor]:
         """All tensors that `load` replaces."""
         for _, model in self.models():
-            yield from model.buffers()
+            yield from all_buffers(model)
         for _, _, parameter in self._all_parameters():
             yield parameter
         for thing in self._stateful.values():
@@ -364,6 +366,11 @@ def _check(objects: object, given_by: str) -> None:
             raise TypeError(
                 f"build() returned {name!r}, a ZeroRedundancyOptimizer, whose step communicates and so can't be "
                 "committed: use a plain optimizer, and fully_shard() to divide its state among the ranks"
+            )
+        if given_by == BUILD and holds_optimizers(thing):
+            raise TypeError(
+                f"build() returned {name!r}, which belongs to an optimizer of Megatron, whose step communicates and so "
+                "can't be committed: use seamark.track() or --auto-resume"
             )
         if (
             given_by == BUILD

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import Any
 
@@ -20,6 +20,8 @@ INTERNALS = frozenset(name for name in vars(nn.Module()) if "hook" in name) - {"
 own_buffers: Callable[[Any], dict[str, Any]] = attrgetter("_buffers")
 """The dict in which a module keeps them. Unlike ``named_buffers``, it has those that are None, and can be changed."""
 non_persistent_buffers: Callable[[Any], set[str]] = attrgetter("_non_persistent_buffers_set")
+all_buffers: Callable[[Any], Iterable[Any]] = nn.Module.buffers
+"""Those of a module and its layers. Megatron's DistributedDataParallel hides this method behind a list."""
 
 
 def registered_names(thing: object) -> set[str]:

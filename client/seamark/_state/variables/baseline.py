@@ -19,6 +19,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
 from seamark._base.user_code import is_users_class, is_users_function, is_users_module
+from seamark._state.megatron import DATA_PARALLEL, is_from
 from seamark._state.variables import kinds
 from seamark._state.variables.kinds import ATTRIBUTES, ITEMS, SCALARS, SEQUENCE, Kind
 from seamark._state.variables.scopes import Scopes, Variables
@@ -274,7 +275,8 @@ class Baseline:
         if issubclass(kind, type):
             return {name for name in names if type(names[name]) is not types.FunctionType and _is_special(name)}
         if issubclass(kind, nn.Module):
-            if id(thing) in self._wrappers or ("reducer" in names and has_reducer(thing)):
+            has_buckets = ("reducer" in names and has_reducer(thing)) or is_from(thing, DATA_PARALLEL)
+            if id(thing) in self._wrappers or has_buckets:
                 return _AllBut(STRUCTURE)
             return INTERNALS
         return (PRIVATE_ITERATOR,) if issubclass(kind, DataLoader) else ()

@@ -29,6 +29,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from seamark._base.user_code import is_users_class, is_users_function
+from seamark._state.megatron import DATA_PARALLEL
 from seamark._state.random_numbers import is_generator
 from seamark._torch import gpu
 
@@ -128,7 +129,7 @@ def _kind_of_class(kind: type) -> Kind | None:
         return _NEEDS_A_LOOK
     if is_generator(kind) or kind in (bytearray, array.array):
         return Kind.DATA
-    if module.startswith(("torch.distributed.", "torch.jit.")) and not _is_layer_or_sampler(kind):
+    if module.startswith(("torch.distributed.", "torch.jit.", DATA_PARALLEL)) and not _is_layer_or_sampler(kind):
         return Kind.OF_PROCESS
     if issubclass(kind, (*CONTAINERS, *NAMESPACES, *TRAINING_CLASSES, *LEADING_ON, types.CellType)):
         return Kind.OPEN

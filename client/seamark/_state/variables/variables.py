@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import functools
 import inspect
@@ -53,8 +54,8 @@ class Variables:
         """Call it before the first update, with the tensors and containers that the rest of a snapshot has."""
         self._weights = [weight for weight in weights if kinds.kind_of(weight) is Kind.DATA]
         self._find_addresses()
-        watched = self.baseline.watches.all.items()
-        aliases = [key for key, watch in watched if self._weight_at(watch.get()) is not None]
+        watched, addresses = self.baseline.watches.all.items(), sorted(self._by_address)
+        aliases = [key for key, watch in watched if self._is_in_weight(watch.get(), addresses)]
         self.baseline.leave_out({*aliases, *map(id, self._weights), *map(id, others)})
         self.baseline.watches.read_digests()
         if left_out := self.baseline.left_out:
@@ -149,6 +150,17 @@ class Variables:
             if (found.data_ptr(), found.shape, found.stride()) == (own.data_ptr(), own.shape, own.stride())
             else None
         )
+
+    def _is_in_weight(self, tensor: Any, addresses: list[int]) -> bool:
+        """Whether it is a weight or a piece of one, as an optimizer has that the ranks divide among them."""
+        if self._weight_at(tensor) is not None:
+            return True
+        is_plain = type(tensor) is torch.Tensor and has_memory(tensor) and tensor.is_contiguous()
+        if not is_plain or not (after := bisect.bisect(addresses, tensor.data_ptr())):
+            return False
+        weight = local(self._by_address[addresses[after - 1]])
+        is_inside = tensor.data_ptr() + tensor.nbytes <= weight.data_ptr() + weight.nbytes
+        return bool(is_inside and weight.is_contiguous() and weight.device == tensor.device)
 
     def _parameter_like(self, tensor: torch.Tensor) -> torch.Tensor | None:
         if (weight := self._weight_at(tensor)) is not None or not is_sharded(tensor):

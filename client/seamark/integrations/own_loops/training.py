@@ -21,6 +21,7 @@ from torch import nn
 from seamark._base.exceptions import RestartAbort
 from seamark._engine.save_schedule import FOR_AUTO_RESUME
 from seamark._engine.training_run import TrainingRun, explained
+from seamark._state import megatron
 from seamark._state.encoding import from_bytes, to_bytes
 from seamark._state.schema import PackedState, entries
 from seamark._state.settings import Settings
@@ -30,6 +31,7 @@ from seamark._state.variables.kinds import attributes_of
 from seamark._state.variables.scopes import Scopes
 from seamark._state.variables.variables import Variables
 from seamark._torch.group import default_store, gather, own_rank, world_size
+from seamark._torch.modules import all_buffers
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import current_call, why_no_rank
 from seamark._worker.state_settings import StateSettings
@@ -70,6 +72,8 @@ class Start:
         kinds = {kind.__name__ for module in self._named(nn.Module).values() for kind in type(module).__mro__}
         for kind in kinds & UNKNOWN_MODULES.keys():
             raise Unsupported(f"it uses {UNKNOWN_MODULES[kind]}")
+        if problem := megatron.unknown(self._named(nn.Module).values()):
+            raise Unsupported(problem)
         if self._is_lazy:
             raise Unsupported("a lazy layer has no weights yet when the loop begins: make one forward pass before it")
         models = [thing for thing in self.objects.values() if isinstance(thing, nn.Module)]
@@ -100,7 +104,7 @@ class Start:
         modules, known, models = self._named(nn.Module), set[int](), {}
         layers = {id(layer) for module in modules.values() for layer in module.children()}
         whole = {name: module for name, module in modules.items() if id(module) not in layers}
-        tensors = {name: set(map(id, (*module.parameters(), *module.buffers()))) for name, module in whole.items()}
+        tensors = {name: set(map(id, (*module.parameters(), *all_buffers(module)))) for name, module in whole.items()}
         # Of several wrappers around one model, the first is enough.
         for name in sorted(whole, key=lambda name: -len(tensors[name])):
             if not tensors[name] <= known:

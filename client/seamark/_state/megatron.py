@@ -1,0 +1,232 @@
+"""What a training with Megatron-Core has beside modules and variables. Only this module uses Megatron's names.
+
+Its optimizers hold those of torch, whose parameters are the master weights, so they go the usual way. Checksums show
+which ranks have different tensors. The buffers of its DistributedDataParallel stay those of the new process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import nn
+
+from seamark._state.stateful import Value
+from seamark._worker.notices import tell_user
+
+TESTED = (0, 16)
+DATA_PARALLEL = "megatron.core.distributed."
+"""The package of its wrappers around models, and of their buffers."""
+WHOLE_OPTIMIZERS = {"ChainedOptimizer", "Float16OptimizerWithFloat16Params", "FP32Optimizer"}
+"""Their ``state_dict`` lacks nothing, and release 0.3.0 has saved it."""
+UNTESTED_MODULES = {
+    "transformer_engine": "Transformer Engine",
+    "apex": "Apex",
+    "megatron.core.optimizer.cpu_offloading": "an optimizer on the CPU",
+    "emerging_optimizers": "Muon",
+}
+"""By the module of a class of a layer or an optimizer."""
+UNTESTED_LOOPS = {"megatron.training": "the loop of Megatron-LM", "megatron.bridge": "Megatron Bridge"}
+UNTESTED_SETTINGS = {
+    "fp8": "FP8",
+    "fp4": "FP4",
+    "cuda_graph_impl": "CUDA graphs",
+    "context_parallel_size": "context parallelism",
+}
+MAY_DIFFER = "after a fault the result may differ from that of an undisturbed run, because "
+
+
+def is_from(thing: object, package: str = "megatron.") -> bool:
+    """Whether its class, or a base of that, is of this package."""
+    return any(str(kind.__module__).startswith(package) for kind in type(thing).__mro__)
+
+
+# --- optimizers and schedules ------------------------------------------------------------------------------
+
+
+def holds_optimizers(thing: object) -> bool:
+    """Whether it is an optimizer or a schedule of Megatron."""
+    is_of_megatron = is_from(thing) and not isinstance(thing, nn.Module | torch.optim.Optimizer)
+    return is_of_megatron and hasattr(thing, "state_dict") and (_is_optimizer(thing) or hasattr(thing, "optimizer"))
+
+
+def parts_of(name: str, thing: Any) -> dict[str, Any]:
+    """What a snapshot has of such an object, by name. The variables have the rest, such as the scale of the loss."""
+    if not _is_optimizer(thing):
+        # The schedule's own load would add the saved steps to those that it has.
+        return {name: Value(thing.state_dict, vars(thing).update)}
+    found = [thing]
+    for outer in filter(holds_optimizers, found):
+        members = (each for value in vars(outer).values() for each in (value if type(value) is list else [value]))
+        found.extend(each for each in members if _is_optimizer(each) and each not in found)
+    plain = [each for each in found if isinstance(each, torch.optim.Optimizer)]
+    if {type(each).__name__ for each in found if each not in plain} <= WHOLE_OPTIMIZERS:
+        return {name: thing}
+    return {f"{name}[{number}]" if number else name: each for number, each in enumerate(plain)}
+
+
+def _is_optimizer(thing: object) -> bool:
+    return hasattr(type(thing), "zero_grad") and not isinstance(thing, nn.Module)
+
+
+# --- the tracker of random numbers -------------------------------------------------------------------------
+
+
+def get_tracker() -> dict[str, bytes]:
+    """The states of the generators for dropout in divided layers. `unknown` says if they can't be read."""
+    try:
+        return _tracker_as_bytes()
+    except Exception:
+        return {}
+
+
+def set_tracker(saved: Mapping[str, bytes]) -> None:
+    """Takes them over. A CUDA graph may hold a generator, so that is not replaced."""
+    states = _tracker() if get_tracker() else {}
+    for name, data in saved.items() if states else ():
+        state = torch.frombuffer(bytearray(data), dtype=torch.uint8)
+        if isinstance(states.get(name), torch.Generator):
+            states[name].set_state(state)
+        else:
+            states[name] = state
+
+
+def _tracker() -> dict[str, Any]:
+    # get_cuda_rng_tracker() would make one, in the place of the kind that the script is about to ask for.
+    if "megatron.core" in sys.modules:
+        with contextlib.suppress(AssertionError):
+            states: dict[str, Any] = sys.modules["megatron.core"].tensor_parallel.random.get_all_rng_states()
+            return states
+    return {}
+
+
+def _tracker_as_bytes() -> dict[str, bytes]:
+    return {
+        name: (state.get_state() if isinstance(state, torch.Generator) else state).numpy().tobytes()
+        for name, state in _tracker().items()
+    }
+
+
+# --- the models --------------------------------------------------------------------------------------------
+
+
+def unknown(modules: Iterable[nn.Module]) -> str:
+    """What Seamark misses in the Megatron-Core of these modules; empty if nothing, or if they are of none."""
+    own = list(filter(is_from, modules))
+    try:
+        if own:
+            _tracker_as_bytes()
+        for wrapper in own:
+            if is_from(wrapper, DATA_PARALLEL):
+                _LateGather(wrapper)
+    except Exception as error:
+        return _problem(error)
+    return ""
+
+
+class _LateGather:
+    """With ``overlap_param_gather``, an update writes only this rank's part of the weights.
+
+    Hooks in the next forward pass gather the rest. So a snapshot has old values there, and needs no collective.
+    """
+
+    def __init__(self, wrapper: Any) -> None:
+        # All names are looked up now, so that the user hears of a missing one at the start.
+        self._groups = [*wrapper.bucket_groups, *wrapper.expert_parallel_bucket_groups]
+        self._enable, self._disable = wrapper.enable_forward_pre_hook, wrapper.disable_forward_pre_hook
+        self.hooks = wrapper.remove_forward_pre_hook_handles
+        self.is_used = bool(wrapper.ddp_config.overlap_param_gather)
+        _ = [(group.param_gather_handle, group.param_gather_dispatched) for group in self._groups]
+
+    def wait(self) -> None:
+        """Has the present stream wait for the gathers that have begun."""
+        for group in self._groups:
+            if group.param_gather_handle is not None:
+                group.param_gather_handle.wait()
+
+    def begin_again(self, *, has_hooks: bool) -> None:
+        """Has the next forward pass gather all weights, also if an evaluation before the loop has just done so."""
+        self.wait()
+        for group in self._groups:
+            group.param_gather_handle, group.param_gather_dispatched = None, False
+        # Megatron-LM and its copies turn the hooks on only after their first step.
+        if has_hooks and not self.hooks:
+            self._enable()
+        elif self.hooks and not has_hooks:
+            self._disable(False)
+
+
+class MegatronModels:
+    """Those of one training, which has none by default. It tells the user what is unknown or not tested.
+
+    Args:
+        things: the modules and the optimizers of torch that the script's variables lead to.
+    """
+
+    def __init__(self, things: Sequence[Any] = ()) -> None:
+        own = [thing for thing in things if isinstance(thing, nn.Module) and is_from(thing)]
+        wrappers = [module for module in own if is_from(module, DATA_PARALLEL)]
+        self._is_waiting = is_waiting = [False]
+        weights = [weight for wrapper in wrappers for weight in wrapper.parameters() if weight.requires_grad]
+        for weight in weights:
+            weight.register_post_accumulate_grad_hook(lambda _: is_waiting.__setitem__(0, True))
+        for optimizer in (thing for thing in things if weights and isinstance(thing, torch.optim.Optimizer)):
+            optimizer.register_step_post_hook(lambda *_: is_waiting.__setitem__(0, False))
+        self._gathers: list[_LateGather] = []
+        if problem := unknown(own):
+            tell_user(MAY_DIFFER + problem)
+        elif own:
+            self._gathers = [gather for gather in map(_LateGather, wrappers) if gather.is_used]
+            if limits := " and ".join(_untested(things)):
+                tell_user(f"Seamark is not tested with {limits}: check this training with seamark verify")
+
+    @property
+    def hide_gradients(self) -> bool:
+        """Whether their buffers have gradients that no update has used yet."""
+        return self._is_waiting[0]
+
+    def packed(self) -> list[bool]:
+        """The value of ``Metadata.gathering_hooks``. Call it before the weights are copied."""
+        with _guarded():
+            for gather in self._gathers:
+                gather.wait()
+        return [bool(gather.hooks) for gather in self._gathers]
+
+    def before_load(self, packed: Sequence[bool]) -> None:
+        """Takes it over. Call it before the weights are filled."""
+        with _guarded():
+            for number, gather in enumerate(self._gathers):
+                gather.begin_again(has_hooks=packed[number] if number < len(packed) else bool(gather.hooks))
+
+
+@contextlib.contextmanager
+def _guarded() -> Iterator[None]:
+    """A name that was there at the start may mean something else in another release."""
+    try:
+        yield
+    except (AttributeError, TypeError) as error:
+        tell_user(MAY_DIFFER + _problem(error))
+
+
+def _problem(error: Exception) -> str:
+    return f"Seamark does not know a part of Megatron-Core {_version()} ({error})"
+
+
+def _untested(things: Sequence[Any]) -> Iterator[str]:
+    if tuple(map(int, re.findall(r"\d+", _version())[:2])) != TESTED:
+        yield f"Megatron-Core {_version()}"
+    kinds = {type(thing): thing for thing in things}.values()
+    yield from (what for name, what in UNTESTED_MODULES.items() if any(is_from(thing, name) for thing in kinds))
+    yield from (what for name, what in UNTESTED_LOOPS.items() if name in sys.modules)
+    configs = [vars(thing).get("config") for thing in kinds if is_from(thing)]
+    for name, what in UNTESTED_SETTINGS.items():
+        if any(getattr(config, name, None) not in (None, 1, "none") for config in configs):
+            yield what
+
+
+def _version() -> str:
+    return str(getattr(sys.modules.get("megatron.core"), "__version__", "without a version"))
