@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from seamark._base.user_code import is_users_file
 from support.checkout import PROGRAMS
 from support.proofs import size
 from support.standalone import standalone, torchrun
@@ -95,3 +96,9 @@ def test_the_job_trains_without_each_name_and_says_what_is_unknown_or_not_tested
         assert re.findall(pattern, terminal) == list(NAMES), terminal
     assert "not tested with Megatron-Core 0.99.0 and the loop of Megatron-LM:" in terminal
     assert terminal.count("note:") - terminal.count("auto-resume is attached") == 2 * len(NAMES) + 1, terminal
+
+
+def test_in_a_checkout_only_the_loops_around_the_model_count_as_the_users(home: Path) -> None:
+    """The position in the data is kept by the ``next()`` in the third file."""
+    files = ("core/transformer/transformer_block.py", "training/training.py", "core/rerun_state_machine.py")
+    assert [is_users_file(str(home / "megatron" / file)) for file in files] == [False, True, True]

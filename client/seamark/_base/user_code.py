@@ -13,12 +13,15 @@ from seamark._base.source_files import STANDARD_LIBRARY
 
 SEAMARK = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 NOT_THE_USERS = (STANDARD_LIBRARY, SEAMARK + os.sep, SEAMARK + "d" + os.sep, "<")
+LIBRARIES_IN_CHECKOUTS = ("megatron/core/*/*",)
+"""Megatron-LM is run from a checkout, and to follow the loops in its layers and optimizers would take minutes."""
 
 
 @functools.cache
 def is_users_file(path: str) -> bool:
     """Whether a source file counts as a part of the script. Two variables add packages and leave files out."""
-    if any(fnmatch.fnmatch(path, f"*/{pattern}") or path == pattern for pattern in _listed(IGNORED_FILES)):
+    ignored = (*LIBRARIES_IN_CHECKOUTS, *_listed(IGNORED_FILES))
+    if any(fnmatch.fnmatch(path, f"*/{pattern}") or path == pattern for pattern in ignored):
         return False
     _, is_installed, module = path.rpartition("-packages/")
     if is_installed:
