@@ -163,6 +163,8 @@ def evaluate(chunks):
 
 
 def digest(chunks):
+    # With ``early``, another stream may still be gathering the weights.
+    torch.cuda.synchronize()
     weights = [weight.detach().float().cpu().numpy() for each in chunks for weight in each.parameters()]
     return hashlib.sha256(b"".join(map(bytes, weights))).hexdigest()
 
