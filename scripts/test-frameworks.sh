@@ -3,7 +3,7 @@
 # set is installed into a copy of .venv, which is removed afterwards.
 #
 #   scripts/test-frameworks.sh                       all sets
-#   scripts/test-frameworks.sh trl oldest            some of them: trl, deepspeed, torchtitan, oldest
+#   scripts/test-frameworks.sh trl oldest            some of them: trl, deepspeed, torchtitan, megatron, oldest
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -21,16 +21,16 @@ install() {
     python -m pip install --quiet --no-compile --disable-pip-version-check "$@"
 }
 
-on_gpus() {
-    if python -c 'import sys, torch; sys.exit(torch.cuda.device_count() < 2)'; then
-        "$@"
+on_gpus() { # how many, the command...
+    if python -c "import sys, torch; sys.exit(torch.cuda.device_count() < $1)"; then
+        "${@:2}"
     else
         echo "== on simulated GPUs"
-        env -u CUDA_VISIBLE_DEVICES tests/gpu/simulator/run 2 "$@"
+        env -u CUDA_VISIBLE_DEVICES tests/gpu/simulator/run "$@"
     fi
 }
 
-(($#)) || set -- trl deepspeed torchtitan oldest
+(($#)) || set -- trl deepspeed torchtitan megatron oldest
 for name; do
     echo "== $name"
     case $name in
@@ -39,21 +39,25 @@ for name; do
         python -m pytest tests/unit/client/integrations/test_frozen_weights.py
         python -m pytest tests/integration/test_auto_resume_trl.py
         python -m pytest --long tests/integration/test_auto_resume_transformers.py -k peft
-        on_gpus python -m pytest --long tests/gpu/test_auto_resume_on_gpus.py -k peft
+        on_gpus 2 python -m pytest --long tests/gpu/test_auto_resume_on_gpus.py -k peft
         ;;
     deepspeed)
         install deepspeed==0.20.3 ninja peft
         python -m pytest tests/integration/test_auto_resume_deepspeed.py
         python -m pytest --long tests/integration/test_auto_resume_deepspeed.py
         python -m pytest tests/integration/test_{launched_ranks,changed_frameworks}.py -k deepspeed
-        on_gpus python -m pytest --long tests/gpu/test_deepspeed_on_gpus.py
+        on_gpus 2 python -m pytest --long tests/gpu/test_deepspeed_on_gpus.py
         ;;
     torchtitan)
         install torchtitan==0.3.0
-        on_gpus python -m pytest tests/gpu/test_auto_resume_torchtitan.py
+        on_gpus 2 python -m pytest tests/gpu/test_auto_resume_torchtitan.py
         # This release can't be imported with an older torch.
         PIP_CONSTRAINT=<(echo torch==2.15.0) install torchtitan==0.4.0 torch==2.15.0
-        on_gpus python -m pytest tests/gpu/test_auto_resume_torchtitan.py
+        on_gpus 2 python -m pytest tests/gpu/test_auto_resume_torchtitan.py
+        ;;
+    megatron)
+        install megatron-core==0.16.1
+        on_gpus 4 python -m pytest --long tests/gpu/test_megatron_on_gpus.py
         ;;
     oldest)
         install transformers==5.3.0 lightning==2.5.0.post0
@@ -63,7 +67,7 @@ for name; do
         python -m pytest tests/integration/test_auto_resume_transformers.py -k change_no_step
         ;;
     *)
-        echo "test-frameworks.sh: no set is called $name: give trl, deepspeed, torchtitan or oldest" >&2
+        echo "test-frameworks.sh: no set is called $name: give trl, deepspeed, torchtitan, megatron or oldest" >&2
         exit 2
         ;;
     esac

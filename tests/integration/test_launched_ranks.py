@@ -70,7 +70,7 @@ def test_deepspeed(tmp_path: Path) -> None:
     pytest.importorskip("deepspeed")
     options = ["--num_accelerators", "2", "--master_port", str(free_ports(1)[0]), "--no_local_rank"]
     check_kills_and_sigterm(
-        tmp_path, ["deepspeed", *options, UNCHANGED / "with_deepspeed.py", "zero2"], updates=updates_per_step("zero2")
+        tmp_path, ["deepspeed", *options, UNCHANGED / "with_deepspeed.py", "zero2"], updates=updates_per_step
     )
 
 

@@ -17,7 +17,7 @@ from seamark._state.state_dicts import copied
 from seamark._state.tracked_state import TrackedState
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.integrations import deepspeed_engine
-from seamark.integrations.attached import Unsupported
+from seamark.integrations.attaching import Unsupported
 from seamark.integrations.attributes import Holder
 
 ON_GPU = torch.cuda.is_available()

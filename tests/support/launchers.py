@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from support.checkout import PROGRAMS
@@ -38,19 +38,22 @@ def run_with_faults(home: Path, faults: str, command: Sequence[str | Path], *opt
 
 
 def check_kills_and_sigterm(
-    home: Path, command: Sequence[str | Path], plain: Sequence[str | Path] = (), *, updates: int = 1
+    home: Path,
+    command: Sequence[str | Path],
+    plain: Sequence[str | Path] = (),
+    *,
+    updates: Callable[[Path], int] = lambda _: 1,
 ) -> str:
     """Returns the terminal's text of the first job.
 
-    ``plain`` is the command without Seamark, if that is another. ``updates`` are those of an optimizer in one step.
+    ``plain`` is the command without Seamark, if that is another. ``updates`` counts those of an optimizer in a step.
     """
     terminal = run_with_faults(home, KILLS_AND_SIGTERM, command, code=143)
     assert terminal.count("auto-resume is attached to") == 1, terminal
     assert "had started rank 1 (pid " in terminal
     assert not [false for false in ("found no training", "warning: the script is started") if false in terminal]
     assert "to start again, remove" in run_with_faults(home, KILLS_AND_SIGTERM, command)
-    assert (
-        check_same_training(home / "out", run_plainly(home / "plain", plain or command), most_repeated=updates)[-1] == 0
-    )
+    without = run_plainly(home / "plain", plain or command)
+    assert check_same_training(home / "out", without, most_repeated=updates(without))[-1] == 0
     assert not list(home.rglob("_seamark*"))
     return terminal

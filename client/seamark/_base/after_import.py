@@ -14,7 +14,7 @@ from typing import Any
 class AfterImport(importlib.abc.MetaPathFinder):
     """Calls a function when the script has imported a module. A script may look for it without importing it."""
 
-    def __init__(self, module: str, then: Callable[[], None]) -> None:
+    def __init__(self, module: str, then: Callable[[], object]) -> None:
         self._module = module
         self._then = then
         self._is_searching = False

@@ -22,6 +22,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from seamark._base.user_code import is_users_function
 from seamark._state.state_dicts import unprepared
 from seamark._state.stateful import as_value
+from seamark._torch.modules import all_buffers
 from seamark._torch.tensors import local
 from seamark._worker.notices import some, tell_user
 
@@ -123,7 +124,7 @@ class AttributeState:
     def _is_new(self, thing: Any) -> bool:
         """Notes an object. Returns whether it has a state that no earlier one had, as a wrapper has not."""
         thing = unprepared(thing)
-        parts = [*thing.parameters(), *thing.buffers()] if isinstance(thing, nn.Module) else [thing]
+        parts = [*thing.parameters(), *all_buffers(thing)] if isinstance(thing, nn.Module) else [thing]
         new = set(map(id, parts)) - self._seen
         self._seen |= new
         return bool(new)

@@ -115,7 +115,7 @@ class Index:
 
     def remove_at_exit(self) -> None:
         """Call it when the script has ended well. The same command then trains from the start, as without Seamark."""
-        atexit.register(lambda pid: os.getpid() == pid and self.remove(), os.getpid())
+        atexit.register(lambda pid: self.remove() if os.getpid() == pid else None, os.getpid())
 
     def remove(self) -> None:
         """The same at once."""
