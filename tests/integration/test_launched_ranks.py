@@ -7,6 +7,7 @@ import os
 import shlex
 import subprocess
 import sys
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -168,7 +169,9 @@ print(json.dumps(sorted(name for name in os.environ if name.startswith(("RANK", 
 def test_a_program_below_a_worker_starts_as_under_python_and_has_no_rank(tmp_path: Path) -> None:
     (tmp_path / "out/sub").mkdir(parents=True)
     (tmp_path / "out/sub/shown.py").write_text(SHOWS_ITSELF)
-    line = f"{sys.executable} sub/../sub/shown.py a; {sys.executable} -m sub.shown b"
+    line = f"{sys.executable} sub/../sub/shown.py a; {sys.executable} -m sub.shown b; {sys.executable} archive"
+    with zipfile.ZipFile(tmp_path / "out/archive", "w") as archive:
+        archive.writestr("__main__.py", SHOWS_ITSELF)
     more = {"script": "sh", "arguments": ("-c", line), "quiet": False}
     prefix = ("env", "-C", str(tmp_path / "out"), "-u", "OMP_NUM_THREADS")
     with standalone(tmp_path, "--auto-resume", prefix=prefix, **more) as run:
@@ -176,15 +179,28 @@ def test_a_program_below_a_worker_starts_as_under_python_and_has_no_rank(tmp_pat
         found = [json.loads(line) for line in run.text().splitlines() if line.startswith("[")]
     plain = subprocess.run([*prefix, "sh", "-c", line], capture_output=True, text=True, check=True).stdout
     assert found[::2] == list(map(json.loads, plain.splitlines()))[::2]
-    assert found[1::2] == [["NODE_RANK"]] * 2
+    assert found[1::2] == [["NODE_RANK"]] * 3
 
 
+DIES_AT_ONCE = """
+import os
+from seamark._worker import canaries, launched
+launched.begin_training()
+canaries.worker_page("").watch_unwrapped_loop(True)
+os.kill(os.getpid(), 9)
+"""
 BECOMES_A_RANK = """
 import os, sys
 from seamark._worker import launched
 os.setuid(int(sys.argv[1]))
 print("refused:", launched.begin_training() or "no", launched.rank_memory() is not None)
 """
+
+
+def test_a_rank_that_dies_as_soon_as_it_has_joined_is_seen(tmp_path: Path) -> None:
+    line = shlex.join([sys.executable, "-c", DIES_AT_ONCE]) + " | cat"
+    with standalone(tmp_path, "--max-restarts", "0", script="sh", arguments=("-c", line)) as run:
+        assert run.finish() == 1, run.text()
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to be another user")

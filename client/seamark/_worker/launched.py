@@ -25,9 +25,10 @@ from seamark._worker import progress
 from seamark._worker.canaries import forget_worker_page
 from seamark._worker.host_memory import MEMFD_NAME, HostMemory, host_memory
 from seamark._worker.launcher_advice import advice
-from seamark._worker.notices import tell_user
+from seamark._worker.notices import hand_over, tell_user
 from seamark._worker.progress import PROGRESS_FD, ListedRank, ProgressPage
 from seamark._worker.rank_sets import SIDE_PROCESS, RankSets
+from seamark.protocol import legacy
 
 RLIMIT_LOCKS = 10
 """This limit has the mark that all processes below a worker inherit (``keeper/base/marks.py``)."""
@@ -174,6 +175,8 @@ def _join(worker: Worker) -> str:
         os.environ[PROGRESS_FD] = str(own_page := progress.create())
         page.launched = [*listed, ListedRank(os.getpid(), own_page, rank)]
     forget_worker_page()
+    # The agent reads the list before it answers.
+    hand_over(legacy.receipt_request)
     os.register_at_fork(after_in_child=_forget)
     if rank == 0 and (note := IN_TURN if number > 1 else advice(worker.pid, ranks)):
         tell_user(note)

@@ -39,7 +39,7 @@ def install() -> None:
     _seed("")
     if sys.argv[0] == "-m":
         _around_main(None)
-    elif os.path.isfile(sys.argv[0]) and not sys.argv[0].endswith((".pyc", ".pyz", ".zip")):
+    elif os.path.isfile(sys.argv[0]) and not sys.argv[0].endswith(".pyc"):
         _around_main(sys.argv[0])
     else:
         hooks.begin_script(sys.argv)
@@ -57,8 +57,11 @@ def _seed(name: str) -> None:
 
 
 def _around_main(script: str | None) -> None:
-    """Python compiles a script in C, where its loops would get no hooks. But it leaves one to ``runpy`` for whose path
-    there is an importer."""
+    """Runs the script, or with None the module of ``-m``, as a worker would.
+
+    Python compiles a script in C, where its loops would get no hooks. But if the script's path has an importer, as that
+    of an archive has, Python leaves it to ``runpy``.
+    """
     undo = contextlib.ExitStack()
 
     def find_importer(path: str) -> Any:
@@ -68,8 +71,8 @@ def _around_main(script: str | None) -> None:
 
     def run_as_main(name: str, *more: Any) -> None:
         undo.close()
-        if script is None:
-            with hooks.running_script([name, *sys.argv[1:]]):
+        if script is None or sys.path_importer_cache.get(sys.path[0]) is not find_importer:
+            with hooks.running_script([script or name, *sys.argv[1:]]):
                 getattr(runpy, RUN_AS_MAIN)(name, *more)
             return
         path = sys.path.pop(0)
@@ -80,5 +83,5 @@ def _around_main(script: str | None) -> None:
             hooks.run_as_main(path)
 
     undo.enter_context(replaced(runpy, **{RUN_AS_MAIN: run_as_main}))
-    sys.path_hooks.insert(0, find_importer)
+    sys.path_hooks.append(find_importer)
     undo.callback(sys.path_hooks.remove, find_importer)

@@ -39,7 +39,7 @@ def worker_report(
 def receipt_request(job: str, member: str, incarnation: str) -> WorkerHello:
     """A message whose answer shows that those before it have arrived.
 
-    An agent of any release answers a greeting. It has no other effect unless it comes from the worker's own socket.
+    An agent of any release answers a greeting. Only one from the worker's own socket counts as such.
     """
     from seamark.protocol.messages import WorkerHello
 

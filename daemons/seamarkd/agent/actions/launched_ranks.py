@@ -51,27 +51,28 @@ class LaunchedRanks:
         self._ranks: dict[ListedRank, Rank] = {}
         self._ended: set[ListedRank] = set()
         self._idle: dict[ListedRank, tuple[float, Verdict]] = {}
+        self._had_ranks = False
         self.failure: tuple[ListedRank, int] | None = None
 
     @property
     def page(self) -> ProgressPage:
         """The page that stands for the worker."""
-        self._follow_list()
+        self.follow_list()
         if self._page.attached or not self._ranks:
             return self._page
         return min(self._ranks.values(), key=lambda rank: rank.listed.rank).watch.page
 
     def living(self) -> list[Rank]:
         """Those that have not ended, by rank."""
-        self._follow_list()
+        self.follow_list()
         found = (rank for rank in self._ranks.values() if rank.listed not in self._ended)
         return sorted(found, key=lambda rank: rank.listed.rank)
 
     def are_interrupted(self) -> bool | None:
         """When the worker has ended: whether its ranks have not finished their training; None if it had none."""
-        self._follow_list()
+        self.follow_list()
         is_in_loop = any(rank.watch.page.in_plain_loop for rank in self._ranks.values())
-        return bool(self.failure or is_in_loop) if self._page.launched else None
+        return bool(self.failure or is_in_loop) if self._had_ranks else None
 
     def look(self, now: float) -> Hang | None:
         """Whether they hang. Call it a few times a second."""
@@ -80,25 +81,21 @@ class LaunchedRanks:
             if (hang := rank.watch.look(now, -1)) is None:
                 continue
             if hang.verdict.kind != "idle":
-                return hang._replace(
-                    verdict=hang.verdict._replace(text=f"rank {rank.listed.rank}: {hang.verdict.text}")
-                )
+                text = f"rank {rank.listed.rank}: {hang.verdict.text}"
+                return hang._replace(verdict=hang.verdict._replace(text=text))
             self._idle[rank.listed] = now, hang.verdict
         verdict = of_all_ranks(now, [self._idle.get(rank.listed) for rank in living])
         return verdict and Hang(-1, verdict, 0.0)
-
-    def kill(self) -> None:
-        """Kills them all. Their snapshots are in the host's memory, and a launcher would give them many seconds."""
-        for rank in self.living():
-            _send(rank.pidfd, signal.SIGKILL)
 
     def close(self) -> None:
         """Closes its descriptors."""
         for listed in list(self._ranks):
             self._forget(listed)
 
-    def _follow_list(self) -> None:
+    def follow_list(self) -> None:
+        """Watches those that the worker's page lists now."""
         listed = self._page.launched
+        self._had_ranks = self._had_ranks or bool(listed)
         for old in self._ranks.keys() - listed:
             self._forget(old)
         for new in set(listed) - self._ranks.keys() - self._ended:
@@ -136,8 +133,9 @@ class LaunchedRanks:
         if has_failed and listed in self._page.launched and self.failure is None:
             self.failure = listed, status
         if self.failure and not self._is_ending():
-            _send(self._pidfd, signal.SIGKILL)
-            self.kill()
+            # The snapshots are in the host's memory, and a launcher would give the other ranks many seconds.
+            for pidfd in (self._pidfd, *(other.pidfd for other in self.living())):
+                _send(pidfd, signal.SIGKILL)
         elif self.failure and not self.living():
             _send(self._pidfd, signal.SIGTERM)
 

@@ -140,11 +140,12 @@ class WorkerStarter:
         running.workers[incarnation] = WorkerProcess(handle, watch, launched)
 
     def watch_canaries(self, job: str, incarnation: str) -> None:
-        """Watches the worker's canary threads, which its progress page names by now."""
+        """Watches the worker's canary threads and the ranks below it, which its progress page names by now."""
         running = self._jobs.get(job)
         worker = running.workers.get(incarnation) if running else None
         if worker is not None:
             worker.watch.arm()
+            worker.launched.follow_list()
 
     async def release(self, keeper: KeeperClient, process: ProcessInfo) -> None:
         """Lets a worker run whose process is in the job's record."""

@@ -223,7 +223,10 @@ class Agent:
         found = self.node.find(hello.job, hello.incarnation)
         if found is None or incarnation != hello.incarnation or found[1].member != hello.member:
             sentence = _not_ours(hello.member, hello.incarnation)
-            return [ToWorker(incarnation, Refused(0, "UNKNOWN_MEMBER", sentence, hello.job, hello.member))]
+            refusal = ToWorker(incarnation, Refused(0, "UNKNOWN_MEMBER", sentence, hello.job, hello.member))
+            # A rank below a launcher waits for this answer, so that it is watched before its first step.
+            is_below = found is not None and found[1].process.pid not in (0, hello.pid)
+            return [WatchWorker(hello.job, hello.incarnation), refusal] if is_below else [refusal]
         wrapped = self.wrapped(hello.job, incarnation) if hello.wrapped else []
         return [*wrapped, WatchWorker(hello.job, incarnation), ToWorker(incarnation, Welcome(0))]
 

@@ -45,7 +45,7 @@ class StartWorker(Struct, frozen=True):
 
 
 class WatchWorker(Struct, frozen=True):
-    """Watch the worker's canary threads: by now the worker has named them in its progress page."""
+    """Watch the worker's canary threads, or the ranks below it: by now its progress page names them."""
 
     job: str
     incarnation: str
