@@ -515,7 +515,9 @@ def test_a_worker_sees_what_it_sees_under_plain_python(
             del seen["env"]["SEAMARK_ADDRESS"]
             page = int(seen["env"].pop("SEAMARK_PROGRESS_FD"))
             assert page > 2
-            assert int(seen["env"].pop("SEAMARK_MEMORY_FD")) > 2
+            memory = int(seen["env"].pop("SEAMARK_MEMORY_FD"))
+            assert memory > 2
+            assert seen["env"].pop("SEAMARK_WORKER") == f"{exited.pid}:{page}:{memory}:1"
             seen["fds"] -= 2
             plain = subprocess.run(
                 ["env", "--default-signal", sys.executable, *(["-m"] if module else []), *argv],

@@ -127,8 +127,10 @@ class WorkerEnvironment:
             MissingEnvironmentError: a variable is missing or not a number; the message says how to start the script.
         """
         if COMMAND in environ:
-            # Its launcher may set neither of them, as ``mp.spawn`` does not.
-            environ = {"RANK": "0", "WORLD_SIZE": "1", **environ}
+            raise MissingEnvironmentError(
+                "the wrapper, replica groups, shards and RankMonitorClient need ranks that Seamark starts, and this "
+                "job runs a command: write `seamark run --nproc-per-node N SCRIPT`"
+            )
         try:
             return cls(
                 address=environ[ADDRESS],
@@ -150,3 +152,10 @@ class WorkerEnvironment:
             ) from None
         except ValueError as error:
             raise MissingEnvironmentError(f"{GENERATION}, RANK and WORLD_SIZE must be whole numbers: {error}") from None
+
+    @classmethod
+    def for_reports(cls) -> WorkerEnvironment:
+        """The same also below a command, whose ranks report in the name of their worker, and may have no RANK."""
+        if COMMAND not in os.environ:
+            return cls.read()
+        return cls.read({"RANK": "0", "WORLD_SIZE": "1", **{k: v for k, v in os.environ.items() if k != COMMAND}})

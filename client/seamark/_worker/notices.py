@@ -145,7 +145,7 @@ def hand_over(kind: Callable[..., Any], *, may_hurry: bool = False, **fields: ob
     """Sends a message of this worker to the agent, with the fields after its names. Returns whether it has arrived."""
     global _agent_is_away
     try:
-        worker = WorkerEnvironment.read()
+        worker = WorkerEnvironment.for_reports()
     except MissingEnvironmentError:
         return False
     if worker.alone:

@@ -67,7 +67,7 @@ class UnwrappedLoops:
 
     def __init__(self, page: ProgressPage) -> None:
         self._page = page
-        self._worker = WorkerEnvironment.read()
+        self._worker = WorkerEnvironment.for_reports()
         self._rank = launched.own_rank()
         # The ranks of a launcher share the incarnation of their worker.
         self._route = f"{self._worker.incarnation}{PLAIN_LOOP_ROUTE}{self._rank if launched.is_launched_rank() else ''}"

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import pytest
+
+from seamark._base.environment import WorkerEnvironment
+from seamark._base.exceptions import MissingEnvironmentError
 from seamark._worker.launcher_advice import faster_command
 from seamark._worker.rank_sets import SIDE_BY_SIDE, SIDE_PROCESS, RankSets
 
@@ -44,3 +48,8 @@ def test_the_faster_command_has_the_ranks_and_the_variables_that_only_the_launch
         ": seamark run --nnodes 2 --nproc-per-node 8 --auto-resume train.py, with the launcher's values of FSDP_VERSION"
     )
     assert faster_command(env | {"WORLD_SIZE": "1"}, 16, "train.py", ()) == ""
+
+
+def test_what_needs_a_member_of_the_job_is_refused_below_a_command() -> None:
+    with pytest.raises(MissingEnvironmentError, match="need ranks that Seamark starts"):
+        WorkerEnvironment.read({"SEAMARK_COMMAND": "1", "RANK": "1", "WORLD_SIZE": "2"})
