@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import queue
 import sys
 import time
 from pathlib import Path
@@ -30,12 +31,13 @@ parser.add_argument("--pipeline", action="store_true")
 parser.add_argument("--plain", action="store_true")
 options = parser.parse_args()
 OUT, WIDTH = options.out, options.width
-opened: list[str] = []
+# A list would come back after a fault, with the files that earlier processes have opened.
+opened = queue.SimpleQueue()
 
 
 def note_checkpoint(event, arguments):
     if event == "open" and str(arguments[0]).endswith(".pt"):
-        opened.append(str(arguments[0]))
+        opened.put(str(arguments[0]))
 
 
 def sharded(model):
@@ -86,7 +88,8 @@ def main():
         steps, first = state.steps(length), state.step
     for step in steps:
         if step == first:
-            report("begins", steps=step, state=digest(model, optimizer), ranks=dist.get_world_size(), opened=opened)
+            files = [opened.get() for _ in range(opened.qsize())]
+            report("begins", steps=step, state=digest(model, optimizer), ranks=dist.get_world_size(), opened=files)
         time.sleep(options.pause)
         backward(torch.randn(8, WIDTH))
         optimizer.step()
