@@ -114,7 +114,8 @@ def test_a_job_of_a_suite_ends_with_the_error(tmp_path: Path, bugs: Bugs, daemon
         bugs.at(STEPS[step]),
         contextlib.closing(daemons.run(tmp_path, *options, name=tmp_path.name, script=bugs.script)) as run,
     ):
-        assert run.finish(PATIENCE) in (1, 78)
+        # Before its first quorum the worker imports torch, which may take half a minute beside other tests.
+        assert run.finish(3 * PATIENCE) in (1, 78)
         daemon = STEPS[step].replace("seamark_", "seamarkd.").split(".")[1]
         assert f"unexpected error in the {daemon}: {ERROR}" in run.text()
     wait_for("the job's keeper to end", lambda: not daemons.keepers(run.name))
