@@ -183,10 +183,12 @@ def test_a_program_below_a_worker_starts_as_under_python_and_has_no_rank(tmp_pat
 
 
 DIES_AT_ONCE = """
-import os
+import copy, os
 from seamark._worker import canaries, launched
+os.environ = copy.deepcopy(os.environ)  # as Dataset.map of the package datasets does
 launched.begin_training()
 canaries.worker_page("").watch_unwrapped_loop(True)
+print("shared:", canaries.worker_page("").shared, flush=True)
 os.kill(os.getpid(), 9)
 """
 BECOMES_A_RANK = """
@@ -198,9 +200,10 @@ print("refused:", launched.begin_training() or "no", launched.rank_memory() is n
 
 
 def test_a_rank_that_dies_as_soon_as_it_has_joined_is_seen(tmp_path: Path) -> None:
-    line = shlex.join([sys.executable, "-c", DIES_AT_ONCE]) + " | cat"
+    line = shlex.join([sys.executable, "-c", DIES_AT_ONCE]) + " >&2 | cat"
     with standalone(tmp_path, "--max-restarts", "0", script="sh", arguments=("-c", line)) as run:
         assert run.finish() == 1, run.text()
+        assert "shared: True" in run.logs()
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to be another user")

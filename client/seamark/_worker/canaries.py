@@ -53,7 +53,8 @@ def forget_worker_page() -> None:
 
 @functools.cache
 def _worker_page(incarnation: str, pid: int) -> ProgressPage:
-    page = ProgressPage.from_env(incarnation)
+    # The package datasets replaces os.environ by a copy, and only that has the page of a rank which joins later.
+    page = ProgressPage.from_env(incarnation, os.environ)
     if page.shared:
         _canaries.append(Canaries(page))
     return page
