@@ -71,7 +71,8 @@ def _around_main(script: str | None) -> None:
 
     def run_as_main(name: str, *more: Any) -> None:
         undo.close()
-        if script is None or sys.path_importer_cache.get(sys.path[0]) is not find_importer:
+        importer: object = sys.path_importer_cache.get(next(iter(sys.path), ""))
+        if script is None or importer is not find_importer:
             with hooks.running_script([script or name, *sys.argv[1:]]):
                 getattr(runpy, RUN_AS_MAIN)(name, *more)
             return
