@@ -7,6 +7,7 @@ assumed.
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 import click
 import torch
@@ -32,24 +33,51 @@ def state_of_a_rank() -> list[torch.Tensor]:
     return [torch.empty(size // RANKS, device="meta") for size in 3 * [*[WIDTH * WORDS] * 2, *layer * LAYERS, WIDTH]]
 
 
+class Speeds(NamedTuple):
+    """What the model assumes about a host; `main` explains each."""
+
+    gpu_memory: float = 2500.0
+    to_host: float = 25.0
+    write: float = 60.0
+    python: float = 0.5
+
+
 def costs(step: float, constant: float, save: float, kill: Kill, *, periodic: bool) -> Costs:
     """With only the figures that `Costs.lost` needs."""
     return Costs(step, 0.0, 0.0, 0.0, constant, 0.0, save, 0.0, [kill], periodic)
 
 
+def kernels(size: int, speeds: Speeds) -> tuple[float, float]:
+    """The seconds that a snapshot of so many bytes takes on the training's stream, and beside it."""
+    one_pass = size / 1e9 / speeds.gpu_memory
+    return PASSES_BEFORE_STEP * one_pass, PASSES_BESIDE_STEP * one_pass
+
+
+def estimated(size: int, step: float, speeds: Speeds) -> tuple[Costs, Costs, float]:
+    """The costs of Seamark and of dcp.async_save for a rank's bytes, and the steps from one snapshot to the next."""
+    copy, cost = size / 1e9 / speeds.to_host, SnapshotCost()
+    cost.seconds, cost.step = sum(kernels(size, speeds)), step
+    every = cost.steps_per_snapshot(MAX_OVERHEAD)
+    repeated = (every - 1) / 2 + copy / step
+    ours = costs(step, cost.seconds / (every * step), speeds.python, Kill(0.0, 0, repeated * step), periodic=False)
+    # A save counts only when it is written.
+    peer = costs(step, 0.0, copy + speeds.python, Kill(0.0, 0, speeds.write), periodic=True)
+    return ours, peer, every
+
+
 @click.command(context_settings={"show_default": True})
-@click.option("--gpu-memory", default=2500.0, help="GB/s of a GPU's memory.")
-@click.option("--to-host", default=25.0, help="GB/s from each GPU to the host.")
+@click.option("--gpu-memory", default=Speeds().gpu_memory, help="GB/s of a GPU's memory.")
+@click.option("--to-host", default=Speeds().to_host, help="GB/s from each GPU to the host.")
 @click.option("--network", default=25.0, help="Gb/s of a host, for the copies to another one.")
-@click.option("--write", default=60.0, help="Seconds in which the disk takes a host's state.")
-@click.option("--python", default=0.5, help="Seconds that the thread of one save takes from the loop, in both systems.")
-def main(gpu_memory: float, to_host: float, network: float, write: float, python: float) -> None:
+@click.option("--write", default=Speeds().write, help="Seconds in which the disk takes a host's state.")
+@click.option("--python", default=Speeds().python, help="Seconds that the thread of a save takes from either loop.")
+def main(network: float, **assumed: float) -> None:
     """Estimates the time lost with seamark.track and with dcp.async_save. The restart is left out for both."""
-    tensors = state_of_a_rank()
+    speeds, tensors = Speeds(**assumed), state_of_a_rank()
     size = sum(tensor.nbytes for tensor in tensors)
     launches = LAUNCHES_OF_A_PIECE * len(list(pieces(tensors, gpu_piece_bytes(size))))
-    before, beside = (passes * size / 1e9 / gpu_memory for passes in (PASSES_BEFORE_STEP, PASSES_BESIDE_STEP))
-    copy = size / 1e9 / to_host
+    before, beside = kernels(size, speeds)
+    copy = size / 1e9 / speeds.to_host
     # The pauses between the pieces take half as long as these.
     mirror = 1.5 * RANKS * size * 8 / 1e9 / network
     click.echo(
@@ -59,13 +87,7 @@ def main(gpu_memory: float, to_host: float, network: float, write: float, python
     )
     rows = []
     for step in (1.0, 2.0, 5.0, 10.0, 30.0):
-        cost = SnapshotCost()
-        cost.seconds, cost.step = before + beside, step
-        every = cost.steps_per_snapshot(MAX_OVERHEAD)
-        repeated = (every - 1) / 2 + copy / step
-        ours = costs(step, cost.seconds / (every * step), python, Kill(0.0, 0, repeated * step), periodic=False)
-        # A save counts only when it is written.
-        peer = costs(step, 0.0, copy + python, Kill(0.0, 0, write), periodic=True)
+        ours, peer, every = estimated(size, step, speeds)
         lost = (f"{percent(ours.lost(time))} / {percent(peer.lost(time))}" for time in (7 * DAY, DAY, HOUR))
         rows.append([f"{step:g} s", str(math.ceil(every)), *lost, rates_ahead(ours, peer)])
     headings = [

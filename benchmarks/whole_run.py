@@ -27,7 +27,8 @@ from harness.systems import TRAINING
 
 Record = dict[str, Any]
 
-RANKS = 2
+USUAL = {"ranks": 2, "longest_step": 10.0}
+"""What a workload has unless it says otherwise. A run whose steps take longer, on average, has failed."""
 MODEL = "HuggingFaceTB/SmolLM2-135M"
 # The warm-up has two saves of a peer, which make its buffers. Each kill is halfway between two saves.
 WORKLOADS: dict[str, tuple[Plan, Record]] = {
@@ -66,7 +67,8 @@ def prepare_finetuning(model: str, directory: Path) -> str:
 def launch(system: str, python: str, plan: Plan, settings: Record) -> Command:
     """The command of one training."""
     told = json.dumps({**settings, "interval": plan.interval, "steps": plan.steps, "kills": plan.kills})
-    job = ["--standalone", "--nproc-per-node", str(RANKS), "--max-restarts", str(RANKS * plan.faults)]
+    ranks = settings["ranks"]
+    job = ["--standalone", "--nproc-per-node", str(ranks), "--max-restarts", str(ranks * plan.faults)]
     job += [str(TRAINING / "train_whole_run.py"), system, told]
     environment = KEEP_MEMORY if settings["model"] else {}
     if system == "seamark":
@@ -96,10 +98,11 @@ def finished_steps(by_rank: Sequence[Sequence[Record]], launched: float, faults:
 
 def train(system: str, python: str, plan: Plan, settings: Record, directory: Path) -> Record:
     """One whole run: its steps and each rank's final bits, or its error."""
+    settings = USUAL | settings
     launched, job = time.monotonic(), Job([launch(system, python, plan, settings)], directory)
     try:
-        job.wait(120.0 * (1 + plan.faults) + 10.0 * plan.steps)
-        files = [(job.reports / f"{rank}.jsonl").read_text() for rank in range(RANKS)]
+        job.wait(120.0 * (1 + plan.faults) + settings["longest_step"] * plan.steps)
+        files = [(job.reports / f"{rank}.jsonl").read_text() for rank in range(settings["ranks"])]
         by_rank = [[json.loads(line) for line in file.splitlines()] for file in files]
         stepped = [[line for line in lines if "step" in line] for lines in by_rank]
         steps = finished_steps(stepped, launched, 0 if system == "nothing" else plan.faults)
@@ -107,6 +110,7 @@ def train(system: str, python: str, plan: Plan, settings: Record, directory: Pat
         return {
             "seconds": time.monotonic() - launched,
             "bits": [lines[-1]["bits"] for lines in by_rank],
+            "gpu_bytes": max(lines[-1]["gpu_bytes"] for lines in by_rank),
             "waits": sum(plan.warm_up <= step < plan.kills[0] for step in waits),
             "steps": steps,
         }
@@ -133,26 +137,33 @@ def evaluate(workload: Record) -> tuple[dict[str, Costs], list[str]]:
     return found, errors
 
 
+def described(workload: Record, systems: dict[str, Costs], errors: Sequence[str]) -> str:
+    """The Markdown for what `evaluate` has found."""
+    settings = workload["settings"]
+    said = [f"### {settings['title']}"]
+    if systems:
+        said.append(
+            f"A step without protection takes {next(iter(systems.values())).step:.2f} s. As run, the peers save "
+            f"every {workload['plan']['interval']} steps, and Seamark every {settings['save_every']} s.\n"
+            "Each system in the tables ends with the bits of the run without protection."
+        )
+        said += paragraphs(systems)
+    said += [
+        f"{system} waited {run['waits']} times for the save before, which overstates its cost: use --longer."
+        for system, run in workload["runs"].items()
+        if run.get("waits")
+    ]
+    return "\n\n".join([*said, *(f"FAILED {error}" for error in errors)])
+
+
 def show(workloads: Sequence[Record], svg_path: Path | None) -> bool:
     """Prints the Markdown, and draws the chart. Returns whether something has failed."""
     panels, failed = {}, False
     for workload in workloads:
-        (systems, errors), settings = evaluate(workload), workload["settings"]
-        said = [f"### {settings['title']}"]
+        systems, errors = evaluate(workload)
         if systems:
-            panels[settings["title"]] = systems
-            said.append(
-                f"A step without protection takes {next(iter(systems.values())).step:.2f} s. As run, the peers save "
-                f"every {workload['plan']['interval']} steps, and Seamark every {settings['save_every']} s.\n"
-                "Each system in the tables ends with the bits of the run without protection."
-            )
-            said += paragraphs(systems)
-        said += [
-            f"{system} waited {run['waits']} times for the save before, which overstates its cost: use --longer."
-            for system, run in workload["runs"].items()
-            if run.get("waits")
-        ]
-        click.echo("\n" + "\n\n".join([*said, *(f"FAILED {error}" for error in errors)]))
+            panels[workload["settings"]["title"]] = systems
+        click.echo("\n" + described(workload, systems, errors))
         failed |= bool(errors)
     if svg_path is not None:
         svg_path.write_text(chart(panels))
@@ -204,9 +215,8 @@ def main(
             pythons["lm-resiliency"], versions["lm-resiliency"] = str(peer.python), peer.version
         for name in dict.fromkeys(names):
             plan, settings = WORKLOADS[name]
-            plan = QUICK_PLAN if quick else plan
-            phases = (plan.interval, plan.warm_up, plan.steady, plan.after_kill)
-            plan = Plan(*(steps * longer for steps in phases), faults=kills or plan.faults)
+            plan = (QUICK_PLAN if quick else plan).times(longer)
+            plan = dataclasses.replace(plan, faults=kills or plan.faults)
             runs: dict[str, Record] = {}
             workloads.append({"name": name, "settings": settings, "plan": dataclasses.asdict(plan), "runs": runs})
             if settings["model"]:

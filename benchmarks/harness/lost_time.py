@@ -40,6 +40,11 @@ class Plan:
         """The steps in which a rank dies."""
         return list(range(self.warm_up + self.steady, self.steps, self.after_kill))
 
+    def times(self, factor: int) -> Plan:
+        """With longer phases, and as many kills."""
+        phases = (self.interval, self.warm_up, self.steady, self.after_kill)
+        return Plan(*(steps * factor for steps in phases), faults=self.faults)
+
 
 class Step(NamedTuple):
     """A step that all ranks have finished.

@@ -17,14 +17,23 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+import torch.nn.functional as F  # noqa: N812
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 
 CHECKPOINTS = Path("ckpt")
 TENSORS = 300
 
 system, plan = sys.argv[1], SimpleNamespace(**json.loads(sys.argv[2]))
+on_gpus = hasattr(plan, "layers")
 torch.set_num_threads(1)
-dist.init_process_group("gloo")
+if on_gpus:
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    # The final bits of all runs are compared.
+    os.environ["CUBLAS_WORKSPACE_CONFIG"] = ":4096:8"
+    torch.use_deterministic_algorithms(True)
+    torch.utils.deterministic.fill_uninitialized_memory = False
+dist.init_process_group("nccl" if on_gpus else "gloo")
 torch.manual_seed(0)
 rank, ranks = dist.get_rank(), dist.get_world_size()
 
@@ -52,6 +61,58 @@ class Finetuning:
         die_if_planned(step)
         loss.backward()
         return time.thread_time() - began
+
+
+def normalized(x: torch.Tensor) -> torch.Tensor:
+    """Simulated GPUs lack the backward pass of torch's own ``rms_norm``."""
+    return x * torch.rsqrt(x.square().mean(-1, keepdim=True) + 1e-6)
+
+
+class Layer(nn.Module):
+    """One of a transformer. It keeps only its input for the backward pass, as is usual where a model fills the GPUs."""
+
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.attend, self.mix = nn.Linear(width, 3 * width, bias=False), nn.Linear(width, width, bias=False)
+        self.up, self.down = nn.Linear(width, 4 * width, bias=False), nn.Linear(4 * width, width, bias=False)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return checkpoint(self._compute, x, use_reentrant=False)
+
+    def _compute(self, x: torch.Tensor) -> torch.Tensor:
+        heads = self.attend(normalized(x)).unflatten(-1, (3, -1, 64)).permute(2, 0, 3, 1, 4)
+        x = x + self.mix(F.scaled_dot_product_attention(*heads, is_causal=True).transpose(1, 2).flatten(2))
+        return x + self.down(F.gelu(self.up(normalized(x))))
+
+
+class OnGpus:
+    """A transformer of any size learns random numbers, with FSDP2 and AdamW."""
+
+    def __init__(self) -> None:
+        from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+
+        self._dtype = getattr(torch, plan.dtype)
+        precision = MixedPrecisionPolicy(param_dtype=self._dtype, reduce_dtype=torch.float32)
+        sharding = {"mesh": dist.init_device_mesh("cuda", (ranks,)), "mp_policy": precision}
+        self.model = nn.Sequential()
+        # Each layer is sharded before the next is made, because the whole model does not fit on one GPU.
+        for _ in range(plan.layers):
+            with torch.device("cuda"):
+                self.model.append(Layer(plan.width))
+            fully_shard(self.model[-1], **sharding)
+        fully_shard(self.model, **sharding)
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-5, fused=True)
+        # A step is reported when its kernels have ended. Copies on other streams may go on.
+        self.optimizer.register_step_post_hook(lambda *_: torch.cuda.current_stream().synchronize())
+
+    def compute(self, step: int) -> float:
+        """Makes the gradients. Returns the same for each step, so that all which slows a GPU counts as a cost."""
+        numbers = torch.Generator("cuda").manual_seed(step * ranks + rank)
+        inputs = torch.randn(1, plan.tokens, plan.width, generator=numbers, device="cuda", dtype=self._dtype)
+        loss = self.model(inputs).float().square().mean()
+        die_if_planned(step)
+        loss.backward()
+        return 1.0
 
 
 class LargeState:
@@ -108,7 +169,7 @@ def with_dcp() -> Iterator[int]:
     from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
     def state() -> dict[str, Any]:
-        if plan.model:
+        if is_sharded:
             return dict(zip(("model_state_dict", "optim_state_dict"), get_state_dict(model, optimizer), strict=True))
         # dcp takes plain tensors of the same name for replicas, and would save only one rank's. This SGD has no state.
         return {f"rank{rank}": model.state_dict()}
@@ -120,12 +181,14 @@ def with_dcp() -> Iterator[int]:
         for old in complete()[:-2] if rank == 0 else ():
             shutil.rmtree(CHECKPOINTS / str(old), ignore_errors=True)
 
+    is_sharded = not isinstance(workload, LargeState)
     group, saving = dist.new_group(backend="gloo"), None
     # A stager that is kept uses its memory again. Each of its options needs a GPU or another process.
-    stager = DefaultStager(StagingOptions(False, False, False, False))
+    with_gpus = {"use_pinned_memory": on_gpus, "use_non_blocking_copy": on_gpus}
+    stager = DefaultStager(StagingOptions(use_shared_memory=False, use_async_staging=False, **with_gpus))
     if first := max(complete(), default=0):
         dcp.load(saved := state(), checkpoint_id=CHECKPOINTS / str(first))
-        if plan.model:
+        if is_sharded:
             set_state_dict(model, optimizer, **saved)
     for step in range(first, plan.steps):
         if step > first and step % plan.interval == 0:
@@ -167,7 +230,7 @@ def bits() -> str:
     digest = hashlib.sha256()
     for weights in model.parameters():
         for tensor in (weights, *(value for _, value in sorted(optimizer.state.get(weights, {}).items()))):
-            digest.update((tensor.to_local() if hasattr(tensor, "to_local") else tensor).detach().numpy())
+            digest.update((tensor.to_local() if hasattr(tensor, "to_local") else tensor).detach().cpu().numpy())
     return digest.hexdigest()
 
 
@@ -176,7 +239,7 @@ def report(**fields: object) -> None:
         print(json.dumps({"pid": os.getpid(), "at": time.monotonic(), **fields}), file=file)
 
 
-workload = Finetuning() if plan.model else LargeState()
+workload = OnGpus() if on_gpus else Finetuning() if plan.model else LargeState()
 model, optimizer = workload.model, workload.optimizer
 loops = {"seamark": with_seamark, "dcp": with_dcp, "lm-resiliency": with_lm_resiliency}
 for step in range(plan.steps) if system == "nothing" else loops[system]():
@@ -184,6 +247,6 @@ for step in range(plan.steps) if system == "nothing" else loops[system]():
     optimizer.step()
     optimizer.zero_grad()
     report(step=step, work=work, written=last_write())
-report(bits=bits())
+report(bits=bits(), gpu_bytes=torch.cuda.max_memory_reserved() if on_gpus else 0)
 dist.barrier()
 dist.destroy_process_group()
