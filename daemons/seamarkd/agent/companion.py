@@ -22,7 +22,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import logging
 import os
 import secrets
 import shutil
@@ -70,8 +69,6 @@ from seamarkd.exit_codes import CONFIGURATION
 from seamarkd.lighthouse.shell import LighthouseShell
 from seamarkd.runtime import logs
 from seamarkd.runtime.key_authentication import Authenticator
-
-log = logging.getLogger(__name__)
 
 PACKET = 65_536
 HANG_INTERVAL = 0.25

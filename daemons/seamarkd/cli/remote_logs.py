@@ -8,7 +8,7 @@ from typing import Self
 
 import click
 
-from seamark.protocol.messages import LOG_PIECE, ListLogs, LogList, LogPiece, RankLog, ReadLog
+from seamark.protocol.messages import ListLogs, LogList, LogPiece, RankLog, ReadLog
 from seamarkd.cli.log_tail import RemoteTail
 from seamarkd.config.addresses import connectable
 from seamarkd.config.settings import Settings, SettingsError
@@ -142,11 +142,9 @@ def read_log(
     generation: int = -1,
     offset: int = -1,
     lines: int = 0,
-    most: int = LOG_PIECE,
     node: str = "",
-    timeout: float = ANSWER_TIMEOUT,
 ) -> LogPiece:
-    """A piece of a rank's log; by default the last ``most`` bytes of its newest one, from the beginning of a line.
+    """A piece of a rank's log; by default the last piece of its newest one, from the beginning of a line.
 
     To go on, ask for the offset of the piece plus ``len(piece.text.encode(errors="surrogateescape"))``.
 
@@ -157,17 +155,15 @@ def read_log(
         generation: how many restarts of all ranks came before the log; -1: the newest log.
         offset: where the piece begins; -1: see ``lines``.
         lines: without an offset, the piece begins with the last so many lines.
-        most: bytes of the piece, up to ``LOG_PIECE``.
         node: the node that has the log, from ``list_logs``; empty: the present one of the rank.
-        timeout: seconds until the answer.
 
     Raises:
         RefusedError: there is no such log, its node is away, or this user may not see it.
         UnreachableError: no answer.
     """
-    ask = partial(ReadLog, job=job, rank=rank, generation=generation, offset=offset, lines=lines, most=most, place=node)
+    ask = partial(ReadLog, job=job, rank=rank, generation=generation, offset=offset, lines=lines, place=node)
     while True:
-        piece = coordinator.ask(ask, LogPiece, timeout)
+        piece = coordinator.ask(ask, LogPiece, ANSWER_TIMEOUT)
         if not piece.pause:
             return piece
         time.sleep(piece.pause)

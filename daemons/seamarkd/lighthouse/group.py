@@ -311,7 +311,7 @@ class Group:
 
     def status(self, now: float) -> GroupStatus:
         """The group as of now."""
-        beats = self.quorum.heartbeats(now)
+        beats = self.quorum.heartbeats()
         members = self.membership.members
         return GroupStatus(
             job=self.job,

@@ -77,7 +77,7 @@ class GroupQuorum:
                 member: Participant(member, waiter.since, commit_failures=request.commit_failures)
                 for member, (waiter, request) in joins.items()
             },
-            heartbeats=self.heartbeats(now),
+            heartbeats=self.heartbeats(),
             previous=self.session.previous,
             options=self.options,
             expected=self.membership.expected,
@@ -97,7 +97,7 @@ class GroupQuorum:
         effects = self.requests.complete_all(self.session.call)
         return [*effects, Publish(self.job, self.events.completed(self.name))]
 
-    def heartbeats(self, now: float) -> dict[str, float]:
+    def heartbeats(self) -> dict[str, float]:
         """By living member, when it or its node was last heard."""
         beats = {}
         for member in self.membership.living:

@@ -38,9 +38,9 @@ class Histogram:
         return Distribution(self._limits, tuple(self._counts), self._total)
 
 
-def most_frequent(counts: Mapping[str, int], most: int = REASONS_SHOWN) -> dict[str, int]:
-    """So many of the largest counts."""
-    return dict(sorted(counts.items(), key=lambda item: -item[1])[:most])
+def most_frequent(counts: Mapping[str, int]) -> dict[str, int]:
+    """The largest counts."""
+    return dict(sorted(counts.items(), key=lambda item: -item[1])[:REASONS_SHOWN])
 
 
 Value: TypeAlias = float | Distribution | Mapping[str, float] | Mapping[tuple[str, str], float]

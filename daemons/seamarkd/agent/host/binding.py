@@ -10,7 +10,7 @@ import contextlib
 import functools
 import os
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TypeVar
 
@@ -22,7 +22,6 @@ from seamarkd.agent.host.gpus import usable_gpus
 UNKNOWN = -1
 
 T = TypeVar("T")
-K = TypeVar("K", bound=Hashable)
 
 
 class Cpu(Struct, frozen=True):

@@ -35,7 +35,6 @@ PROCESSES = 1_024
 KERNEL_TESTED = (6, 1)
 KERNEL_EXIT_INFO = (6, 15)
 """Since this version, a pidfd gives the exit status of a process that is not a child of its reader (PIDFD_GET_INFO)."""
-PYTHON = (3, 11)
 PACKAGES = {"torch": (2, 6), "pyzmq": (26,)}
 NETWORK_FILES = ("nfs", "lustre", "cifs", "smb", "gpfs", "beegfs", "ceph", "glusterfs", "fuse.sshfs", "afs", "9p")
 MEMORY_FILES = ("tmpfs", "ramfs")
@@ -153,11 +152,7 @@ def kernel(release: str) -> Check:
 
 def versions() -> list[Check]:
     """The versions of Python and of the main packages, without importing the large ones."""
-    python = platform.python_version()
-    good = sys.version_info >= PYTHON
-    checks = [
-        Check("ok", f"python {python}") if good else Check("problem", f"python {python}", "install 3.11 or newer")
-    ]
+    checks = [Check("ok", f"python {platform.python_version()}")]
     for name, oldest in PACKAGES.items():
         try:
             installed: str | None = version(name)

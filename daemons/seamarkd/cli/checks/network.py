@@ -178,12 +178,8 @@ def address_check(
         if address.startswith("ipc://"):
             reason, _, advice = mismatch.partition(": ")
             return Check("problem" if reason else "ok", f"{role} at {address}: {reason or 'does not run'}", advice)
-        place, where = ("", "on a head") if len(each_address(address)) > 1 else (", on another host", "there")
-        return Check(
-            "problem",
-            f"{role} at {address}{place}: {answer}",
-            f"start it {where} (seamark up), or look for a firewall between the hosts",
-        )
+        advice = "start it there (seamark up), or look for a firewall between the hosts"
+        return Check("problem", f"{role} at {address}, on another host: {answer}", advice)
     return _local_port(role, address, error, mismatch)
 
 
