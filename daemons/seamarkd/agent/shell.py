@@ -160,9 +160,7 @@ class AgentShell:
             self._code,
             limits=logs,
             address=sockets.address,
-            digests=records.digests,
-            snapshots=records.snapshots,
-            errors=records.error_file,
+            records=records,
             # For a Manager or a listener in a worker.
             defaults={LIGHTHOUSE_ADDRESS: lighthouse, LIGHTHOUSE_EVENTS: events},
             # The job's value is a path on the host from which the job was submitted.

@@ -15,8 +15,6 @@ from seamarkd.config.hostnames import is_loopback
 from seamarkd.config.settings import Settings, SettingsError
 from seamarkd.config.web_address import page_at, web_endpoint
 from seamarkd.errors import StateError
-from seamarkd.exit_codes import SUCCEEDED
-from seamarkd.metrics.reading import Finish
 from seamarkd.runtime import daemon
 from seamarkd.web.token import read_token
 
@@ -70,25 +68,9 @@ def command(
         own = is_loopback(host) and not token_for_all
         who = "the user of the suite, and to others with the token" if own else "visitors with the token"
         log.info("%s shows the suite to %s (seamark-web --link)", page_at(chosen.web.address, chosen.agent.host), who)
-        return _Served(served)
+        return served
 
     daemon.run("web", chosen, start)
-
-
-class _Served:
-    def __init__(self, server: Any) -> None:
-        self._server = server
-
-    async def leave(self) -> int:
-        await self.close()
-        return SUCCEEDED
-
-    async def close(self) -> None:
-        await self._server.close()
-
-    def measure(self) -> Finish:
-        """The page has no metrics."""
-        return dict
 
 
 def own_names(settings: Settings) -> set[str]:

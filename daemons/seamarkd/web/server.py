@@ -14,6 +14,8 @@ from starlette.applications import Starlette
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from seamarkd.config.settings import SettingsError
+from seamarkd.exit_codes import SUCCEEDED
+from seamarkd.metrics.reading import Finish
 from seamarkd.web.suite_view import SuiteView
 
 CONNECTIONS = 256
@@ -97,6 +99,14 @@ class WebServer:
         self._suite.close()
         self._server.should_exit = True
         await self._serving
+
+    async def leave(self) -> int:
+        await self.close()
+        return SUCCEEDED
+
+    def measure(self) -> Finish:
+        """The page has no metrics."""
+        return dict
 
 
 def listen(host: str, port: int) -> socket.socket:

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any
@@ -35,6 +35,7 @@ from seamarkd.agent.host.log_files import log_path, remove_outdated, stderr_copy
 from seamarkd.agent.host.log_limits import LogLimits
 from seamarkd.agent.host.own_logs import create_log
 from seamarkd.agent.host.processors import usable_processors
+from seamarkd.agent.host.state_directory import JobRecords
 from seamarkd.agent.rules.effects import StartWorker
 from seamarkd.agent.rules.hang import attempt_timeout
 from seamarkd.common.worker_exits import NOT_STARTED
@@ -56,9 +57,7 @@ class WorkerStarter:
         code: holds back workers whose Seamark is not that of their job.
         limits: how much of the workers' output is kept.
         address: the agent's socket for workers.
-        digests: the file in which a job's workers note the checkpoints that they have hashed.
-        snapshots: a job's directory in /dev/shm, which only ranks of release 0.2.0 use.
-        errors: the file to which a worker may write the exception that ends it.
+        records: knows the places of a job's files.
         defaults: environment variables that the job may override.
         overrides: environment variables that override the job's.
         gpus: the agent's GPUs.
@@ -73,9 +72,7 @@ class WorkerStarter:
         *,
         limits: LogLimits,
         address: str,
-        digests: Callable[[str], Path],
-        snapshots: Callable[[str], Path],
-        errors: Callable[[str, str], Path],
+        records: JobRecords,
         defaults: Mapping[str, str],
         overrides: Mapping[str, str],
         gpus: AgentGpus,
@@ -86,9 +83,7 @@ class WorkerStarter:
         self._code = code
         self._log_limits = limits
         self._address = address
-        self._digests = digests
-        self._snapshots = snapshots
-        self._errors = errors
+        self._records = records
         self._defaults = dict(defaults)
         self._overrides = dict(overrides)
         self._gpus = gpus
@@ -188,8 +183,8 @@ class WorkerStarter:
     def _task(self, roster: Roster, slot: Slot, incarnation: str) -> dict[str, Any]:
         """What a worker runs, and under which conditions, as arguments of ``KeeperClient.start_worker``."""
         spec = roster.spec
-        variables = environment(roster, slot, incarnation, self._address, self._digests(roster.job), self._gpus)
-        variables[names.SNAPSHOT_DIR] = str(self._snapshots(roster.job))
+        variables = environment(roster, slot, incarnation, self._address, self._records.digests(roster.job), self._gpus)
+        variables[names.SNAPSHOT_DIR] = str(self._records.snapshots(roster.job))
         threads = threads_per_worker(spec, usable_processors())
         if spec.nproc_per_node == 1 and "OMP_NUM_THREADS" not in spec.env:
             variables[names.CHOSEN_THREADS] = str(threads)
@@ -222,7 +217,7 @@ class WorkerStarter:
             remove_outdated(path, self._log_limits.generations)
         self._jobs.watch_logs(order.job)
         task = self._task(roster, slot, order.incarnation)
-        task["env"][names.ERROR_FILE] = str(make_room(self._errors(order.job, order.incarnation)))
+        task["env"][names.ERROR_FILE] = str(make_room(self._records.error_file(order.job, order.incarnation)))
         if names.SEPARATE_STDERR in task["env"]:
             task["env"][names.STDERR_COPY] = str(create_log(stderr_copy(path)))
         handle = await keeper.start_worker(order.member, order.incarnation, log=str(path), stdin=slot.rank == 0, **task)
