@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 import shlex
 import sys
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 
 from seamarkd.cluster.hostfile import Host, Hostfile, HostfileError, parse
 from seamarkd.config.hostnames import is_loopback, parse_ip, with_brackets
@@ -166,19 +166,7 @@ def main(arguments: list[str]) -> int:
                 heads=int(heads),
                 database=database,
             )
-            lines = [
-                line
-                for step in planned
-                for line in (
-                    step.destination,
-                    step.leave,
-                    step.up,
-                    step.down,
-                    step.nodes,
-                    step.key_files,
-                    step.key_directory,
-                )
-            ]
+            lines = [line for step in planned for line in astuple(step)]
     except HostfileError as error:
         for problem in error.problems:
             print(f"{program}: {problem}", file=sys.stderr)

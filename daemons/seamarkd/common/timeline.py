@@ -67,6 +67,10 @@ def segments(incident: Incident) -> list[Segment]:
 
     everyone = incident.stamps.items()
     kept = survivors.items()
+    of_state = [
+        ("state agreed", last(everyone, lambda own: own.state_agreed)),
+        ("state transferred", last(everyone, lambda own: own.state_ready)),
+    ]
     moments: list[tuple[str, tuple[float, int | None]]] = [
         ("fault detected", (opened if culprit.occurred_at >= 0 or incident.standstill else -1.0, None)),
         ("failure published", (published, None)),
@@ -76,11 +80,7 @@ def segments(incident: Incident) -> list[Segment]:
         ("all asked to join", last(everyone, lambda own: own.joined)),
         ("quorum answered", last(everyone, lambda own: own.answered)),
         ("process group up", last(everyone, lambda own: own.group_ready)),
-        *(
-            (name, last(everyone, field))
-            for name, field in (("state agreed", _agreed), ("state transferred", _ready))
-            if any(field(own) >= 0 for _, own in everyone)
-        ),
+        *((name, (moment, rank)) for name, (moment, rank) in of_state if moment >= 0),
         ("first step done", last(everyone, lambda own: own.first_step)),
     ]
     rows: list[Segment] = []
@@ -99,14 +99,6 @@ def beginning(incident: Incident) -> float:
     """When the cause occurred or, if that is unknown, when the ranks stood still or the first failure was detected."""
     occurred, detected = incident.failures[0].occurred_at, min(failure.detected_at for failure in incident.failures)
     return occurred if occurred >= 0 else detected - incident.standstill
-
-
-def _agreed(stamps: Stamps) -> float:
-    return stamps.state_agreed
-
-
-def _ready(stamps: Stamps) -> float:
-    return stamps.state_ready
 
 
 def total(rows: list[Segment]) -> float:

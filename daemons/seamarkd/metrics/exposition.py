@@ -11,6 +11,7 @@ import socketserver
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate
 from typing import Any
 
 from prometheus_client import CollectorRegistry, MetricsHandler, ProcessCollector
@@ -49,11 +50,8 @@ def family(metric: Metric, value: Value | None = None) -> Family:
 
 def _buckets(value: Distribution) -> list[tuple[str, float]]:
     """Prometheus wants the number of all values up to each limit."""
-    below, buckets = 0, []
-    for limit, count in zip(value.limits, value.counts, strict=True):
-        below += count
-        buckets.append(("+Inf" if limit == float("inf") else repr(float(limit)), float(below)))
-    return buckets
+    names = ("+Inf" if limit == float("inf") else repr(float(limit)) for limit in value.limits)
+    return list(zip(names, map(float, accumulate(value.counts)), strict=True))
 
 
 class DaemonCollector:

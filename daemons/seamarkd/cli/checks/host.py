@@ -197,15 +197,8 @@ def package_check(name: str, installed: str | None, oldest: tuple[int, ...]) -> 
 
 def numbers(text: str) -> tuple[int, ...]:
     """The numbers at the beginning of a version: (2, 6, 0) for ``2.6.0+cu124``."""
-    found = []
-    for part in text.split("."):
-        digits = part[: len(part) - len(part.lstrip("0123456789"))]
-        if not digits:
-            break
-        found.append(int(digits))
-        if digits != part:
-            break
-    return tuple(found)
+    found = re.match(r"[0-9]+(\.[0-9]+)*", text)
+    return tuple(map(int, found[0].split("."))) if found else ()
 
 
 def supervisor() -> Check:

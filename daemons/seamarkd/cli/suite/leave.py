@@ -11,7 +11,7 @@ import psutil
 from seamarkd.agent.host.state_directory import keep_for
 from seamarkd.cli.options import config_option
 from seamarkd.cli.suite.programs import POLL, locked_run_directory, running_settings, settings_of_running
-from seamarkd.cli.suite.supervisor import NotRunningError, Supervisor, supervisor_of
+from seamarkd.cli.suite.supervisor import NotRunningError, Supervisor, runs, supervisor_of
 from seamarkd.config.default_suite import lasting_name
 from seamarkd.remote.addresses import accepts_connections
 from seamarkd.remote.errors import CommandError
@@ -73,17 +73,9 @@ def _end_daemons(supervisor: Supervisor) -> None:
     # the workers, too.
     supervisord.kill()
     deadline = time.monotonic() + END_TIMEOUT
-    while (left := [process for process in (supervisord, *daemons) if _runs(process)]) and time.monotonic() < deadline:
+    while (left := [process for process in (supervisord, *daemons) if runs(process)]) and time.monotonic() < deadline:
         time.sleep(POLL)
     if left:
         raise CommandError(
             f"daemons do not end: {', '.join(f'{process.name()}, pid {process.pid}' for process in left)}"
         )
-
-
-def _runs(process: psutil.Process) -> bool:
-    """Whether a process has not ended. In a container, the first process may never reap it."""
-    try:
-        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False

@@ -125,12 +125,10 @@ class Supervisor:
         except SupervisorRefusedError:
             click.echo("supervisord is stopping already")
         deadline = time.monotonic() + timeout
-        with contextlib.suppress(psutil.NoSuchProcess):
-            # It may stay a zombie for ever: in a container, the first process often reaps no others.
-            while process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
-                if time.monotonic() > deadline:
-                    raise CommandError(f"supervisord, pid {pid}, did not end within {timeout:g} s: see its log")
-                time.sleep(END_POLL)
+        while runs(process):
+            if time.monotonic() > deadline:
+                raise CommandError(f"supervisord, pid {pid}, did not end within {timeout:g} s: see its log")
+            time.sleep(END_POLL)
         return pid
 
 
@@ -191,3 +189,11 @@ def _at(run: Path, process: psutil.Process) -> Supervisor:
     except NotRunningError:
         pass
     return SupervisorProcess(run, process)
+
+
+def runs(process: psutil.Process) -> bool:
+    """Whether a process has not ended. In a container, the first process may never reap it."""
+    try:
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
@@ -193,11 +193,8 @@ def open_read_only(path: Path, *, copy: bool = False) -> Iterator[DatabaseReader
     """
     try:
         address = f"{path.absolute().as_uri()}?mode=ro{'&immutable=1' if copy else ''}"
-        reader = DatabaseReader(sqlite3.connect(address, uri=True))
-        try:
+        with closing(DatabaseReader(sqlite3.connect(address, uri=True))) as reader:
             yield reader
-        finally:
-            reader.close()
     except sqlite3.Error as error:
         raise DatabaseFileError(f"{path}: {error}") from error
 
