@@ -16,6 +16,7 @@ from seamark.protocol.messages import (
     RecoveredEvent,
     ReplicaQuorumEvent,
 )
+from seamarkd.common.counts import counted
 from seamarkd.common.detectors import LOST_NODE, bad_step_in, is_bad_step, is_planned
 from seamarkd.common.jobs import first_line
 from seamarkd.common.timeline import outcome
@@ -116,12 +117,13 @@ def describe_event(event: Event) -> str:
             steps = sorted({replica.step for replica in event.participants})
             at = f"step {steps[0]}" if len(steps) == 1 else f"steps {steps[0]} to {steps[-1]}" if steps else "no step"
             names = listed(replica.replica_id for replica in event.participants)
-            count = len(event.participants)
-            return f"quorum: {count} {'replica' if count == 1 else 'replicas'} at {at}: {names}"
+            return f"quorum: {counted(len(event.participants), 'replica')} at {at}: {names}"
         case QuorumEvent():
-            text = f"quorum: iteration {event.iteration}, {len(event.members)} ranks, restart {event.restarts}"
+            text = (
+                f"quorum: iteration {event.iteration}, {counted(len(event.members), 'rank')}, restart {event.restarts}"
+            )
             if event.consequences:
-                text += f" (with {len(event.consequences)} consequences of the same incident)"
+                text += f" (with {counted(len(event.consequences), 'consequence')} of the same incident)"
             return text
         case CompletedEvent():
             return "completed"

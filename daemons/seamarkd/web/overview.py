@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from seamark._base.shortening import shortened
 from seamark.protocol.messages import CoordinatorStatus, JobDetails, JobStatus, LighthouseStatus
+from seamarkd.common.counts import counted
 from seamarkd.common.jobs import ENDED, FAILED_STATES, RUNS, first_line
 from seamarkd.views.failures import A_BAD_STEP, describe
 from seamarkd.views.protection import describe_protection, warnings
@@ -126,9 +127,9 @@ def _title(problems: int, warned: int, failed: int) -> str:
     if not (problems or warned or failed):
         return "Everything works"
     parts = [
-        f"{problems} problem{'s' * (problems > 1)}" if problems else "The suite works",
+        counted(problems, "problem") if problems else "The suite works",
         f"{warned} {'jobs need' if warned > 1 else 'job needs'} a look" if warned else "",
-        f"{failed} failed job{'s' * (failed > 1)}" if failed else "",
+        counted(failed, "failed job") if failed else "",
     ]
     return ", ".join(filter(None, parts))
 

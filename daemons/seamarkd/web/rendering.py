@@ -10,6 +10,8 @@ from urllib.parse import quote
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
+from seamarkd.common.counts import counted
+
 _REGION = re.compile(r"<!--(\w+)-->\s*(.*?)\s*<!--/-->", re.DOTALL)
 
 
@@ -48,7 +50,7 @@ ENVIRONMENT = Environment(
     trim_blocks=True,
     lstrip_blocks=True,
 )
-ENVIRONMENT.filters |= {"when": date_time, "day_time": day_time, "hours": _hours, "path": _path}
+ENVIRONMENT.filters |= {"when": date_time, "day_time": day_time, "hours": _hours, "counted": counted, "path": _path}
 ENVIRONMENT.globals["zone"] = lambda: time.strftime("%Z")
 
 

@@ -258,6 +258,14 @@ def test_a_completed_rank_with_an_unknown_exit_status_counts_as_finished() -> No
     assert bench.job.state == "SUCCEEDED"
 
 
+def test_the_result_of_a_job_with_one_rank_has_no_plural() -> None:
+    bench = Bench(nproc_per_node=1)
+    bench.run()
+    bench.exit(0, 0, completed=True)
+    bench.all_stopped()
+    assert (bench.job.state, bench.job.result) == ("SUCCEEDED", "its rank has completed")
+
+
 def test_success_needs_every_rank() -> None:
     bench = Bench()
     bench.run()
@@ -710,7 +718,7 @@ def test_a_job_of_which_too_few_ranks_are_left_fails_and_says_why() -> None:
     bench.run()
     bench.exit(1, 1, discarded=True)
     assert bench.job.outcome == "FAILED"
-    assert bench.job.result == "the job's rank assignment discarded rank 1: 1 ranks are left, fewer than 2"
+    assert bench.job.result == "the job's rank assignment discarded rank 1: 1 rank is left, fewer than 2"
 
 
 def test_an_abort_travels_with_the_order_to_stop() -> None:
@@ -1050,7 +1058,7 @@ def test_min_healthy_counts_nodes_or_ranks(group: str, restarted: bool) -> None:
     bench = wide(2, policy="min-healthy", worker_group=group)
     bench.exit(0, 1)
     assert bench.job.state == "RUNNING"
-    assert "worker groups go on" in bench.job.sentence
+    assert ("1 worker group goes on" if group == "node" else "3 worker groups go on") in bench.job.sentence
     bench.exit(3, 1)
     assert bench.job.state == ("RESTARTING" if restarted else "RUNNING")
     assert bench.job.process_restarts == int(restarted)
@@ -1070,7 +1078,7 @@ def test_min_healthy_restarts_on_all_nodes_and_succeeds_with_the_minimum() -> No
         bench.exit(rank, 0, completed=True)
     assert (bench.job.outcome, bench.job.result) == (
         "SUCCEEDED",
-        "2 of 4 ranks completed, 1 were discarded by its rank assignment, 1 were lost and had no replacement",
+        "2 of 4 ranks completed, 1 were discarded by its rank assignment, 1 was lost and had no replacement",
     )
 
 

@@ -128,7 +128,7 @@ def test_ranks_move_to_a_free_node_that_is_reached(told: dict[str, str]) -> None
     kinds = [type(effect.message) for effect in effects if hasattr(effect, "message")]
     assert kinds.index(MemberLost) < kinds.index(Roster), "the loss is of the earlier place"
     assert stopped(effects) == ["b"]
-    assert hosts.job.sentence == f"{why}; ranks 1 start on c"
+    assert hosts.job.sentence == f"{why}; rank 1 starts on c"
     assert hosts.job.incidents.incidents[-1].failures[0].cause.text == why
     hosts.core.tick(hosts.now)
     assert hosts.reasons() == {"a": "can't reach b", "b": "can't reach a"}

@@ -25,6 +25,7 @@ from seamark._torch.nccl import why_too_old
 from seamarkd.agent.health import Finding, nvidia_devices, probe
 from seamarkd.cli.checks.check import Check, Level
 from seamarkd.cli.checks.suite_access import ADVICE, Access, Reach
+from seamarkd.common.counts import counted
 from seamarkd.config.settings import HEALTH_CHECKS, Settings, SettingsError
 from seamarkd.config.slots import Gpus, automatic_slots
 from seamarkd.errors import StateError
@@ -247,7 +248,7 @@ def gpus_and_slots(configured: int, gpus: Gpus, processors: int) -> list[Check]:
     elif gpus.visible:
         why = "one for each GPU"
     else:
-        why = f"no GPUs and {processors} processors"
+        why = f"no GPUs and {counted(processors, 'processor')}"
     selected = f", {gpus.variable} selects {gpus.visible} of them" if gpus.variable else ""
     number = f"{gpus.installed}{selected}" if gpus.installed else "none, workers use Gloo on the CPU"
     found = Check("ok", f"GPUs: {number}")

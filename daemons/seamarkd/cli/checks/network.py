@@ -15,6 +15,7 @@ from seamark.protocol.messages import CoordinatorStatus, LighthouseStatus
 from seamarkd.cli.checks.check import Check
 from seamarkd.cli.checks.config_mismatch import key_mismatch
 from seamarkd.cluster.hostfile import HostfileError, parse
+from seamarkd.common.counts import counted
 from seamarkd.config.addresses import connectable, on_loopback
 from seamarkd.config.hostnames import is_loopback, parse_ip, with_brackets, without_brackets
 from seamarkd.config.settings import Settings, SettingsError
@@ -151,7 +152,7 @@ def hostfile(path: Path) -> list[Check]:
         return [Check("problem", f"{path}: can't be read: {error.strerror}", "give the path of cluster-up.sh's file")]
     except HostfileError as error:
         return [Check("problem", problem) for problem in error.problems]
-    count = f"{len(read.hosts)} host{'s' if len(read.hosts) > 1 else ''}"
+    count = counted(len(read.hosts), "host")
     checks = [Check("ok", f"{path}: {count}, the head is {read.hosts[0].name}"), *(Check("ok", n) for n in read.notes)]
     if shutil.which("ssh") is None:
         checks.append(Check("problem", "ssh: not found; cluster-up.sh needs it", "install OpenSSH"))

@@ -40,6 +40,7 @@ from seamarkd.cli.run.nonblocking_output import in_background
 from seamarkd.cli.run.rank_output import Lines, RankOutput
 from seamarkd.cli.run.restart_warning import RestartWarning
 from seamarkd.cli.run.shard_progress import ShardProgress
+from seamarkd.common.counts import counted
 from seamarkd.common.jobs import ENDED, FAILED_STATES, restarts_of
 from seamarkd.common.last_lines import GOES_ON, NOTHING_KNOWN, SAVES
 from seamarkd.common.worker_exits import exception_in
@@ -306,7 +307,7 @@ class Follower:
         colour = "green" if good else "red"
         # A restart with new processes may have replaced one rank, or all.
         with_new = max(status.process_restarts, status.generation)
-        restarts = f"{status.restarts} restarts in process, {with_new} with new processes"
+        restarts = f"{counted(status.restarts, 'restart')} in process, {with_new} with new processes"
         counts = f"{status.running_for:.1f} s, {restarts}"
         result = styled(f"job {status.job} ", (status.state.lower(), colour), f": {status.result} ({counts})")
         # As in a traceback, the cause of a failure comes last.
@@ -376,7 +377,7 @@ def progress_line(status: JobStatus, shards: str) -> Text:
         f"{status.alive}/{status.world_size} {'nodes' if status.is_command else 'ranks'}",
         shards,
         f"iteration {status.iteration}" if steps and not status.tracked and status.iteration >= 0 else "",
-        f"{restarts_of(status)} restart{'s' * (restarts_of(status) != 1)}" if steps else "",
+        counted(restarts_of(status), "restart") if steps else "",
         f"step {status.step}" if steps else "",
         f"{status.running_for:.0f} s",
         f"{status.sentence}; Ctrl-C skips the wait" if is_saving(status) else status.sentence,

@@ -14,6 +14,7 @@ from rich.table import Table
 from rich.text import Text
 
 from seamark.protocol.messages import FaultCost
+from seamarkd.common.counts import counted
 from seamarkd.common.json_records import with_all_fields
 from seamarkd.common.timeline import in_words
 from seamarkd.views.accounts import CLASSES, UNKNOWN, Accounts, By, Group, grouped, newest, total
@@ -60,9 +61,12 @@ def _restarts(kind: str, records: list[FaultCost], amount: _Amount) -> list[Text
     if not records:
         return []
     sums = total(Accounts(0.0, faults=records))
-    cost = f"{amount(sums.rank_seconds)} {amount.unit} and {_steps(sums)} steps"
-    heading = Text(f"\n{sums.faults} {kind}{'s' * (sums.faults > 1)} cost {cost}")
-    older = [Text(f"  and {more} older ones: --json has all")] if (more := len(records[FAULTS_SHOWN:])) else []
+    steps = "1 step" if _steps(sums) == "1" else f"{_steps(sums)} steps"
+    cost = f"{amount(sums.rank_seconds)} {amount.unit} and {steps}"
+    heading = Text(f"\n{counted(sums.faults, kind)} cost {cost}")
+    older = (
+        [Text(f"  and {counted(more, 'older one')}: --json has all")] if (more := len(records[FAULTS_SHOWN:])) else []
+    )
     return [heading, _faults(newest(records, FAULTS_SHOWN), amount), *older]
 
 

@@ -14,6 +14,7 @@ from rich.table import Table
 from rich.text import Text
 
 from seamark._base.shortening import shortened
+from seamarkd.common.counts import counted
 from seamarkd.common.jobs import RUNS, restarts_of
 from seamarkd.views.protection import describe_protection, warnings
 from seamarkd.views.status import (
@@ -111,7 +112,8 @@ def _ranks_of_jobs(report: Report, *, verbose: bool) -> list[Table | Text]:
         if more := report.more_members[job] + len(rows[per_job:]):
             parts.append(Text(f"  and {more} more", style="dim"))
     if len(jobs) > len(shown):
-        parts.append(Text(f"\nranks of {len(jobs) - len(shown)} more jobs: --verbose shows all", style="dim"))
+        more_jobs = counted(len(jobs) - len(shown), "more job")
+        parts.append(Text(f"\nranks of {more_jobs}: --verbose shows all", style="dim"))
     return parts
 
 
@@ -162,7 +164,7 @@ def draw_live(report: Report, faults: Sequence[Fault], *, clock: str, height: in
     counts = share([len(content) for content in sections.values()], room)
     for (title, content), count in zip(sections.items(), counts, strict=True):
         left_out = len(content) - count
-        lines += [Text(), _line(f"{title}{f' ({left_out} more lines)' if left_out else ''}", bold=True)]
+        lines += [Text(), _line(f"{title} ({counted(left_out, 'more line')})" if left_out else title, bold=True)]
         lines += content[:count]
     return Group(*lines[: max(1, height - 1)])
 

@@ -9,6 +9,7 @@ from rich.text import Text
 from seamark._base.shortening import WHOLE_LIST
 from seamark.protocol.messages import Failure, Incident, ShardDecision
 from seamarkd.cli.show.history import History, Target
+from seamarkd.common.counts import counted
 from seamarkd.common.jobs import first_line
 from seamarkd.common.timeline import Segment, beginning, cost, on_one_clock, outcome, segments, total
 from seamarkd.views.failures import describe, first_check, further_failures, subject_of, what_followed
@@ -92,7 +93,8 @@ def _show_incident(console: Console, incident: Incident, history: History, *, ev
     rows = segments(incident)
     seconds = total(rows)
     detected = f"   seen by {first.detector}; iteration {incident.iteration} → {incident.next_iteration}, "
-    console.print(styled(f"{detected}{len(incident.members)} ranks, ", (f"{seconds * 1e3:.1f} ms", "bold"), " in all"))
+    ranks = counted(len(incident.members), "rank")
+    console.print(styled(f"{detected}{ranks}, ", (f"{seconds * 1e3:.1f} ms", "bold"), " in all"))
     for line in [f"cost: {cost(incident)}", *facts] if incident.stamps else ():
         console.print(styled(f"   {line}"))
     console.print(_phases(rows, seconds))

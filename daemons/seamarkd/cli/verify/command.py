@@ -23,6 +23,7 @@ from seamarkd.cli.run.torchrun_options import given_options
 from seamarkd.cli.verify.report import NAMES_SHOWN, judge, kill_lines
 from seamarkd.cli.verify.runs import FoundOutputs, Runs
 from seamarkd.cli.verify.scratch import Scratch
+from seamarkd.common.counts import counted
 from seamarkd.exit_codes import CONFIGURATION, FAILED, SUCCEEDED, TERMINATED
 from seamarkd.remote.errors import CommandError
 from seamarkd.views.text import printable
@@ -184,7 +185,7 @@ def _verify(runs: Runs, scratch: Scratch) -> int:
             else "The ranks themselves have to train, with a torch.optim.Optimizer. If the script has found a finished "
             "training, name its files with --output PATH."
         )
-        _print(*runs.notes, f"NOT SHOWN: the script has ended after {steps} optimizer steps.", cure)
+        _print(*runs.notes, f"NOT SHOWN: the script has ended after {counted(steps, 'optimizer step')}.", cure)
         return FAILED
     kills = plan_kills(steps, reference.world_size)
     killed = runs.run("killed", "run with kills", kills, "undisturbed")

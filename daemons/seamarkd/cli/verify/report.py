@@ -9,6 +9,7 @@ from typing import NamedTuple
 from seamark._base.shortening import listed, shortened
 from seamark.verifying.comparison import Pair, Tolerance, differences, lengths, pairs, resumed_at, typical_step
 from seamark.verifying.records import Kill, Trace, ValueDigest
+from seamarkd.common.counts import counted
 
 ROUNDING = 1e-5
 NAMES_SHOWN = 3
@@ -74,7 +75,7 @@ def kill_lines(run: Trace, verdict: Verdict) -> list[str]:
         step = resumed_at(run, number)
         repeated = max(0, kill.step - (step or 0))
         then = (
-            f"went on with step {step}, {_count(repeated, 'step')} repeated" if step is not None else "no further step"
+            f"went on with step {step}, {counted(repeated, 'step')} repeated" if step is not None else "no further step"
         )
         lines.append(f"{who} killed in step {kill.step}: {then}")
     return lines
@@ -131,7 +132,7 @@ def _equal(reference: Trace, run: Trace, tolerance: Tolerance) -> list[str]:
     which = "the first" if run.stop and run.stop.why == "limit" else "all"
     lines = [
         f"EQUAL {how}, in {which} {max(lengths(run).values())} steps.",
-        f"Compared: {', '.join(_count(count, kind) for kind, count in counts.items())}.",
+        f"Compared: {', '.join(counted(count, kind) for kind, count in counts.items())}.",
     ]
     if unchecked:
         lines.append(f"Not compared, because they also differ without kills: {listed(unchecked, NAMES_SHOWN)}.")
@@ -142,7 +143,3 @@ def _equal(reference: Trace, run: Trace, tolerance: Tolerance) -> list[str]:
 
 def _text(value: ValueDigest | None) -> str:
     return "missing" if value is None else "a tensor" if value.exact.startswith("#") else shortened(value.exact, 100)
-
-
-def _count(number: int, word: str) -> str:
-    return f"{number} {word}{'s' * (number != 1)}"

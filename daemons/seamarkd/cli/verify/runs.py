@@ -23,6 +23,7 @@ from seamark._base.environment import VERIFY_SEED
 from seamark.verifying.records import Kill, ProbePlan, RunFiles, Stop, Trace
 from seamarkd.cli.run.follower import LOG_TAIL
 from seamarkd.cli.verify.scratch import Scratch
+from seamarkd.common.counts import counted
 from seamarkd.config.directories import run_directory
 from seamarkd.exit_codes import CONFIGURATION, FAILED
 from seamarkd.remote.errors import CommandError
@@ -162,7 +163,7 @@ class Runs:
                     step, step_at = newest, now
                 if now - step_at > self._step_timeout:
                     return False
-                line = f"{title}: {f'{step} steps' if step else 'starting'}, {now - began:.0f} s"
+                line = f"{title}: {counted(step, 'step') if step else 'starting'}, {now - began:.0f} s"
                 if line != shown and (is_terminal or now - shown_at >= PRINT_INTERVAL):
                     click.echo(f"\r\x1b[K{line}" if is_terminal else line, err=True, nl=not is_terminal)
                     shown, shown_at = line, now

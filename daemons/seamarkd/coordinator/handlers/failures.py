@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 
 from seamark.protocol.messages import WorkerExited
+from seamarkd.common.counts import counted
 from seamarkd.common.detectors import bad_step_in
 from seamarkd.common.hardware_signs import sign_in_exit
 from seamarkd.common.worker_exits import ABORT_EXIT_CODE, NOT_STARTED, TERMINATED, UNKNOWN_STATUS, exception_in, failure
@@ -223,26 +224,28 @@ class Failures:
         ``asked``: the worker or node was asked to leave, so the other ranks may be saving.
         """
         health = job_health(job)
+        groups, is_one = counted(health.groups_healthy, "worker group"), health.groups_healthy == 1
         match decide(event, health):
             case "succeed":
                 done = job.shards is None or job.shards.complete
                 return self._lifecycle.end(now, job, "SUCCEEDED" if done else "FAILED", success(job))
             case "fail":
                 left = len(job.slots) - len(job.discarded)
-                result = f"{why}: {left} ranks are left, fewer than {job.spec.min_ranks}"
+                ranks_are = "1 rank is" if left == 1 else f"{left} ranks are"
+                result = f"{why}: {ranks_are} left, fewer than {job.spec.min_ranks}"
                 return self._lifecycle.end(now, job, "FAILED", result)
             case "fill":
                 return self._lifecycle.fill(now, job, why)
             case "restart":
                 if job.spec.policy == "min-healthy":
-                    why += f"; {health.groups_healthy} worker groups are well, fewer than {health.groups_needed}"
+                    why += f"; {groups} {'is' if is_one else 'are'} well, fewer than {health.groups_needed}"
                 drains = self._cluster.drains(job)
                 fault = not (asked or drains)
                 if charged and not drains:
                     return self.charged_restart(now, job, why, notice=unwrapped(job), after_fault=fault)
                 return self._lifecycle.restart(now, job, f"{why}; all workers are restarted", after_fault=fault)
             case _:
-                job.sentence = f"{why}; {health.groups_healthy} worker groups go on" if why else job.sentence
+                job.sentence = f"{why}; {groups} {'goes' if is_one else 'go'} on" if why else job.sentence
                 return [persist(job)]
 
 

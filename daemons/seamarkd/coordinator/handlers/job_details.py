@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 
 from seamark._base.shortening import listed
 from seamark.protocol.messages import JobDetails, JobSpec, SlotHolder
+from seamarkd.common.counts import counted
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.job import Job, slots_by_node
@@ -66,7 +67,7 @@ def in_use(cluster: Cluster, job: Job, free: Mapping[str, int]) -> str:
         return ""
     users = listed(f"{holder.job} ({holder.slots})" for holder in _holders(cluster, job, lacks))
     count = sum(lacks.values())
-    return f"lacks {count} slot{'s' * (count > 1)} on {listed(lacks)}{', used by ' * bool(users)}{users}"
+    return f"lacks {counted(count, 'slot')} on {listed(lacks)}{', used by ' * bool(users)}{users}"
 
 
 def out_of_use(cluster: Cluster, job: Job, lost: Mapping[str, int]) -> dict[str, str]:

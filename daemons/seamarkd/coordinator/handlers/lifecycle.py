@@ -239,7 +239,7 @@ class Lifecycle:
         if not is_starting or any(slot.member not in job.processes for slot in job.slots):
             return []
         job.started_placement = job.placement
-        change_state(job, "all-started", f"all {len(job.slots)} workers run")
+        change_state(job, "all-started", f"all {len(job.slots)} workers run" if job.slots[1:] else "its worker runs")
         job.sentence = "runs" if len(job.slots) >= job.most_ranks else job.sentence
         return [persist(job)]
 
@@ -287,7 +287,8 @@ class Lifecycle:
         self._take_nodes(job, new_nodes)
         job.former_nodes -= {slot.node for slot in found}
         job.most_ranks = max(job.most_ranks, len(job.slots))
-        where = f"ranks {listed(slot.rank for slot in found)} start on {listed({s.node: 0 for s in found})}"
+        ranks, start = ("rank", "starts") if len(found) == 1 else ("ranks", "start")
+        where = f"{ranks} {listed(slot.rank for slot in found)} {start} on {listed({s.node: 0 for s in found})}"
         if not found:
             where = _only_on(job) if job.only_on else "no other node has room for its ranks"
         job.sentence = f"{why}{'; ' * bool(why)}{where}"

@@ -11,6 +11,7 @@ from collections import Counter
 
 from seamark.protocol.codec import UnsendableError, encode
 from seamark.protocol.messages import JobImports, KeepWarm, WarmOrder, WarmReport
+from seamarkd.common.counts import counted
 from seamarkd.common.effects import Send
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Effect
@@ -130,7 +131,8 @@ class Spares:
             promised[destination] += job.spec.nproc_per_node
             others = len(slots_by_node(job)) - 1 - max(0, len(earlier) - len(found))
             lines.append(outlook(job, node, destination, others))
-        more = [f"and {len(lines) - MOST_OUTLOOKS} more jobs: see seamark status"] * (len(lines) > MOST_OUTLOOKS)
+        left_out = len(lines) - MOST_OUTLOOKS
+        more = [f"and {counted(left_out, 'more job')}: see seamark status"] * (left_out > 0)
         return effects, "\n".join([*lines[:MOST_OUTLOOKS], *more])
 
     def _is_able(self, node: str) -> bool:

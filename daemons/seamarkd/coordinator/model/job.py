@@ -25,6 +25,7 @@ from seamark.protocol.messages import (
     WorkerExited,
     WorkerStarted,
 )
+from seamarkd.common.counts import counted
 from seamarkd.common.host_clock import HostClock
 from seamarkd.common.jobs import ENDED, NO_PROGRESS
 from seamarkd.coordinator.model.incidents import IncidentLog
@@ -523,12 +524,15 @@ def job_health(job: Job) -> JobHealth:
 def success(job: Job) -> str:
     """The result of a successful job for users: how many ranks completed, and how many did not."""
     finished, width = len(job.finished - job.discarded), max(job.most_ranks, len(job.slots))
-    text = f"{'all' if finished == width else f'{finished} of'} {width} ranks completed"
-    if COMMAND in job.spec.env and finished == width:
+    if finished != width:
+        text = f"{finished} of {counted(width, 'rank')} completed"
+    elif COMMAND in job.spec.env:
         text = "its command has completed" + f" on all {width} nodes" * (width > 1)
+    else:
+        text = "its rank has completed" if width == 1 else f"all {width} ranks completed"
     text += f", {len(job.discarded)} were discarded by its rank assignment" if job.discarded else ""
     lost = width - finished - len(job.discarded)
-    text += f", {lost} were lost and had no replacement" if lost else ""
+    text += f", {lost} {'was' if lost == 1 else 'were'} lost and had no replacement" if lost else ""
     report = job.shards.summary() if job.shards is not None else ""
     return f"{text}; {report}" if report else text
 

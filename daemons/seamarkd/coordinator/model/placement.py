@@ -10,6 +10,7 @@ from seamark._base.environment import COMMAND
 from seamark._base.shortening import listed
 from seamark.protocol.codec import MAX_BODY, UnsendableError, encode
 from seamark.protocol.messages import JobSpec, PrepareJob, Slot
+from seamarkd.common.counts import counted
 from seamarkd.config.directories import MAX_JOB_NAME
 from seamarkd.coordinator.model.links import Link, connected, explained
 
@@ -103,11 +104,10 @@ def waits_for(
     if agent_away:
         return "waits for its user's agent: seamark up starts it"
     most_first = sorted(free_slots.items(), key=lambda item: -item[1])
-    several = spec.min_nodes > 1
-    slots = f"{spec.nproc_per_node} free slot{'s' * (spec.nproc_per_node > 1)}{' each' * several}"
+    slots = counted(spec.nproc_per_node, "free slot") + " each" * (spec.min_nodes > 1)
     slots = "no other job" if COMMAND in spec.env else slots
     parts = [
-        f"waits for {spec.min_nodes} node{'s' * several} with {slots}",
+        f"waits for {counted(spec.min_nodes, 'node')} with {slots}",
         f"free now: {listed(f'{count} on {node}' for node, count in most_first) or 'no slot'}",
         out_of_use and f"out of use: {listed(f'{node} ({why})' for node, why in out_of_use.items())}",
         in_use,
@@ -122,9 +122,8 @@ def larger_than(spec: JobSpec, slots: Mapping[str, int]) -> str:
         return ""  # more nodes may come
     if sum(count >= spec.nproc_per_node for count in slots.values()) >= spec.min_nodes:
         return ""
-    nodes = f"{spec.min_nodes} node{'s' * (spec.min_nodes > 1)}"
     return (
-        f"--nproc-per-node {spec.nproc_per_node} on {nodes} is more than the nodes have: "
+        f"--nproc-per-node {spec.nproc_per_node} on {counted(spec.min_nodes, 'node')} is more than the nodes have: "
         f"{listed(f'{node} {count}' for node, count in slots.items())} slots (agent.slots in seamark.toml)"
     )
 

@@ -10,6 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from seamark._base.environment import WARM_NODES
 from seamark._base.shortening import listed
 from seamark.protocol.messages import JobSpec
+from seamarkd.common.counts import counted
 from seamarkd.coordinator.model.job import Job, dataset_status, slots_by_node
 from seamarkd.coordinator.model.links import Link, connected
 
@@ -91,8 +92,8 @@ def outlook(job: Job, node: str, destination: str, others: int) -> str:
     ranks = [slot.rank for slot in job.slots if slot.node == node]
     several = len(ranks) > 1
     who = f"job {job.spec.name}: rank{'s' * several} {listed(ranks)}"
-    size = job.spec.nproc_per_node
-    fewer = f"the job goes on with {others} node{'s' * (others > 1)}"
+    slots = counted(job.spec.nproc_per_node, "free slot")
+    fewer = f"the job goes on with {counted(others, 'node')}"
     if job.spec.policy == "min-healthy" and others >= job.spec.min_nodes:
         return f"{who} {'end' if several else 'ends'}, and {fewer} (--restart-policy min-healthy)"
     if destination:
@@ -100,8 +101,7 @@ def outlook(job: Job, node: str, destination: str, others: int) -> str:
         if job.warm.get(destination, "ready") != "ready" and can_wait(job, len(slots_by_node(job)) - others):
             return f"{moves} as soon as that has imported the job's modules; the job trains until then"
         return moves
-    nowhere = f"{who} {'have' if several else 'has'} nowhere to go, because no other node has {size} free slot"
-    nowhere += "s" * (size > 1)
+    nowhere = f"{who} {'have' if several else 'has'} nowhere to go, because no other node has {slots}"
     if others >= job.spec.min_nodes:
         return f"{nowhere}: {fewer}"
     return f"{nowhere}: the job stands still until one has, or until seamark undrain {node}"

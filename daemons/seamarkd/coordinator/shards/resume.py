@@ -140,7 +140,10 @@ def notice(earlier: PreviousRun, datasets: list[SavedDataset], argv: list[str]) 
     before = f"the previous run of this name ({earlier.state.lower()}{others})"
     counts = [(dataset.spec.name, count_done(dataset), dataset.spec.total) for dataset in datasets]
     if all(done == total for _, done, total in counts):
-        whole = ", ".join(f"all {total} shards of data set {name}" for name, _, total in counts)
+        whole = ", ".join(
+            f"{'the only shard' if total == 1 else f'all {total} shards'} of data set {name}"
+            for name, _, total in counts
+        )
         return f"{before} has done {whole}: if nothing has changed, nothing is left to do; {NO_RESUME}"
     parts = ", ".join(f"{done} of {total} shards of data set {name}" for name, done, total in counts)
     return f"goes on with {before}: {parts} are done; {NO_RESUME}"

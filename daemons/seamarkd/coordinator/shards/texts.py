@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from seamark._base.shortening import listed
 from seamark.protocol.messages import Dataset
+from seamarkd.common.counts import counted
 from seamarkd.coordinator.shards.ledger import MAX_HELD, Holder, Ledger, ShardState
 
 MAX_SHARDS = 20_000_000
@@ -45,7 +46,8 @@ def why_wait(ledger: Ledger, holder: Holder, now: float) -> str:
 def summary(ledger: Ledger) -> str:
     """How many shards are done, and which are not."""
     total, done = ledger.spec.total, ledger.count(ShardState.DONE)
-    text = f"data set {ledger.spec.name}: {'all' if done == total else f'{done} of'} {total} shards done"
+    which = "all" if done == total != 1 else f"{done} of"
+    text = f"data set {ledger.spec.name}: {which} {counted(total, 'shard')} done"
     for state, what in ((ShardState.QUARANTINED, "quarantined"), (ShardState.FAILED, "failed")):
         if ledger.count(state):
             text += f", {ledger.count(state)} {what} ({listed(ledger.in_state(state), SHARDS_NAMED)})"

@@ -523,7 +523,7 @@ def test_a_batch_that_fails_twice_on_any_ranks_is_skipped_and_the_shard_complete
     assert third.skip == [2]
     assert kinds(made.say(CompleteShard, third, 0, more=True)) == ["done"]
     assert made.shards.complete
-    assert made.shards.summary() == "data set set: all 1 shards done, batches left out: shard 0 batch 2"
+    assert made.shards.summary() == "data set set: 1 of 1 shard done, batches left out: shard 0 batch 2"
 
 
 def crashed(made: Bench, process: str, start: int, stop: int) -> None:
