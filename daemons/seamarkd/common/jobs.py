@@ -22,6 +22,11 @@ def restarts_of(status: JobStatus) -> int:
     return max(status.restarts, status.generation) if status.tracked else status.restarts
 
 
+def workers_called(status: JobStatus) -> str:
+    """What ``alive`` and ``world_size`` count. A command runs once on each node, and starts any number of ranks."""
+    return "nodes" if status.is_command else "ranks"
+
+
 def first_line(text: str) -> str:
     """The first line of a text."""
     return text.strip().split("\n", 1)[0]

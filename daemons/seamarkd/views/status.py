@@ -29,7 +29,7 @@ from seamark.protocol.messages import (
     NodeHealth,
     NodeStatus,
 )
-from seamarkd.common.jobs import ENDED, NO_PROGRESS, first_line
+from seamarkd.common.jobs import ENDED, NO_PROGRESS, first_line, workers_called
 from seamarkd.config.shared_suite import guest_id
 from seamarkd.exit_codes import FAILED, SUCCEEDED, UNREACHABLE
 from seamarkd.views.pace import describe_slowness, has_changed
@@ -460,12 +460,17 @@ def _ended_jobs(coordinator: CoordinatorStatus) -> list[JobStatus]:
     return sorted((job for job in coordinator.jobs if job.state in ENDED), key=ended_at)
 
 
+def ranks_cell(job: JobStatus) -> str:
+    """A job's entry in the column "ranks". It names its unit if that is another one."""
+    return f"{job.alive}/{job.world_size}" + f" {workers_called(job)}" * job.is_command
+
+
 def job_problem(job: JobStatus, sentence: str, finished: int) -> str:
     """What is wrong with a running or waiting job, of which so many ranks have finished; empty if nothing is."""
     if job.state == "PENDING":
         return f"job {job.job} {'' if sentence.startswith('waits') else 'waits for free slots: '}{sentence}"
     if job.state == "RUNNING" and job.alive + finished < job.world_size:
-        return f"job {job.job} runs with {job.alive} of {job.world_size} ranks: {sentence}"
+        return f"job {job.job} runs with {job.alive} of {job.world_size} {workers_called(job)}: {sentence}"
     if job.sentence.startswith(NO_PROGRESS):
         return f"job {job.job} {job.sentence}"
     return f"job {job.job}: {job.unsaved}" if job.unsaved and job.state not in ENDED else ""

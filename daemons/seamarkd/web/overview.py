@@ -13,7 +13,7 @@ from seamarkd.common.counts import counted
 from seamarkd.common.jobs import ENDED, FAILED_STATES, RUNS, first_line
 from seamarkd.views.failures import A_BAD_STEP, describe
 from seamarkd.views.protection import describe_protection, warnings
-from seamarkd.views.status import JobRow, NodeRow, Report, assess
+from seamarkd.views.status import JobRow, NodeRow, Report, assess, ranks_cell
 from seamarkd.web.recent_faults import Fault
 from seamarkd.web.tones import TONES, Tone, tone_of
 
@@ -147,7 +147,7 @@ def _job_line(row: JobRow) -> JobLine:
         user=row.user,
         state=job.state.lower(),
         tone=tone_of(job, row.sentence, len(row.details.finished)),
-        ranks=f"{job.alive}/{job.world_size}",
+        ranks=ranks_cell(job),
         step=job.step,
         interruptions=job.incidents,
         began=row.details.submitted_at,

@@ -16,7 +16,7 @@ from seamarkd.cli.show.status import as_data, unfolded, without_clocks
 from seamarkd.cli.show.status_tables import draw
 from seamarkd.views.status import assess, without_suite
 from support.events import replica_lost
-from support.statuses import coordinator, drawn, job, lighthouse, replicas
+from support.statuses import coordinator, drawn, job, lighthouse, member, replicas
 
 
 def test_faults_and_times_are_shown_if_the_coordinator_knows_them() -> None:
@@ -42,6 +42,15 @@ def test_without_a_suite_the_standalone_jobs_are_shown() -> None:
     assert "unreachable" not in out.getvalue()
     found = json.loads(json.dumps(as_data("none", "none", report)))["standalone"]
     assert {name: data["code"] for name, data in found.items()} == {"a": 0, "b": 1}
+
+
+def test_a_command_that_starts_its_own_ranks_is_not_counted_as_a_rank() -> None:
+    script = job(alive=1)
+    command = replace(script, is_command=True)
+    of_script, of_command = (drawn(coordinator(one, members=[member(0)]), lighthouse()) for one in (script, command))
+    assert ("1/2 nodes" in of_command, "commands of j" in of_command, "ranks of j" in of_command) == (True, True, False)
+    assert ("1/2 nodes" in of_script, "commands of j" in of_script, "ranks of j" in of_script) == (False, False, True)
+    assert assess(coordinator(command), lighthouse()).problems == ["job j runs with 1 of 2 nodes: fine"]
 
 
 def test_a_running_job_shows_what_its_quorum_waits_for() -> None:

@@ -228,6 +228,13 @@ def test_the_replacement_of_one_process_is_no_restart_of_all() -> None:
         assert f"Restarts of all processes {said} " in text_of(html)
 
 
+def test_the_pages_count_the_nodes_of_a_command() -> None:
+    command = job(is_command=True)
+    html = whole_page("job.html", {"view": job_view(command, [], [], lambda _: None), "job": "train"})
+    assert "Nodes 4 of 4" in text_of(html)
+    assert [line.ranks for line in overview(coordinator(command), lighthouse(), []).jobs] == ["4/4 nodes"]
+
+
 def test_a_restart_is_over_when_all_ranks_have_made_a_step() -> None:
     done = incident()
     starts = {**done.stamps, "train/1": replace(done.stamps["train/1"], first_step=-1.0)}

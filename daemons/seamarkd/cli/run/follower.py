@@ -41,7 +41,7 @@ from seamarkd.cli.run.rank_output import Lines, RankOutput
 from seamarkd.cli.run.restart_warning import RestartWarning
 from seamarkd.cli.run.shard_progress import ShardProgress
 from seamarkd.common.counts import counted
-from seamarkd.common.jobs import ENDED, FAILED_STATES, restarts_of
+from seamarkd.common.jobs import ENDED, FAILED_STATES, restarts_of, workers_called
 from seamarkd.common.last_lines import GOES_ON, NOTHING_KNOWN, SAVES
 from seamarkd.common.worker_exits import exception_in
 from seamarkd.exit_codes import ABORTED, CONFIGURATION, FAILED, INTERRUPTED, SUCCEEDED, TERMINATED
@@ -374,7 +374,7 @@ def progress_line(status: JobStatus, shards: str) -> Text:
     # Ranks that share shards without a wrapped function have no iterations and steps.
     steps = status.step > 0 or not shards
     parts = [
-        f"{status.alive}/{status.world_size} {'nodes' if status.is_command else 'ranks'}",
+        f"{status.alive}/{status.world_size} {workers_called(status)}",
         shards,
         f"iteration {status.iteration}" if steps and not status.tracked and status.iteration >= 0 else "",
         counted(restarts_of(status), "restart") if steps else "",

@@ -27,6 +27,7 @@ from seamarkd.views.status import (
     RankRow,
     ReplicaRow,
     Report,
+    ranks_cell,
     version_of,
 )
 from seamarkd.views.text import date_and_time, duration, printable, step_text
@@ -104,10 +105,12 @@ def _ranks_of_jobs(report: Report, *, verbose: bool) -> list[Table | Text]:
     jobs = sorted(report.members, key=lambda job: not any(row.bad for row in report.members[job]))
     shown = jobs if verbose else jobs[:JOBS_WITH_RANKS]
     per_job = MEMBERS_SHOWN if verbose else max(1, ROWS_SHOWN // max(1, len(shown)))
+    commands = {row.status.job for row in report.jobs if row.status.is_command}
     for job in shown:
         rows = [_rank(job, row) for row in report.members[job]]
         if rows:
-            parts.append(Text(f"\nranks of {printable(job)}, worst first", style="bold"))
+            what = "commands" if job in commands else "ranks"
+            parts.append(Text(f"\n{what} of {printable(job)}, worst first", style="bold"))
             parts.append(_table(rows[:per_job], hidden=("job",)))
         if more := report.more_members[job] + len(rows[per_job:]):
             parts.append(Text(f"  and {more} more", style="dim"))
@@ -247,7 +250,7 @@ def _job(row: JobRow) -> Row:
         "state": job.state.lower(),
         "iteration": str(max(job.iteration, 0)),
         "restarts": str(restarts_of(job)),
-        "ranks": f"{job.alive}/{job.world_size}",
+        "ranks": ranks_cell(job),
         "step": str(job.step),
         "details": shortened(row.sentence, SENTENCE_SHOWN),
     }
