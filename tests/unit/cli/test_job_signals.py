@@ -72,7 +72,7 @@ def test_a_signal_is_passed_on_until_it_is_answered() -> None:
     assert signal_in(asked(signals, 1.0 + REPEAT_AFTER)) == first, "the same signal, not another one"
     assert signals.answered(JobSignalled(1, "job", "another", 2, 0)) == ""
     note = signals.answered(JobSignalled(1, "job", first.signal_id, 3, 1))
-    assert note == "SIGUSR1 was given to 3 of 4 ranks; 1 have no handler for it, and did not get it"
+    assert note == "SIGUSR1 was given to 3 of 4 ranks; 1 has no handler for it, and did not get it"
     assert asked(signals, 100.0) == []
 
 

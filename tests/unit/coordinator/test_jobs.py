@@ -710,7 +710,7 @@ def test_a_job_ends_well_without_the_ranks_that_its_assignment_dropped() -> None
     assert (bench.job.state, bench.job.process_restarts) == ("RUNNING", 0)
     bench.exit(0, 0, completed=True)
     assert bench.job.outcome == "SUCCEEDED"
-    assert bench.job.result == "1 of 2 ranks completed, 1 were discarded by its rank assignment"
+    assert bench.job.result == "1 of 2 ranks completed, 1 was discarded by its rank assignment"
 
 
 def test_a_job_of_which_too_few_ranks_are_left_fails_and_says_why() -> None:
@@ -1078,7 +1078,7 @@ def test_min_healthy_restarts_on_all_nodes_and_succeeds_with_the_minimum() -> No
         bench.exit(rank, 0, completed=True)
     assert (bench.job.outcome, bench.job.result) == (
         "SUCCEEDED",
-        "2 of 4 ranks completed, 1 were discarded by its rank assignment, 1 was lost and had no replacement",
+        "2 of 4 ranks completed, 1 was discarded by its rank assignment, 1 was lost and had no replacement",
     )
 
 

@@ -29,6 +29,7 @@ from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.effects import Effect, ToCoordinator, ToWorker
 from seamarkd.agent.rules.hang import Verdict
 from seamarkd.agent.rules.signals import handles
+from seamarkd.common.counts import counted
 
 log = logging.getLogger(__name__)
 
@@ -172,7 +173,7 @@ class HangFinder:
         way = Way(pid, *(page.stacks if locked else (0, 0)), page.monitor)
         known = [
             *(f"in section {section.name!r}" for section in page.sections),
-            f"{page.pings - page.pings_before} steps done",
+            f"{counted(page.pings - page.pings_before, 'step')} done",
         ]
 
         def finish(whereabouts: Whereabouts) -> None:

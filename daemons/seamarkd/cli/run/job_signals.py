@@ -126,7 +126,8 @@ class JobSignals:
         for name, pending in list(self._signals.items()):
             if pending.signal_id == answer.signal_id:
                 del self._signals[name]
-                spared = f"; {answer.spared} have no handler for it, and did not get it" if answer.spared else ""
+                have = "has" if answer.spared == 1 else "have"
+                spared = f"; {answer.spared} {have} no handler for it, and did not get it" if answer.spared else ""
                 return f"{name} was given to {answer.reached} of {answer.reached + answer.spared} ranks{spared}"
         return ""
 

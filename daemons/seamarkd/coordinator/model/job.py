@@ -530,9 +530,9 @@ def success(job: Job) -> str:
         text = "its command has completed" + f" on all {width} nodes" * (width > 1)
     else:
         text = "its rank has completed" if width == 1 else f"all {width} ranks completed"
-    text += f", {len(job.discarded)} were discarded by its rank assignment" if job.discarded else ""
-    lost = width - finished - len(job.discarded)
-    text += f", {lost} {'was' if lost == 1 else 'were'} lost and had no replacement" if lost else ""
+    discarded, lost = len(job.discarded), width - finished - len(job.discarded)
+    for count, fate in ((discarded, "discarded by its rank assignment"), (lost, "lost and had no replacement")):
+        text += f", {count} {'was' if count == 1 else 'were'} {fate}" if count else ""
     report = job.shards.summary() if job.shards is not None else ""
     return f"{text}; {report}" if report else text
 
