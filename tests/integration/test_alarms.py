@@ -215,7 +215,7 @@ CAUSES = [
     ("no visible work", FOUND, "in loops"),
     # Its process is replaced at once. The other rank may lose the connection, and so leave the barrier, before it says
     # where it is.
-    ("stopped by a signal", "rank 1 is waited for: it ", " is stopped by a signal", "1 steps done"),
+    ("stopped by a signal", "rank 1 is waited for: it ", " is stopped by a signal", "1 step done"),
     ("no visible work", FOUND, "in holds_the_interpreters_lock"),
     ("works, but took no step", FOUND, "in computes"),
 ]

@@ -86,7 +86,7 @@ class Training:
         expected = hashlib.sha256((library / "seamark/__init__.py").read_bytes()).hexdigest()
         assert [report["library"] for report in done] == [expected, expected]
         assert len({report["sha256"] for report in done}) == 1
-        assert f"{self._kills} restarts" in self.run.text()
+        assert f"{self._kills} restart" in self.run.text()
         assert self._made.unread() == ""
 
 

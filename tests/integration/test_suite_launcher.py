@@ -73,7 +73,7 @@ def test_each_rank_gets_a_signal_once_and_none_is_ended_by_it(two: Suite, tmp_pa
             run.process.send_signal(signal.SIGUSR1)
             wait_for("the first", lambda: "SIGUSR1 was given to 4 of 4 ranks" in run.text())
             run.process.send_signal(signal.SIGUSR2)
-            wait_for("the second", lambda: "SIGUSR2 was given to 3 of 4 ranks; 1 have no handler" in run.text())
+            wait_for("the second", lambda: "SIGUSR2 was given to 3 of 4 ranks; 1 has no handler" in run.text())
             wait_for("all to hear", lambda: sum(len(heard(tmp_path, rank)) for rank in RANKS) == 7)
             assert [heard(tmp_path, rank) for rank in RANKS] == [
                 ["SIGUSR1"] + ["SIGUSR2"] * (rank != 2) for rank in RANKS

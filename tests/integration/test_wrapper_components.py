@@ -222,7 +222,7 @@ def test_a_rank_that_the_assignment_drops_is_nobodys_failure(tmp_path: Path) -> 
             wait_for("its end", lambda: not Path(f"/proc/{pid}").exists())
             (tmp_path / "gone").touch()
             assert run.finish() == 0, run.text() + run.logs()
-            assert "3 of 4 ranks completed, 1 were discarded by its rank assignment" in run.text()
+            assert "3 of 4 ranks completed, 1 was discarded by its rank assignment" in run.text()
             (incident,) = run.incidents()
             assert "after rank 1 was gone" in json.dumps(incident)
             assert "RankDiscarded: rank 1 leaves the job: its group 'odd' has 1 ranks" in run.logs()
