@@ -25,7 +25,8 @@ head=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
 port=${SEAMARK_PORT:-$((20000 + 8 * (31 * SLURM_JOB_ID % 1500)))}
 export SEAMARK_LIGHTHOUSE_ADDRESS=tcp://$head:$port SEAMARK_LIGHTHOUSE_EVENTS=tcp://$head:$((port + 1))
 export SEAMARK_COORDINATOR_ADDRESS=tcp://$head:$((port + 2))
-# Allow unencrypted connections, on a network that you trust. To use keys, set SEAMARK_SECURITY_KEYS instead.
+# Without keys, everyone who reaches these ports can run programs as you. On a cluster with users whom you don't trust,
+# set SEAMARK_SECURITY_KEYS in the place of this line.
 export SEAMARK_SECURITY_INSECURE=true
 
 # Runs on each node: starts the daemons, prints the exit code of the start, and keeps them until standard input ends.

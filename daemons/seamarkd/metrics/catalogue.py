@@ -102,7 +102,7 @@ COORDINATOR = (
     _gauge("seamark_job_snapshot_seconds", "Time that a step loses by its snapshot.", "job_name"),
     _gauge("seamark_job_snapshot_ratio", "Share of the job's time that snapshots take.", "job_name"),
     _gauge("seamark_job_spare_warm", "1 if a free node has imported the job's modules.", "job_name"),
-    _gauge("seamark_job_protection_dropped", "1 if snapshots, their copies or saves have stopped.", "job_name"),
+    _gauge("seamark_job_protection_dropped", "1 if snapshots or saves have stopped, or lack memory.", "job_name"),
     _gauge("seamark_job_waiting_seconds", "Time for which ranks of the job have waited for a quorum.", "job_name"),
     REJECTED,
 )

@@ -54,7 +54,7 @@ def status(as_json: bool, watch: bool, verbose: bool, config: Path | None) -> in
     """Shows the daemons, nodes, jobs and ranks of a suite.
 
     If no suite runs on this host, it shows the standalone jobs. Each job has a line on what a fault would cost it now.
-    Its step is that of its training, or else the number of its calls of seamark.ping(). A node's faults are those of
+    Its step is that of its training, or else the number of its calls of call.ping(). A node's faults are those of
     its ranks and its own losses, today and on the six days before. A lost node is shown until it is back, or until
     seamark forget removes it.
 
