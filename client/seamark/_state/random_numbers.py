@@ -5,7 +5,6 @@ from __future__ import annotations
 import array
 import random
 import struct
-import sys
 import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -149,24 +148,21 @@ def set_random_numbers(seed: int, step: int, rank: int) -> None:
 @contextmanager
 def own_random_numbers(seed: int) -> Iterator[None]:
     """Seeds the generators of the CPU for the block. Afterwards they go on as if the block had drawn nothing."""
-    numpy = sys.modules.get("numpy")
-    of_torch, of_python, of_numpy = torch.get_rng_state(), random.getstate(), numpy and numpy.random.get_state()
+    of_torch, of_python, of_numpy = torch.get_rng_state(), random.getstate(), np.random.get_state()
     try:
         _seed_host(seed)
         yield
     finally:
         torch.set_rng_state(of_torch)
         random.setstate(of_python)
-        if numpy:
-            numpy.random.set_state(of_numpy)
+        np.random.set_state(of_numpy)
 
 
 def _seed_host(seed: int) -> None:
     # torch.manual_seed() takes half a millisecond without a GPU.
     torch.default_generator.manual_seed(seed)
     random.seed(seed)
-    if "numpy" in sys.modules:
-        sys.modules["numpy"].random.seed(seed)
+    np.random.seed(seed)
 
 
 def mixed_seed(seed: int, number: int, rank: int) -> int:

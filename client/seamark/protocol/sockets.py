@@ -156,25 +156,21 @@ def _give(socket: zmq.Socket[Any], key: Key) -> None:
     socket.setsockopt(zmq.CURVE_SECRETKEY, key.secret.encode())
 
 
-def receive(socket: zmq.Socket[Any], *, routed: bool = False) -> list[bytes] | None:
+def receive(socket: zmq.Socket[Any]) -> list[bytes] | None:
     """The frames of the next message; None if there is none.
 
     Frame objects know whether another frame follows. ``recv_multipart()`` asks the socket instead, and takes two to
     three times as long.
 
-    Args:
-        socket: the socket.
-        routed: the socket is a ROUTER: the first frame is the routing id, and another one follows.
-
     Raises:
         zmq.ZMQError: the socket can't be read.
     """
-    received = receive_with_frame(socket, routed=routed)
+    received = receive_with_frame(socket)
     return received[0] if received is not None else None
 
 
 def receive_with_frame(socket: zmq.Socket[Any], *, routed: bool = False) -> tuple[list[bytes], zmq.Frame] | None:
-    """Like ``receive``, with the last frame as an object, for ``release_of``."""
+    """Like ``receive``, with the last frame as an object, for ``release_of``. ``routed``: the socket is a ROUTER."""
     recv = socket.recv
     frames: list[bytes] = []
     try:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping
 from contextlib import closing
 from typing import Any
 
@@ -25,9 +24,9 @@ HELLO_TIMEOUT = 5.0
 HELLO_INTERVAL = 0.5
 
 
-def introduce(context: zmq.Context[Any], environ: Mapping[str, str] = os.environ) -> ProgressPage:
+def introduce(context: zmq.Context[Any]) -> ProgressPage:
     """Start this worker's canaries and report them to the agent, unless the restart wrapper has done so."""
-    who = WorkerEnvironment.read(environ)
+    who = WorkerEnvironment.read()
     page = worker_page(who.incarnation)
     if page.wrapped:
         return page

@@ -351,7 +351,8 @@ class ManagerCore:
             silent = now - self._heard_at
             if silent > LIGHTHOUSE_PATIENCE:
                 sentence = f"the lighthouse at {self._settings.lighthouse} has not answered for {silent:.0f} s"
-                return [*effects, *self._give_up("UNREACHABLE", sentence)]
+                withdrawal = self._withdrawal(self._pending)
+                return [*effects, *self._refuse_all("UNREACHABLE", sentence), withdrawal]
             if now >= self._resend_at:
                 effects += self._send_pending(now)
         return effects
@@ -363,11 +364,6 @@ class ManagerCore:
         if now - self._heard_at > RECONNECT_AFTER:
             return f"the lighthouse at {self._settings.lighthouse} has not answered for {now - self._heard_at:.1f} s"
         return "no quorum was reached in time (`seamark status` says what it waits for)"
-
-    def _give_up(self, code: str, reason: str) -> list[Effect]:
-        pending = self._pending
-        effects = self._refuse_all(code, reason)
-        return effects if pending is None else [*effects, self._withdrawal(pending)]
 
     def _withdrawal(self, pending: ReplicaJoin) -> ToLighthouse:
         me = self._settings

@@ -16,9 +16,9 @@ from types import CodeType
 from typing import NamedTuple
 
 _ENDS = ("RETURN_", "RAISE_VARARGS", "RERAISE", "INTERPRETER_EXIT")
-_JUMPS = ("JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT", "JUMP_ABSOLUTE")
+_JUMPS = ("JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT")
 _EFFECTS = ("STORE_", "DELETE_", "YIELD_", "SEND", "FOR_ITER", "IMPORT_", "GET_A")
-_CALLS = ("CALL", "CALL_FUNCTION_EX", "CALL_KW", "CALL_FUNCTION")
+_CALLS = ("CALL", "CALL_FUNCTION_EX", "CALL_KW")
 _LOADS = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_ATTR", "LOAD_METHOD", "LOAD_DEREF", "LOAD_FAST")
 _END_BY_EXCEPTION = frozenset({"next", "__next__", "get_nowait", "popleft", "pop"})
 """Functions that end a loop by an exception when nothing is left, so a loop that calls them is not endless."""
@@ -112,7 +112,7 @@ def _graph(
         if ways[offset][0] != offset or offset in heads:
             continue
         targets = [following[offset]] if offset in following and not instruction.opname.startswith(_ENDS) else []
-        if instruction.opcode in dis.hasjrel or instruction.opcode in dis.hasjabs:
+        if instruction.opcode in dis.hasjrel:
             targets.append(int(instruction.argval))
         for target in targets:
             end, back = ways[target]
