@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.nn.parameter import is_lazy
 from torch.optim.lr_scheduler import LRScheduler
 
 from seamark._checks.loop_source import ForStatement
@@ -65,7 +66,7 @@ class UntrackedObjects:
 
     def _outside(self, tensors: Iterable[Any]) -> list[Any]:
         known = set(map(id, (*self._state.all_parameters(), *self._state.buffers.named().values())))
-        return [tensor for tensor in tensors if id(tensor) not in known and not tensor.is_meta and not _is_lazy(tensor)]
+        return [tensor for tensor in tensors if id(tensor) not in known and not tensor.is_meta and not is_lazy(tensor)]
 
 
 def name_what_begins_anew(loop: ForStatement, variables: Mapping[str, Any], state: TrainingState) -> None:
@@ -106,7 +107,3 @@ def name_repeated_effects(loop: ForStatement, variables: Mapping[str, Any], *, h
 def with_article(kind: str) -> str:
     """The name of a class in a sentence."""
     return f"an {kind}" if kind[0] in "AEIOU" else f"a {kind}"
-
-
-def _is_lazy(parameter: torch.Tensor) -> bool:
-    return isinstance(parameter, torch.nn.parameter.UninitializedTensorMixin)

@@ -55,14 +55,10 @@ class ProcessGroups:
         """Groups of the last iteration, which are destroyed when there is time for it."""
         self._given_up_nccl: list[Any] = []
         self._dropping: list[threading.Thread] = []
-        self._ready_at: float | None = None
+        self.ready_at: float | None = None
+        """The monotonic time at which the last group was successfully created; None before that."""
         self._watch = GroupWatch(begins=self._begins, ends=self._ends)
         self._hooks = ExitStack()
-
-    @property
-    def ready_at(self) -> float | None:
-        """The monotonic time at which the last group was successfully created; None before that."""
-        return self._ready_at
 
     @property
     def is_creating(self) -> bool:
@@ -201,7 +197,7 @@ class ProcessGroups:
                 self._ended.append(creation)
                 destroyed: list[Any] = []
                 if made is not None:
-                    self._ready_at = time.monotonic()
+                    self.ready_at = time.monotonic()
                     if not sys.modules["torch.distributed"].is_initialized():
                         # This is a new default group, so the function has destroyed all earlier groups.
                         destroyed, self._made = self._made, []

@@ -87,7 +87,8 @@ class Interrupter:
         self._atomic = 0
         self._aborted = -1
         self._forced = -1
-        self._handled = 0
+        self.handled = 0
+        """How many signals the main thread has handled. While it is in native code the number does not rise."""
         self._ignored = 0
         self._left = threading.Condition()
         self._outside = True
@@ -97,11 +98,6 @@ class Interrupter:
     def close(self) -> None:
         """Release the signal."""
         signal.signal(self._signum, signal.SIG_DFL)
-
-    @property
-    def handled(self) -> int:
-        """How many signals the main thread has handled. While it is in native code the number does not rise."""
-        return self._handled
 
     @property
     def in_atomic(self) -> bool:
@@ -189,7 +185,7 @@ class Interrupter:
         return True
 
     def _handle(self, signum: int, frame: FrameType | None) -> Any:
-        self._handled += 1
+        self.handled += 1
         armed = self._armed
         if armed is None or self._aborted < armed or (self._atomic and self._forced < armed) or gpu.is_starting(frame):
             return

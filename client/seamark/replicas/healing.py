@@ -105,7 +105,8 @@ class StateServer:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self._listener = socket.create_server((host, 0), family=family, backlog=128)
         port = self._listener.getsockname()[1]
-        self._address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        """The address for `fetch_state`: ``HOST:PORT``."""
         self._changed = threading.Condition()
         self._offered: _Offer | None = None
         self._withdrawn = (-1, -1)
@@ -116,11 +117,6 @@ class StateServer:
         self._closed = False
         self._acceptor = threading.Thread(target=self._accept, name="seamark-healing", daemon=True)
         self._acceptor.start()
-
-    @property
-    def address(self) -> str:
-        """The address for `fetch_state`: ``HOST:PORT``."""
-        return self._address
 
     def offer(self, quorum_id: int, step: int, state: Callable[[], object]) -> None:
         """Offer a state in place of the last one. Transfers of the last one continue.
@@ -138,7 +134,7 @@ class StateServer:
         _check_key(quorum_id, step)
         with self._changed:
             if self._closed:
-                raise RuntimeError(f"the state server at {self._address} is closed and offers nothing more")
+                raise RuntimeError(f"the state server at {self.address} is closed and offers nothing more")
             self._offered = _Offer((quorum_id, step), state)
             self._changed.notify_all()
 
@@ -195,7 +191,7 @@ class StateServer:
                 self._free_places.release()
                 with self._changed:
                     if not self._closed:
-                        _log.warning("The state server at %s cannot accept: %s.", self._address, error)
+                        _log.warning("The state server at %s cannot accept: %s.", self.address, error)
                         self._changed.wait(CHECK_INTERVAL)  # without a free descriptor, wait until a fetch ends
                     if self._closed:
                         return
@@ -212,7 +208,7 @@ class StateServer:
                     thread.start()
                     self._threads.append(thread)
                 except RuntimeError as error:
-                    _log.warning("The state server at %s cannot serve %s: %s.", self._address, peer, error)
+                    _log.warning("The state server at %s cannot serve %s: %s.", self.address, peer, error)
                     self._connections.discard(connection)
                     connection.close()
                     self._free_places.release()
