@@ -9,7 +9,8 @@ from __future__ import annotations
 import contextlib
 import inspect
 import operator
-from collections.abc import Iterable, Iterator
+import re
+from collections.abc import Iterable, Iterator, Mapping
 
 from seamark._base.shortening import shortened
 from seamark.integrations.found_trainings import leave_alone
@@ -46,6 +47,17 @@ def refuse(reason: str) -> None:
     """Raises `Unsupported`, unless the reason is empty."""
     if reason:
         raise Unsupported(reason)
+
+
+def with_limits(name: str, untested: Mapping[str, object]) -> str:
+    """The name of a trainer for the user, followed by the untested things that it uses."""
+    limits = " and ".join(what for what, is_used in untested.items() if is_used)
+    return f"{name}; it is not tested with {limits}" if limits else name
+
+
+def release_in(version: str) -> tuple[int, ...]:
+    """The first two numbers of a framework's version."""
+    return tuple(map(int, re.findall(r"\d+", version)[:2]))
 
 
 def missing_name(root: object, paths: Iterable[str]) -> str:

@@ -7,7 +7,6 @@ needs no collective. Only the same number of ranks can continue from it.
 from __future__ import annotations
 
 import functools
-import re
 import sys
 import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -20,7 +19,7 @@ from torch.optim import Optimizer
 from seamark._base.patching import patch
 from seamark._state.stateful import Value
 from seamark._torch.tensors import on_gpu, to_gpu
-from seamark.integrations.attaching import Unsupported, missing_name, refuse
+from seamark.integrations.attaching import Unsupported, missing_name, refuse, release_in
 from seamark.integrations.attributes import AttributeState, Holder
 
 OLDEST, NEWEST = (0, 20), (0, 20)
@@ -97,7 +96,7 @@ def state_of(
 def why_not(engine: Any) -> str:
     """Why this engine can't have snapshots; empty if it can."""
     zero, kind = engine.optimizer, type(engine.optimizer).__name__
-    if _release() < OLDEST:
+    if release_in(_version()) < OLDEST:
         return f"it needs DeepSpeed {OLDEST[0]}.{OLDEST[1]} or newer, and this is {_version()}"
     if not engine.zero_optimization_stage():
         return "it uses DeepSpeed without ZeRO: set its stage to 1, 2 or 3"
@@ -138,7 +137,7 @@ def untested(engine: Any) -> dict[str, bool]:
     zero, inner = engine.config.get("zero_optimization", {}), type(getattr(engine.optimizer, "optimizer", None))
     is_quantized = any(value for key, value in zero.items() if key.startswith("zero_quantized"))
     return {
-        "this version of DeepSpeed": _release() > NEWEST,
+        "this version of DeepSpeed": release_in(_version()) > NEWEST,
         f"DeepSpeed's {inner.__name__}": inner.__module__.startswith("deepspeed.") and not _is_cpu_adam(inner),
         "ZeRO++": is_quantized or zero.get("zero_hpz_partition_size", 1) > 1,
         "DeepSpeed's experts or tensor parallelism": engine.has_moe_layers or engine.mpu is not None,
@@ -350,7 +349,3 @@ def _is_cpu_adam(kind: type) -> bool:
 
 def _version() -> str:
     return str(sys.modules["deepspeed"].__version__)
-
-
-def _release() -> tuple[int, ...]:
-    return tuple(map(int, re.findall(r"\d+", _version())[:2]))

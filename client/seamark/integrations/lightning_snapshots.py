@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import inspect
 import os
-import re
 import sys
 import zlib
 from collections import Counter
@@ -29,7 +28,7 @@ from seamark._worker.notices import some, tell_user
 from seamark.integrations import auto_resume, found_trainings
 from seamark.integrations import lightning_loop as inside
 from seamark.integrations.attached import DIRECTORY, AttachedTraining, refused_together
-from seamark.integrations.attaching import Unsupported, attaching, refuse
+from seamark.integrations.attaching import Unsupported, attaching, refuse, release_in, with_limits
 from seamark.integrations.attributes import SCALARS, Holder
 from seamark.integrations.lightning_data import Loaders
 from seamark.integrations.lightning_files import Files
@@ -88,7 +87,7 @@ def _directory_of_command() -> str:
 def why_not(trainer: Any) -> str:
     """Why this trainer can't have snapshots; empty if it can."""
     strategy, version = trainer.strategy, inside.package_of(trainer).__version__
-    if (missing := inside.missing_name(trainer)) or _release(version) < OLDEST:
+    if (missing := inside.missing_name(trainer)) or release_in(version) < OLDEST:
         wanted = " to ".join(".".join(map(str, release)) for release in (OLDEST, NEWEST))
         return f"it needs Lightning {wanted}, and this is {version}{missing and f', which has no {missing}'}"
     ranks = max(world_size(), int(os.environ.get("WORLD_SIZE", "1")))
@@ -110,10 +109,6 @@ def with_own_loading(trainer: Any) -> list[str]:
     """The classes of the module and the callbacks that take something from a checkpoint, which a snapshot is not."""
     things = (trainer.lightning_module, *trainer.callbacks)
     return [type(thing).__name__ for thing in things if _has_hook(thing, "on_load_checkpoint", inherited=False)]
-
-
-def _release(version: str) -> tuple[int, ...]:
-    return tuple(map(int, re.findall(r"\d+", version)[:2]))
 
 
 def _is_a(thing: object, *names: str) -> bool:
@@ -425,15 +420,13 @@ class AsWithoutSeamark(FitLoop):
         trainer, version = self._trainer, inside.package_of(self._trainer).__version__
         strategy = type(trainer.strategy).__name__
         untested = {
-            "this version": _release(version) > NEWEST,
+            "this version": release_in(version) > NEWEST,
             "this strategy": strategy not in STRATEGIES,
             "this precision plugin": type(trainer.precision_plugin).__name__ not in PRECISIONS,
             "AsyncCheckpointIO, whose newest file a fault may lose": inside.saves_in_background(trainer),
             "what on_load_checkpoint restores beside plain attributes": with_own_loading(trainer),
         }
-        name = f"{type(trainer).__name__} (Lightning {version}, {strategy})"
-        limits = " and ".join(what for what, used in untested.items() if used)
-        return f"{name}{limits and f'; it is not tested with {limits}'}"
+        return with_limits(f"{type(trainer).__name__} (Lightning {version}, {strategy})", untested)
 
 
 class Seeded(Protocol):

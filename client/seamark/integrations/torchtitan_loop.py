@@ -24,7 +24,7 @@ from seamark._torch.tensors import locals_of, tensors_in
 from seamark._worker.notices import tell_user
 from seamark.integrations import found_trainings
 from seamark.integrations.attached import AttachedTraining, refused_together
-from seamark.integrations.attaching import Unsupported, attaching, refuse
+from seamark.integrations.attaching import Unsupported, attaching, refuse, with_limits
 from seamark.integrations.attributes import Holder
 from seamark.integrations.torchtitan_parts import OF_ONE_PROCESS, TESTED, VERSION, Checkpoints, Method, Parts
 
@@ -189,8 +189,7 @@ class TitanLoop:
 
     def _name(self) -> str:
         name = ", ".join([f"torchtitan {VERSION}", *self._parts.parallelisms])
-        limits = " and ".join(what for what, holds in self._parts.untested.items() if holds)
-        return f"{self._kind} ({name}){limits and f'; it is not tested with {limits}'}"
+        return with_limits(f"{self._kind} ({name})", self._parts.untested)
 
 
 def has_shuffle_buffer(loader: object) -> bool:

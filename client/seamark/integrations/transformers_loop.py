@@ -11,7 +11,6 @@ import functools
 import inspect
 import json
 import operator
-import re
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
@@ -28,7 +27,7 @@ from seamark._torch.group import gather
 from seamark._worker.notices import tell_user
 from seamark.integrations import auto_resume, deepspeed_engine, found_trainings
 from seamark.integrations.attached import AttachedTraining, refused_together
-from seamark.integrations.attaching import Unsupported, attaching, missing_name, refuse
+from seamark.integrations.attaching import Unsupported, attaching, missing_name, refuse, release_in, with_limits
 from seamark.integrations.attributes import Holder
 from seamark.integrations.framework_checkpoints import is_torn, newest_of_trainer
 
@@ -106,7 +105,7 @@ def attach() -> None:
 def why_not(trainer: Trainer, *, is_trial: bool = False) -> str:
     """Why this trainer can't have snapshots; empty if it can."""
     if missing := _missing_name():
-        wanted = f"{_text(OLDEST)} to {_text(NEWEST)}"
+        wanted = " to ".join(".".join(map(str, release)) for release in (OLDEST, NEWEST))
         return f"it needs transformers {wanted}, and this is {transformers.__version__}, which has no {missing}"
     fsdp = getattr(trainer.accelerator.state, "fsdp_plugin", None) if trainer.is_fsdp_enabled else None
     reasons = {
@@ -119,7 +118,7 @@ def why_not(trainer: Trainer, *, is_trial: bool = False) -> str:
 
 
 def _missing_name() -> str:
-    methods = (*NEEDED, *SUMS, *(BEGAN_AT + NEEDED_IN_NEWEST if _release() >= NEWEST else ()))
+    methods = (*NEEDED, *SUMS, *(BEGAN_AT + NEEDED_IN_NEWEST if release_in(transformers.__version__) >= NEWEST else ()))
     module = transformers.trainer
     if missing := missing_name(module, [*(f"Trainer.{name}" for name in methods), *FUNCTIONS]):
         return missing
@@ -128,10 +127,6 @@ def _missing_name() -> str:
         for name in sorted(names - inspect.signature(operator.attrgetter(function)(module)).parameters.keys()):
             return f"argument {name} in {function}"
     return ""
-
-
-def _release() -> tuple[int, ...]:
-    return tuple(map(int, re.findall(r"\d+", transformers.__version__)[:2]))
 
 
 def load_weights(trainer: Trainer, checkpoint: str) -> None:
@@ -147,10 +142,6 @@ def _usable(checkpoint: Any, trainer: Trainer) -> Any:
         if is_torn(checkpoint, directory) or (checkpoint is True and newest):
             checkpoint = newest and str(newest)
     return gather(checkpoint)[0]
-
-
-def _text(version: tuple[int, int]) -> str:
-    return ".".join(map(str, version))
 
 
 class TrainerLoop(TrainerCallback):  # type: ignore[misc]
@@ -376,7 +367,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
             "PEFT": hasattr(trainer.model, "peft_config"),
         }
         untested = {
-            "this version": not OLDEST <= _release() <= NEWEST,
+            "this version": not OLDEST <= release_in(transformers.__version__) <= NEWEST,
             "quantized weights": getattr(trainer.model, "is_quantized", False),
             "tensor or context parallelism": getattr(trainer.accelerator, "parallelism_config", None) is not None,
             "training on generated text": hasattr(trainer, "generation_config"),
@@ -385,8 +376,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
             kinds[deepspeed_engine.name_of(trainer.deepspeed)] = True
             untested |= deepspeed_engine.untested(trainer.deepspeed)
         name = ", ".join([f"transformers {transformers.__version__}", *(kind for kind, used in kinds.items() if used)])
-        limits = " and ".join(what for what, used in untested.items() if used)
-        return f"{type(trainer).__name__} ({name}){limits and f'; it is not tested with {limits}'}"
+        return with_limits(f"{type(trainer).__name__} ({name})", untested)
 
 
 class _Loader:
