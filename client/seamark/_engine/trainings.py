@@ -254,8 +254,8 @@ class OpenTraining:
                     area.free()
 
     def _read(self) -> Known:
-        headers = (area.read_header() for area in self._host_memory.areas(LIST).values()) if self._host_memory else ()
-        return max((pickle.loads(header) for header in headers if header), default=Known())
+        headers = self._host_memory.headers(LIST) if self._host_memory else ()
+        return max(map(pickle.loads, headers), default=Known())
 
     def _write(self, known: Known) -> None:
         _process.known = known

@@ -455,11 +455,8 @@ class Monitor:
 
 def _read_page(page: int) -> tuple[bool, bool]:
     """Whether the rank assignment dropped the child, and whether it had entered the wrapper or called ``ping()``."""
-    reader = progress.ProgressPage(page)
-    try:
+    with contextlib.closing(progress.ProgressPage(page)) as reader:
         return reader.discarded, reader.wrapped or reader.pings > 0
-    finally:
-        reader.close()
 
 
 def _described(status: int) -> str:

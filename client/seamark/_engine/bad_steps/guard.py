@@ -125,8 +125,7 @@ class StepGuard:
     def agree(self) -> None:
         """Learns what earlier attempts have seen. All ranks call this together, before the first step."""
         memory = self._memory
-        headers = (area.read_header() for area in memory.areas(HISTORY).values()) if memory else ()
-        known = [History(), *(pickle.loads(header) for header in headers if header)]
+        known = [History(), *map(pickle.loads, memory.headers(HISTORY) if memory else ())]
         told = gather((max(known, key=lambda history: history.revision), memory is not None))
         self._history = max((history for history, _ in told), key=lambda history: history.revision)
         self._can_repeat = all(has_memory for _, has_memory in told)

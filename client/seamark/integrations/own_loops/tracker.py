@@ -11,9 +11,9 @@ import itertools
 import os
 import sys
 import time
+import traceback
 from collections import Counter
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
-from types import FrameType
 from typing import Any
 
 import torch.distributed as dist
@@ -312,11 +312,7 @@ class Tracker:
 
     def _cold_sites_around(self) -> set[str]:
         """Those of the loops that the script is in."""
-        places = []
-        frame: FrameType | None = sys._getframe()
-        while frame:
-            places.append((frame.f_code.co_filename, frame.f_lineno))
-            frame = frame.f_back
+        places = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_stack(sys._getframe())]
         cold = (self._sites[name] for name in self._cold if name in self._sites)
         return {site.name for site in cold if any(file == site.file and line in site.lines for file, line in places)}
 
