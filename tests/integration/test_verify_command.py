@@ -134,6 +134,7 @@ open("../cache/entry", "w").close()
     [
         ("import torch", (), "NOT SHOWN: the script has ended after 0 optimizer steps"),
         ("print(1)", (), "NOT SHOWN: the script has ended after 0 optimizer steps"),
+        ("print(1)", ("--auto-resume",), "NOT SHOWN: the script has ended after 0 optimizer steps"),
         ("import signal; signal.pause()", ("--step-timeout", "1"), "no optimizer has made a step for 1 s"),
         ("raise ValueError('no such data set')", (), "ValueError: no such data set"),
     ],

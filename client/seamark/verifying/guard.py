@@ -91,7 +91,8 @@ class FileGuard:
         real = os.path.realpath(path)
         # Libraries share memory by files in /dev/shm itself. A directory there may have the user's checkpoints.
         is_system = is_within(real, SYSTEM) and not is_within(os.path.dirname(os.path.dirname(real)), ["/dev/shm"])
-        return is_system or is_within(real, [self._plan.work, *self._plan.writable])
+        # A memfd is on no disk, but a link in /proc leads to it by such a name. Seamark keeps a job's memory in one.
+        return is_system or real.startswith("/memfd:") or is_within(real, [self._plan.work, *self._plan.writable])
 
     def _refuse(self, why: Literal["write", "resume"], path: str) -> None:
         # Compilers such as numba look for another place by themselves.
