@@ -122,6 +122,11 @@ def _on_sigterm(number: int, frame: FrameType | None) -> None:
     global _sigterm_received
     _sigterm_received = True
     _schedule()
+    if _save is not None and _call_at_ping is None:
+        log.warning(
+            "SIGTERM: the function of on_preemption() waits for a ping(), but no wrapped function or tracked loop "
+            "runs now. A loop without these has to ask seamark.preempted() and save by itself"
+        )
     if _handler_before is not None:
         _handler_before(number, frame)
 
