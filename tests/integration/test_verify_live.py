@@ -33,7 +33,7 @@ EQUAL = {
     "skipped_steps": (FROM_MEMORY, "in all 20 steps"),
     "fake_group": (FROM_MEMORY,),
     "nested_optimizer_state": (FROM_MEMORY,),
-    "shuffled_stream": (FROM_MEMORY, "note: the state of the loader of Stream does not restore its batches"),
+    "shuffled_stream": (FROM_MEMORY, "because its state does not restore its batches"),
 }
 REFUSED = {
     "step_outside_commit": (3, "model.0.weight was changed outside of live.commit()"),
