@@ -5,7 +5,6 @@ The loop only waits for the copy to begin. A thread finishes it and holds the vo
 
 from __future__ import annotations
 
-import logging
 import weakref
 from collections.abc import Mapping
 
@@ -24,8 +23,6 @@ from seamark._torch.group import own_rank, totals, world_size
 from seamark._torch.hooks import before_each_update
 from seamark._worker.call import Call
 from seamark._worker.notices import print_line, tell_user
-
-log = logging.getLogger("seamark.snapshots")
 
 
 class Snapshots:
@@ -148,13 +145,10 @@ class Snapshots:
             sizes = {"state": state, "memory": taken, "copied": memory.state_bytes}
             print_line(summary(pacing.cost, pacing.share, saves=saves, has_replicas=self.has_replicas, **sizes))
         if pacing.allowance.is_used_up and pacing.share and not self.has_replicas and not self._has_named_limit:
-            self._has_named_limit, every = True, pacing.cost.steps_per_snapshot(pacing.share)
-            log.warning(
-                "a snapshot takes %.1f ms, so one is taken about every %.1f steps", pacing.cost.seconds * 1e3, every
-            )
+            self._has_named_limit = True
             tell_user(
                 f"a snapshot in each step would take more than {pacing.share * 100:g} % of the time, so some are "
-                "left out, and a fault may repeat several steps. The rank's log has the numbers. To take all, pass "
+                "left out, and a fault may repeat several steps. seamark status has the numbers. To take all, pass "
                 "max_overhead=None, or with --auto-resume set SEAMARK_MAX_OVERHEAD=none"
             )
 

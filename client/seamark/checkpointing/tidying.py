@@ -150,7 +150,7 @@ def _set_aside(path: Path, why: str) -> str:
     try:
         move(path, aside)
     except FileExistsError:
-        return f"Left {path.name}, because there is already a {aside.name} already: {why}"
+        return f"Left {path.name}, because there is a {aside.name} already: {why}"
     fsync(path.parent)
     try:
         move(marker_of(path), marker_of(aside))

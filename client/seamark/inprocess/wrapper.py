@@ -62,7 +62,7 @@ class Wrapper:
         completion: called once the function has returned on all ranks.
         terminate: called if this rank ends with an exception. Its own exceptions are logged.
         idle_timeout: seconds, or a ``timedelta``. If no rank calls ``ping()`` or works visibly for this long, all ranks
-            restart in process. None for no limit.
+            restart in process. None turns off this limit and the next.
         step_timeout: the limit for ranks that work, since their last ``ping()`` in the iteration.
         soft_timeout: replaces these two by an exact limit for each rank: how long it may run no Python, or, after its
             first ``ping()``, not call ``ping()``. None for no limit, and no hard timeout either.

@@ -64,7 +64,7 @@ class Commands(click.Group):
 @click.group(cls=Commands, epilog=EXIT_CODES, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(package_name="seamark", prog_name="seamark")
 def cli() -> None:
-    """Runs distributed PyTorch jobs that recover from failures in milliseconds.
+    """Keeps distributed PyTorch training running through faults.
 
     \b
     One job on this host, without any setup:

@@ -7,7 +7,7 @@ from seamark.protocol.messages import JobStatus
 WARNING = (
     "warning: the script is started again. Unless it loads its last checkpoint by itself, it begins at its first step "
     "and may overwrite its checkpoints: then stop the job now. With --max-restarts 0, a failure ends the job instead. "
-    "A script that uses seamark.track needs no code for this, and goes on at the step where it was"
+    "There is no snapshot, because no training had begun under --auto-resume or seamark.track"
 )
 
 
