@@ -48,7 +48,7 @@ def commands() -> list[str]:
 
 @pytest.fixture
 def env(tmp_path: Path) -> Iterator[dict[str, str]]:
-    suite = Suite(tmp_path, private=True)
+    suite = Suite(tmp_path, private=True, slots=8)
     yield suite.env | {"PATH": f"{Path(sys.executable).parent}:{suite.env['PATH']}"}
     suite.end()
     wait_for("the processes to end", lambda: not descendants_of(str(tmp_path)), 20.0)
