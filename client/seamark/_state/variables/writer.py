@@ -34,7 +34,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from seamark._base.user_code import is_users_function
+from seamark._base.user_code import is_users_class, is_users_function
 from seamark._state.random_numbers import is_generator, state_of
 from seamark._state.variables import kinds
 from seamark._state.variables.baseline import LONG, Baseline, Contents, Path
@@ -109,9 +109,9 @@ class VariableWriter:
         """Adds those that have changed. All have, if the function did not run when the baseline was taken."""
         root = self._baseline.roots.get(scope)
         if names := root.changed_keys(variables) if root else list(variables):
-            values = [
-                self._within(self._room, (scope, ATTRIBUTES, name), self.value, variables[name]) for name in names
-            ]
+            # A new variable with a function is from an import in the loop, which runs again.
+            lost = [name for name in names if root and name in root.first and self._is_lost_function(variables[name])]
+            values = self._changed_values(self._room, (scope, ATTRIBUTES), {n: variables[n] for n in names}, lost)
             self._changes.append(((scope,), ATTRIBUTES, names, values, []))
 
     def add_holder(self, holder: Contents) -> None:
@@ -127,7 +127,11 @@ class VariableWriter:
             if keys or removed:
                 self._add_whole(node.path, thing, part, room)
         elif keys or removed:
-            values = [self._within(room, (*node.path, part, key), self.value, now[key]) for key in keys]
+            lost = [key for key in keys if self._is_lost_function(now[key])]
+            if lost and part == ATTRIBUTES and not is_users_class(type(thing)):
+                # A library sets such a function at its first use, and must not take that for done in a new process.
+                lost += [key for key in keys if holder.first_value(key) is None]
+            values = self._changed_values(room, (*node.path, part), {key: now[key] for key in keys}, lost)
             self._changes.append((node.path, part, keys, values, removed))
 
     def add_watched(self, number: int, watch: Watch) -> None:
@@ -144,6 +148,22 @@ class VariableWriter:
     def add_iterator(self, path: Path, position: Any) -> None:
         """Adds an iterator of the baseline."""
         self._data.append((path, ("iterator", None, position)))
+
+    def _changed_values(self, room: Budget, place: Path, changed: Mapping[Any, Any], lost: list[Any]) -> list[Any]:
+        """The values of some keys. The new process says that it lacks the lost ones, unless it has set them again."""
+        return [
+            ("left", 0) if key in lost else self._within(room, (*place, key), self.value, thing)
+            for key, thing in changed.items()
+        ]
+
+    def _is_lost_function(self, thing: Any) -> bool:
+        """Whether it is one like ``F.gelu``. A saved state may not name a function, so it can't be put back."""
+        if type(thing) is types.BuiltinFunctionType:
+            is_of_library = isinstance(thing.__self__, types.ModuleType | None)
+        else:
+            is_function = type(thing) is types.FunctionType and not is_users_function(thing)
+            is_of_library = is_function and "<locals>" not in thing.__code__.co_qualname
+        return is_of_library and not self._baseline.node_of(thing)
 
     def _add_whole(self, path: Path, thing: Any, part: str, room: Budget) -> None:
         found = self._within(room, path, lambda whole: self._part(whole, part), thing)

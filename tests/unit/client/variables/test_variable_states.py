@@ -197,6 +197,23 @@ def test_a_file_can_neither_call_nor_import_nor_make_what_it_likes(name: tuple[s
     assert "without what the loop had put into root['harm']" in caplog.text
 
 
+@pytest.mark.parametrize("function", [nn.functional.gelu, nn.functional.silu, torch.tanh])
+def test_a_function_of_a_library_that_the_loop_has_chosen_is_named_as_lost(caplog, function) -> None:
+    new = through_a_fault(lambda: {"act": torch.relu, "n": 0}, lambda old: old.update(act=function, n=1))
+    assert new == {"act": torch.relu, "n": 1}
+    assert "without what the loop had put into root['act']" in caplog.text
+
+
+def test_what_a_library_has_set_with_a_function_at_its_first_use_stays_unset() -> None:
+    def make():
+        layer = nn.Dropout(0.5)
+        layer.chosen = None
+        return layer
+
+    new = through_a_fault(make, lambda old: vars(old).update(chosen="tanh", function=torch.tanh, p=0.25))
+    assert (new.chosen, hasattr(new, "function"), new.p) == (None, False, 0.25)
+
+
 def test_a_variable_that_is_set_before_it_is_read_is_not_live() -> None:
     live = set()
 
