@@ -156,8 +156,9 @@ class OpenTraining:
             Directory(self.directory).lock(known.job, is_checked=bool(known.trainings) or not after_restart)
             if not is_as_named:
                 tell_user(
-                    f"after a restart, {call} got another directory than before. The training goes on in "
-                    f"{self.directory or 'memory only'}: name a directory that stays the same"
+                    f"after a restart, {call} got another directory than before. Its state stays in "
+                    f"{self.directory or 'memory only'}, where a later run won't look: name a directory that stays "
+                    "the same"
                 )
             if self._is_new and training.earlier_uses:
                 tell_user(

@@ -25,11 +25,14 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import dataclasses
 import functools
 import itertools
 import os
+import re
+import shlex
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Self
 
@@ -37,6 +40,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from seamark._base.environment import TRAINER_DIR, VERIFY_SEED
 from seamark._base.user_code import is_users_class
 from seamark._engine.save_schedule import FOR_AUTO_RESUME
 from seamark._engine.training_run import TrainingRun, explained
@@ -50,6 +54,7 @@ from seamark._state.variables.baseline import Baseline
 from seamark._state.variables.kinds import CONTAINERS
 from seamark._state.variables.variables import Variables
 from seamark._torch.group import gather, own_rank
+from seamark._worker import launched
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import current_call, why_no_rank
 from seamark._worker.state_settings import StateSettings
@@ -63,6 +68,8 @@ DIRECTORY = "_seamark"
 """Its name in the framework's output directory. transformers does not upload what begins with an underscore."""
 ATTRIBUTES = "attributes"
 """The name of the `AttributeState` among the objects."""
+DATE = re.compile(r"20\d\d[-_./]?[01]\d[-_./]?[0-3]\d|1\d{9}")
+"""A day, or the seconds of ``time.time()``."""
 
 _has_ended: dict[str, bool] = {}
 """By their directories, whether the trainings of this process have ended."""
@@ -91,10 +98,15 @@ class AttachedTraining:
         self._max_overhead = settings.max_overhead
         self._call = current_call()
         self.run = run or TrainingRun(self._call, FOR_AUTO_RESUME(settings.save_every))
-        directory = gather("" if output is None else os.path.join(output, name))[0]
+        # A later training must not take the state of the first one for its own.
+        is_first = output is not None and not _has_ended and launched.set_number() == 1
+        chosen = os.environ.get(TRAINER_DIR) if is_first else None
+        directory = gather("" if output is None else os.path.join(chosen or output, name))[0]
         self._was_interrupted = os.path.isdir(directory) and os.path.abspath(directory) not in _has_ended
         with explained():
             self.run.open(directory, "the trainer")
+        if is_first and not chosen and own_rank() == 0 and (advice := about_later_runs(self.directory, sys.argv)):
+            tell_user(advice)
         self.run.look_for_snapshot()
         self.saved: dict[str, Any] | None = None
         self.has_ended = False
@@ -283,6 +295,21 @@ class AttachedTraining:
             _remove_at_exit(os.getpid())
 
 
+def about_later_runs(directory: str, command: Sequence[str]) -> str:
+    """How a later run finds the state in this directory, if it probably won't by itself; otherwise an empty text."""
+    output = os.path.dirname(os.path.abspath(directory))
+    dates = DATE.findall(os.path.relpath(output))
+    # The user's own words are the same in the next run, but a launcher's command may make new ones each time.
+    is_typed = not launched.is_below_launcher() and all(date in " ".join(command) for date in dates)
+    # No run follows those of ``seamark verify``, whose directories are temporary.
+    if not dates or is_typed or VERIFY_SEED in os.environ:
+        return ""
+    return (
+        "the trainer's output directory has a date in its name. If a later run gets another directory, it begins "
+        f"anew. To go on from this run's state, give it --env {TRAINER_DIR}={shlex.quote(output)}"
+    )
+
+
 def _baseline_of(state: TrackedState, holders: Mapping[str, Holder]) -> Baseline:
     """The attributes of the layers and optimizers. The framework's own objects are the business of its hooks."""
     objects = state.state.objects
@@ -293,7 +320,7 @@ def _baseline_of(state: TrackedState, holders: Mapping[str, Holder]) -> Baseline
         kind = type(thing)
         if issubclass(kind, (nn.Module, torch.optim.Optimizer, torch.Tensor, np.ndarray, *CONTAINERS)):
             return kind.__module__.startswith("deepspeed.")
-        return id(thing) in held or not (is_users_class(kind) or is_generator(kind))
+        return id(thing) in held or not (is_users_class(kind) or is_generator(kind) or dataclasses.is_dataclass(kind))
 
     return Baseline(None, roots, is_closed, wrappers=held)
 

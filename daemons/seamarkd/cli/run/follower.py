@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from rich.console import Console
 from rich.text import Text
 
-from seamark._base.environment import save_timeout
+from seamark._base.environment import TRAINER_DIR, save_timeout
 from seamark._base.passwords import without_passwords
 from seamark._base.shortening import listed, without_whole_list
 from seamark._base.timers import next_beat
@@ -329,6 +329,9 @@ class Follower:
         command = command_line(sys.argv) if self._continue_hint else ""
         for text in saved_lines(status, command, terminated=self._signals.terminated):
             self._print(text)
+            if text.startswith(GOES_ON):
+                # The same command is not enough for a script that names its directory by the time.
+                self._print(next((note for note in status.notes if f"{TRAINER_DIR}=" in note), ""))
         # SIGTERM may have come after all ranks had completed.
         return TERMINATED if self._signals.terminated and not good else RESULT_CODES[status.state]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import shutil
 import signal
@@ -103,3 +104,46 @@ def test_it_is_written_at_sigterm(train):
     with pytest.raises(SystemExit, match="143"):
         train(before_end=lambda: os.kill(os.getpid(), signal.SIGTERM))
     assert saved() == {3}
+
+
+def test_a_later_run_with_another_directory_goes_on_as_the_note_says(train, monkeypatch, caplog, tmp_path):
+    train("out/2031-01-02_10-00")
+    assert f"--env SEAMARK_TRAINER_DIR={tmp_path}/out/2031-01-02_10-00" in caplog.text
+    assert end_job()
+    attached._has_ended.clear()
+    monkeypatch.setenv("SEAMARK_TRAINER_DIR", f"{tmp_path}/out/2031-01-02_10-00")
+    assert (train("out/2031-01-02_11-00"), train("second")) == (0, 3)
+
+
+@pytest.mark.parametrize(
+    ("output", "command", "is_told"),
+    [
+        ("runs/2031-01-02/10-00-00", [], True),
+        ("runs/bert_20310102_100000", [], True),
+        ("runs/1925000000", [], True),
+        ("runs/2031-01-02", ["--output_dir", "runs/2031-01-02"], False),
+        ("runs/llama-2048-lr0.0001", [], False),
+    ],
+)
+def test_only_a_date_that_the_user_has_not_typed_gives_that_note(output, command, is_told):
+    assert bool(attached.about_later_runs(f"{output}/_seamark", command)) == is_told
+
+
+def test_a_dataclass_of_a_library_in_a_model_is_restored(memory, tmp_path, monkeypatch):
+    monkeypatch.setattr(attached, "_has_ended", {})
+    card = dataclasses.make_dataclass("Card", ["rows"], namespace={"__module__": "torchdata"})
+
+    def attempt(steps):
+        new_process()
+        model = torch.nn.Linear(1, 1)
+        model.card = card([])
+        with attached.AttachedTraining(tmp_path) as training:
+            training.begin("", 0, {"model": model}, {})
+            training.load()
+            for step in range(training.run.step, steps):
+                training.before_step()
+                model.card.rows.append(step)
+                training.after_step()
+        return model.card.rows
+
+    assert (attempt(3), attempt(4)) == ([0, 1, 2], [0, 1, 2, 3])
