@@ -257,4 +257,5 @@ def _own_index(device_type: str) -> int | None:
 
 
 def _numpy_scalar(dtype: str, data: bytes) -> Any:
-    return np.frombuffer(data, dtype)[0] if data else np.dtype(dtype).type()
+    kind: Any = np.dtype(dtype)
+    return np.frombuffer(data, kind)[0] if data else kind.type()
