@@ -93,7 +93,8 @@ class ScriptFiles:
             return original(file, mode, *more, **named)
         path = os.path.abspath(os.fsdecode(file))
         if "b" in mode:
-            if self.has_later_weights and _is_result(path):
+            # For a temporary file, ``tempfile`` gives ``open`` only the directory.
+            if self.has_later_weights and _is_result(path) and not os.path.isdir(path):
                 self._rewritten.append(path)
             return original(file, mode, *more, **named)
         if path in self._protected and "w" in mode and "opener" not in named and len(more) < 6:

@@ -49,7 +49,7 @@ def command_of(shape: str) -> list:
 
 
 def notes(directory: Path) -> list[str]:
-    usual = ("auto-resume is attached", "step ", "seamark: the state has")
+    usual = ("auto-resume is attached", "step ", "seamark: the state has", "seamark: going back to")
     lines = read(directory).splitlines()
     return [line for line in lines if not line.startswith(usual) and "Warning" not in line and not line.startswith(" ")]
 
@@ -105,6 +105,14 @@ def script(tmp_path: Path) -> Path:
     shutil.copy(SCRIPTS / "parts.py", tmp_path)
     (tmp_path / "train.py").write_text(SCRIPT)
     return tmp_path / "train.py"
+
+
+def test_a_temporary_file_at_the_begin_of_an_epoch_is_no_output(trial, tmp_path: Path, script: Path) -> None:
+    script.write_text(
+        "import tempfile\n" + SCRIPT.replace("    for step", "    tempfile.TemporaryFile()\n    for step")
+    )
+    assert (trial(tmp_path, script, kill_at=13), trial(tmp_path, script)) == (KILLED, 0)
+    assert notes(tmp_path) == []
 
 
 def leave_on_disk(trial, out: Path, script: Path) -> Path:
