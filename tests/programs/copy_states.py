@@ -3,6 +3,7 @@
 Arguments: the port of the store on loopback, and for each rank ``secret``, ``other`` (another secret) or ``none``.
 """
 
+import faulthandler
 import json
 import os
 import secrets
@@ -61,6 +62,7 @@ def outcome(part: Callable[[int], bytes], rank: int) -> str:
 
 
 def run(rank: int) -> None:
+    faulthandler.dump_traceback_later(60)  # If a rank hangs, the test's output shows where.
     os.environ[JOB_SECRET] = SECRETS[sys.argv[2 + rank]]
     store = dist.TCPStore("127.0.0.1", int(sys.argv[1]))
     dist.init_process_group("gloo", store=store, rank=rank, world_size=2)

@@ -243,7 +243,7 @@ def compiled():
             batch = layer(batch)
         return batch.square().mean()
 
-    @torch.jit.script
+    @getattr(torch.jit, "script", lambda function: function)  # torch 2.16 has no TorchScript.
     def doubled(batch: torch.Tensor) -> torch.Tensor:
         for _ in range(2):
             batch = torch.add(batch, batch)

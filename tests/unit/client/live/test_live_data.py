@@ -257,7 +257,9 @@ def test_a_loader_with_a_good_state_loads_only_a_few_batches_again(caplog) -> No
 
 
 DIFFERENT = {
-    "persistent_workers=False": lambda: DataLoader(Counting(1), 2, num_workers=1, persistent_workers=True),
+    "persistent_workers=False": lambda: DataLoader(
+        Counting(1), 2, num_workers=1, persistent_workers=True, multiprocessing_context="fork"
+    ),
     "seed all generators": lambda: DataLoader(Counting(1), 2),
     "the same data in each epoch": lambda: StatefulDataLoader(Counting(None), 2),
 }
