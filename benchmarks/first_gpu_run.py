@@ -53,7 +53,7 @@ class Report:
     """The sections of the file. What other programs have printed gets in only through `quoted`."""
 
     def __init__(self) -> None:
-        self._environment = {"CHECKOUT": str(REPOSITORY), **os.environ}
+        self._environment = {**os.environ, "CHECKOUT": str(REPOSITORY)}
         host = socket.gethostname()
         self._names = [host, host.partition(".")[0], Path.home().name]
         with contextlib.suppress(OSError, KeyError):  # In a container, a user may have no name.
