@@ -16,6 +16,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
+import torch
 import torch.distributed as dist
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "copy_states.py"
@@ -38,7 +39,9 @@ class Stranger:
         stack.callback(lambda: [thread.join() for thread in self._threads])
         listener = socket.create_server((LOOPBACK, 0))
         self.store_port = port = listener.getsockname()[1]
-        self._store = dist.TCPStore(LOOPBACK, port, is_master=True, master_listen_fd=listener.detach())
+        # Before torch 2.8, only the older server takes a socket.
+        server = {"master_listen_fd": listener.detach(), "use_libuv": torch.__version__ >= (2, 8)}
+        self._store = dist.TCPStore(LOOPBACK, port, is_master=True, **server)
         self._port = self._relay([0], port, bytes, self._with_other_ports)
 
     def run(self, *secrets: str, **variables: str) -> dict[int, list[str]]:
