@@ -33,6 +33,10 @@ from whole_run import Record
 SYSTEMS = ("nothing", "seamark", "dcp")
 TRIAL = Plan(interval=1, warm_up=2, steady=3, after_kill=1, faults=0)
 """A few steps without protection, which show how long one takes."""
+TRIED_SHARES = (1.0, 0.75, 0.5)
+"""Of the computed size. What activations and libraries take of a GPU shows only in a trial."""
+FULLEST = 0.8
+"""Of a GPU's memory. Snapshots and restores need a part of the rest."""
 SIMULATED_STATE = 4e6
 """Bytes of a rank. Simulated GPUs compute on the processors, where a model that fills them takes minutes for a step."""
 MOST_LINES = 60
@@ -151,7 +155,7 @@ def train(report: Report, system: str, plan: Plan, settings: Record, directory: 
     if "error" in run:
         run["error"] = report.redacted(run["error"])
         lines = (directory / "log").read_text(errors="replace").splitlines()
-        report.sections += [f"The run with {system} has failed. Its output ends:", report.quoted(lines[-MOST_LINES:])]
+        report.sections += [f"The run `{directory.name}` has failed:", report.quoted(lines[-MOST_LINES:])]
     click.echo(f"{directory.name}: " + (run.get("error") or f"{run['seconds']:.0f} s"))
     return run
 
@@ -180,28 +184,42 @@ def comparison(state: int, speeds: Speeds, ours: Costs, peer: Costs) -> str:
     )
 
 
-def run_benchmark(report: Report, gpus: Record, work: Path, gigabytes: float | None, longer: int, quick: bool) -> None:
-    """The whole run without protection, with Seamark and with dcp.async_save."""
-    ranks = gpus["count"]
-    limits = gpu_workload.limits(ranks, gpus["free"], free_bytes(), shutil.disk_usage(work).free)
+def largest_state(gpus: Record, work: Path, gigabytes: float | None) -> tuple[str, float]:
+    """What limits the bytes of a rank, and to how many."""
+    limits = gpu_workload.limits(gpus["count"], gpus["free"], free_bytes(), shutil.disk_usage(work).free)
     if gigabytes:
         limits["--gigabytes"] = gigabytes * 1e9
     elif "SIMULATED_GPUS" in os.environ:
         limits["the speed of the simulation"] = SIMULATED_STATE
-    limit = min(limits, key=limits.__getitem__)
-    model = gpu_workload.model_for(ranks, limits[limit])
-    state = model.parameters * gpu_workload.STATE_BYTES // ranks
-    title = f"{model.parameters:,} parameters on {ranks} GPUs, {state / 1e9:.2g} GB for each rank"
-    click.echo(f"{title}; the size is limited by {limit}")
-    report.sections += ["## A whole run", f"The size is limited by {limit}."]
-    settings = {"title": title, "model": None, "ranks": ranks, "longest_step": 120.0, **model._asdict()}
-    settings["dtype"] = "bfloat16" if gpus["has_bfloat16"] else "float32"
+    return min(limits.items(), key=lambda limit: limit[1])
 
-    trial = train(report, "nothing", TRIAL, settings, work / "trial")
+
+def try_sizes(report: Report, gpus: Record, work: Path, most: float) -> tuple[Record, Record]:
+    """The settings of the first model that leaves room on the GPUs, or of the last one, and its trial."""
+    ranks, dtype = gpus["count"], "bfloat16" if gpus["has_bfloat16"] else "float32"
+    for number, share in enumerate(TRIED_SHARES, 1):
+        model = gpu_workload.model_for(ranks, share * most)
+        state = model.parameters * gpu_workload.STATE_BYTES // ranks
+        click.echo(title := f"{model.parameters:,} parameters on {ranks} GPUs, {state / 1e9:.2g} GB for each rank")
+        settings = {"title": title, "model": None, "ranks": ranks, "state": state, "dtype": dtype, **model._asdict()}
+        trial = train(report, "nothing", TRIAL, settings | {"longest_step": 120.0}, work / f"trial-{number}")
+        is_too_large = "out of memory" in (work / f"trial-{number}/log").read_text(errors="replace")
+        if not is_too_large and trial.get("gpu_bytes", 0) <= FULLEST * gpus["free"]:
+            break
+    return settings, trial
+
+
+def run_benchmark(report: Report, gpus: Record, work: Path, gigabytes: float | None, longer: int, quick: bool) -> None:
+    """The whole run without protection, with Seamark and with dcp.async_save."""
+    limit, most = largest_state(gpus, work, gigabytes)
+    click.echo(said := f"The size is limited by {limit}.")
+    report.sections += ["## A whole run", said]
+    settings, trial = try_sizes(report, gpus, work, most)
     if "error" in trial:
         report.results["benchmark"] = "FAILED, also without Seamark"
         return
     report.sections.append(f"The training takes {100 * trial['gpu_bytes'] / gpus['free']:.0f} % of a GPU's memory.")
+    ranks, state = settings["ranks"], settings["state"]
     step = median(each.seconds for each in trial["steps"][TRIAL.warm_up :])
     speed = disk_speed(work, min(ranks * state, 2e9))
     plan = (whole_run.QUICK_PLAN if quick else gpu_workload.plan_for(ranks, state, step, speed)).times(longer)

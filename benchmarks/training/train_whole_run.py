@@ -247,6 +247,6 @@ for step in range(plan.steps) if system == "nothing" else loops[system]():
     optimizer.step()
     optimizer.zero_grad()
     report(step=step, work=work, written=last_write())
-report(bits=bits(), gpu_bytes=torch.cuda.max_memory_reserved() if on_gpus else 0)
+report(bits=bits(), gpu_bytes=torch.cuda.max_memory_allocated() if on_gpus else 0)
 dist.barrier()
 dist.destroy_process_group()
