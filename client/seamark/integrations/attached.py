@@ -305,8 +305,8 @@ def about_later_runs(directory: str, command: Sequence[str]) -> str:
     if not dates or is_typed or VERIFY_SEED in os.environ:
         return ""
     return (
-        "the trainer's output directory has a date in its name. If a later run gets another directory, it begins "
-        f"anew. To go on from this run's state, give it --env {TRAINER_DIR}={shlex.quote(output)}"
+        "the trainer's output directory has a date in its name. If a later run gets another directory, it starts "
+        f"at step 0. To continue this training, give that run --env {TRAINER_DIR}={shlex.quote(output)}"
     )
 
 
