@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import queue
+import signal
 import sys
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -116,6 +117,19 @@ def _no_training_is_left() -> Iterator[None]:
     trainings = sys.modules.get("seamark._engine.trainings")
     if trainings and trainings.has_trainings():
         new_process()
+
+
+@pytest.fixture(autouse=True)
+def _no_sigterm_is_left() -> Iterator[None]:
+    """A training keeps its handler of SIGTERM, and remembers the signal, until the process ends."""
+    before = signal.getsignal(signal.SIGTERM)
+    yield
+    if preemption := sys.modules.get("seamark._worker.preemption"):
+        preemption._sigterm_received, preemption._save = False, None
+        preemption._remove_handler()
+        preemption._entered.clear()
+        preemption.attach(None, nullcontext)
+    signal.signal(signal.SIGTERM, before)
 
 
 @pytest.fixture

@@ -22,7 +22,6 @@ def _own_process(monkeypatch):
     new_process()
     yield
     new_process()
-    seamark._worker.preemption.attach(None, seamark._worker.preemption.nullcontext)
 
 
 def train(once=(), always=(), *, without=(), directory=None, every=1, drops=False, **options):

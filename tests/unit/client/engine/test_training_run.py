@@ -17,18 +17,9 @@ from seamark._engine.training_run import Found, Peers, TrainingRun
 from seamark._state.tracked_state import TrackedState
 from seamark._storage.disk.directory import Directory
 from seamark._storage.disk.disk_storage import wait_for_writes
-from seamark._worker import preemption
 from seamark._worker.running_calls import current_call
 from support.checkout import ROOT
 from support.one_rank import new_process
-
-
-@pytest.fixture(autouse=True)
-def _sigterm_as_before(monkeypatch):
-    monkeypatch.setattr(preemption, "_sigterm_received", False)
-    yield
-    preemption._remove_handler()
-    preemption.attach(None, preemption.nullcontext)
 
 
 def attempt(directory, schedule=None, **options):

@@ -12,7 +12,6 @@ import pytest
 import torch
 
 from seamark._storage.disk.directory import Directory
-from seamark._worker import preemption
 from seamark.integrations import attached
 from support.one_rank import end_job, new_process
 
@@ -58,12 +57,9 @@ def train(memory, tmp_path, monkeypatch):
         return len(steps)
 
     monkeypatch.setattr(attached, "_has_ended", {})
-    monkeypatch.setattr(preemption, "_sigterm_received", False)
     monkeypatch.chdir(tmp_path)
     new_process()
-    yield train
-    preemption._remove_handler()
-    preemption.attach(None, preemption.nullcontext)
+    return train
 
 
 def saved(output="out"):

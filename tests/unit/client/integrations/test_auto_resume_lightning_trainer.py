@@ -81,7 +81,6 @@ def _own_process(monkeypatch, memory, tmp_path):
     yield
     gc.unfreeze()
     new_process()
-    preemption.attach(None, preemption.nullcontext)
 
 
 class Noisy(Dataset):

@@ -18,7 +18,6 @@ from transformers import EarlyStoppingCallback, PretrainedConfig, Trainer, Train
 
 from seamark._base.environment import MEMORY_FD
 from seamark._engine.bad_steps.verdicts import BadStep
-from seamark._worker import preemption
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.integrations import attached
 from seamark.integrations.transformers import AutoResume
@@ -41,7 +40,6 @@ def at_exit(monkeypatch, memory, tmp_path):
     new_process()
     yield functions
     new_process()
-    preemption.attach(None, preemption.nullcontext)
 
 
 class Model(nn.Module):

@@ -52,8 +52,7 @@ def train(memory, tmp_path):
             optimizer.zero_grad()
         return first, model.weight.tolist()
 
-    yield run
-    seamark._worker.preemption.attach(None, seamark._worker.preemption.nullcontext)
+    return run
 
 
 def saved(directory):

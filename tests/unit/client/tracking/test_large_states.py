@@ -29,8 +29,6 @@ def _each_state_is_large(monkeypatch):
     monkeypatch.setattr(packing, "LARGE_STATE", 0)
     monkeypatch.setattr("seamark._storage.memory.index.LARGE_STATE", 0)
     monkeypatch.setattr("seamark.inprocess.call_wrapper.CallWrapper.next_place", lambda _: (0, 0))
-    yield
-    seamark._worker.preemption.attach(None, seamark._worker.preemption.nullcontext)
 
 
 def build(kind=torch.optim.AdamW, **settings):

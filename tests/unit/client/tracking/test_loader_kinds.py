@@ -33,7 +33,6 @@ def _own_process(monkeypatch):
     monkeypatch.setattr("seamark.inprocess.call_wrapper.CallWrapper.next_place", lambda _: (0, 0))
     yield
     new_process()
-    seamark._worker.preemption.attach(None, seamark._worker.preemption.nullcontext)
 
 
 class CountingPasses:

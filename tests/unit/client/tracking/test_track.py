@@ -35,7 +35,6 @@ def _own_process(monkeypatch):
     new_process()
     yield
     new_process()
-    seamark._worker.preemption.attach(None, seamark._worker.preemption.nullcontext)
 
 
 def notes(caplog) -> str:

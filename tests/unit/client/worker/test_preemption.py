@@ -18,16 +18,8 @@ from seamark._worker.progress import ProgressPage
 
 
 @pytest.fixture
-def page(monkeypatch: pytest.MonkeyPatch) -> Iterator[ProgressPage]:
-    """A wrapper's page, and what this process had."""
-    before = signal.getsignal(signal.SIGTERM)
-    for name in ("_sigterm_received", "_save", "_handler_installed", "_handler_before"):
-        monkeypatch.setattr(preemption, name, getattr(preemption, name))
-    page = ProgressPage.from_env("i", {})
-    yield page
-    preemption._entered.clear()
-    preemption.attach(None, preemption.nullcontext)
-    signal.signal(signal.SIGTERM, before)
+def page() -> ProgressPage:
+    return ProgressPage.from_env("i", {})
 
 
 def attach(page: ProgressPage) -> list[str]:
