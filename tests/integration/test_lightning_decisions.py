@@ -22,6 +22,7 @@ import seamark
 from seamark._worker import preemption
 from seamark._worker.notices import tell_user
 from seamark.integrations.lightning import fit
+from support.one_rank import Unsaved
 from support.proofs import size
 
 pytestmark = pytest.mark.inprocess
@@ -34,7 +35,7 @@ class Faults:
     """One fault at each place that a training comes to: an exception, or with ``term`` a SIGTERM."""
 
     def __init__(self, kind: str = "") -> None:
-        self.kind, self.passed = kind, set[tuple[str, int]]()
+        self.kind, self.passed = kind, Unsaved(set())
 
     def __call__(self, *place: Any) -> None:
         if self.kind and place not in self.passed:

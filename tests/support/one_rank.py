@@ -79,6 +79,19 @@ class Diary:
         self.read = lambda: [entries.get() for _ in range(entries.qsize())]
 
 
+class Unsaved:
+    """Stands for a test's list or set in a callback. No snapshot finds it there, so it stays as it is at a fault."""
+
+    def __init__(self, items: Any) -> None:
+        self._method = items.__getattribute__
+
+    def __getattr__(self, name: str) -> Any:
+        return self._method(name)
+
+    def __contains__(self, item: object) -> bool:
+        return bool(self._method("__contains__")(item))
+
+
 def new_process() -> None:
     """Forgets what a process knows of its trainings."""
     from seamark._engine import trainings

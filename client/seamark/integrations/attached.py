@@ -34,11 +34,13 @@ import shlex
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
+from types import FunctionType
 from typing import Any, Self
 
 import numpy as np
 import torch
 from torch import nn
+from torch.utils.data import DataLoader
 
 from seamark._base.environment import TRAINER_DIR, VERIFY_SEED
 from seamark._base.user_code import is_users_class
@@ -47,11 +49,11 @@ from seamark._engine.training_run import TrainingRun, explained
 from seamark._engine.trainings import remove_saved_states
 from seamark._state.loaders.batches import Batch, Epoch
 from seamark._state.loop_position import LoopPosition
-from seamark._state.random_numbers import is_generator
 from seamark._state.schema import entries, metadata
 from seamark._state.tracked_state import TrackedState, unsavable
 from seamark._state.variables.baseline import Baseline
 from seamark._state.variables.kinds import CONTAINERS
+from seamark._state.variables.scopes import Scopes
 from seamark._state.variables.variables import Variables
 from seamark._torch.group import gather, own_rank
 from seamark._worker import launched
@@ -70,6 +72,11 @@ ATTRIBUTES = "attributes"
 """The name of the `AttributeState` among the objects."""
 DATE = re.compile(r"20\d\d[-_./]?[01]\d[-_./]?[0-3]\d|1\d{9}")
 """A day, or the seconds of ``time.time()``."""
+FRAMEWORKS = (
+    "accelerate", "datasets", "deepspeed", "lightning", "lightning_fabric", "pytorch_lightning", "torchtitan",
+    "transformers", "trl",
+)  # fmt: skip
+"""The objects of these packages are restored by the integration for each, or belong to their process."""
 
 _has_ended: dict[str, bool] = {}
 """By their directories, whether the trainings of this process have ended."""
@@ -148,7 +155,7 @@ class AttachedTraining:
         beside: Callable[[], dict[str, Any]] = dict,
         frozen: Iterable[torch.Tensor] = (),
         left_out: Iterable[int] = (),
-        managed: Iterable[object] = (),
+        managed: Sequence[object] = (),
         shard: tuple[int, ...] = (),
     ) -> None:
         """Looks for a saved state, when the framework has made its objects and is about to train.
@@ -188,7 +195,7 @@ class AttachedTraining:
                 )
         self._state = state
         self._running.enter_context(run.running(state))
-        state.keep_variables(Variables(_baseline_of(state, holders)))
+        state.keep_variables(Variables(_baseline_of(state, self._attributes, managed)))
         self._note_end(has_ended=False)
         if name and own_rank() == 0:
             tell_user(f"auto-resume is attached to {name}")
@@ -310,19 +317,31 @@ def about_later_runs(directory: str, command: Sequence[str]) -> str:
     )
 
 
-def _baseline_of(state: TrackedState, holders: Mapping[str, Holder]) -> Baseline:
-    """The attributes of the layers and optimizers. The framework's own objects are the business of its hooks."""
+def _baseline_of(state: TrackedState, attributes: AttributeState, managed: Iterable[object]) -> Baseline:
+    """What the layers, optimizers and attributes lead to, and the global variables that their code uses."""
     objects = state.state.objects
     roots = {name: thing for name, thing in objects.items() if isinstance(thing, nn.Module | torch.optim.Optimizer)}
-    held = {id(holder.thing) for holder in holders.values()}
+    held = set(map(id, attributes.holders))
+    left_alone = {*held, *map(id, managed)}
 
     def is_closed(thing: Any) -> bool:
         kind = type(thing)
         if issubclass(kind, (nn.Module, torch.optim.Optimizer, torch.Tensor, np.ndarray, *CONTAINERS)):
             return kind.__module__.startswith("deepspeed.")
-        return id(thing) in held or not (is_users_class(kind) or is_generator(kind) or dataclasses.is_dataclass(kind))
+        # A model's configuration is a dataclass. A framework that runs from a checkout counts as the script's code.
+        is_of_framework = _is_of_framework(thing) and not (dataclasses.is_dataclass(kind) or is_users_class(kind))
+        return id(thing) in left_alone or is_of_framework or issubclass(kind, DataLoader)
 
-    return Baseline(None, roots, is_closed, wrappers=held)
+    roots |= attributes.hand_over(lambda thing: not _is_of_framework(thing) and not is_closed(thing))
+    classes = (kind for holder in attributes.holders for kind in type(holder).__mro__ if is_users_class(kind))
+    roots |= {kind.__qualname__: kind for kind in classes}
+    return Baseline(Scopes(has_loop=False), roots, is_closed, wrappers=held)
+
+
+def _is_of_framework(thing: object) -> bool:
+    """Whether it is a class or function of a framework, or an object of such a class."""
+    named: Any = thing if issubclass(type(thing), type | FunctionType) else type(thing)
+    return str(named.__module__).partition(".")[0] in FRAMEWORKS
 
 
 @contextlib.contextmanager

@@ -2,8 +2,9 @@
 
 One rule covers counters, histories, sums of metrics and averages of weights: an attribute that consists of builtins
 and tensors is saved once it differs from what it was at the begin of the training. What has stayed as it was is left
-to the new process, which may have another file descriptor there, or another start time. Any other attribute that
-changes is named on the terminal when the training continues.
+to the new process, which may have another file descriptor there, or another start time. The changes inside other
+objects are found as those of a script's variables. If such an attribute is replaced, the terminal names it when the
+training continues.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import copy
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -32,6 +33,7 @@ SCALARS = {type(None), bool, int, float, str, bytes}
 SEQUENCES = {kind.__name__: kind for kind in (list, tuple, set, deque)}
 MAPPINGS = {kind.__name__: kind for kind in (dict, OrderedDict, Counter, defaultdict)}
 FACTORIES = {kind.__name__: kind for kind in (list, set, dict, int, float)}
+TRACKED = (nn.Module, torch.optim.Optimizer, LRScheduler)
 LOST = " lost"
 
 
@@ -70,11 +72,28 @@ class AttributeState:
             self._add(name, holder)
         self._first = {path: _read(value) for path, _, value in self._attributes()}
         self._lost: list[str] = []
+        self._handed_over: dict[str, Any] = {}
+
+    @property
+    def holders(self) -> list[Any]:
+        """All objects whose attributes it has."""
+        return [holder.thing for holder in self._holders.values()]
+
+    def hand_over(self, is_taken: Callable[[Any], bool]) -> dict[str, Any]:
+        """Returns attributes that it can't look into, by their paths. The caller keeps the changes inside them."""
+        self._handed_over = {
+            path: first.thing
+            for path, first in self._first.items()
+            if first.is_opaque and not issubclass(type(first.thing), TRACKED) and is_taken(first.thing)
+        }
+        return self._handed_over
 
     def state_dict(self) -> dict[str, Any]:
         """The attributes that have changed, by their paths."""
         state: dict[str, Any] = {LOST: [*self._lost]}
         for path, is_wanted, value in self._attributes():
+            if path in self._handed_over and self._handed_over[path] is value:
+                continue
             first = self._first.get(path)
             # A large object is not gone through again in each step.
             now = _opaque(value) if first and first.is_opaque and first.thing is value else _read(value)
@@ -115,7 +134,7 @@ class AttributeState:
         for name, value in list(vars(holder.thing).items()):
             if name in holder.never:
                 continue
-            if issubclass(type(value), nn.Module | torch.optim.Optimizer | LRScheduler):
+            if issubclass(type(value), TRACKED):
                 if self._is_new(value):
                     self.objects[f"{owner}.{name}"] = value
             elif _is_of_scripts_class(value) and self._is_new(value):

@@ -13,6 +13,7 @@ from seamark._state.schema import metadata
 from seamark._state.tracked_state import TrackedState
 from seamark._state.training_state import TrainingState
 from seamark._state.variables.baseline import Baseline
+from seamark._state.variables.scopes import Scopes
 from seamark._state.variables.variables import Variables
 
 
@@ -36,7 +37,9 @@ def check_what_is_left_out():
         with pytest.raises(TypeError, match=r"use seamark\.track"):
             TrainingState({"thing": thing})
     state = TrackedState({"model": chunks, "optimizer": optimizer}, dict)
-    state.keep_variables(Variables(Baseline(None, {"model": chunks, "optimizer": optimizer}, state.has_whole)))
+    state.keep_variables(
+        Variables(Baseline(Scopes(has_loop=False), {"model": chunks, "optimizer": optimizer}, state.has_whole))
+    )
     gpt.passes(chunks, 0, forward_only=False)
     assert state.gradients.are_hidden
     optimizer.step()

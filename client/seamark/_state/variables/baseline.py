@@ -121,7 +121,7 @@ class Baseline:
     """It is taken when this object is made.
 
     Args:
-        scopes: has the variables of the script; None if only the objects count.
+        scopes: has the variables of the script.
         objects: further roots, by name.
         is_closed: whether an object is kept in another way, or is none of the snapshot's business.
         wrappers: the ids of modules of which only the layers count.
@@ -133,7 +133,7 @@ class Baseline:
 
     def __init__(
         self,
-        scopes: Scopes | None,
+        scopes: Scopes,
         objects: Mapping[str, Any],
         is_closed: Callable[[Any], bool],
         wrappers: Collection[int] = (),
@@ -159,7 +159,7 @@ class Baseline:
 
     def variables(self, *, also_unused: bool = False) -> dict[str, Variables]:
         """The present roots, by scope."""
-        return {"objects": dict(self.objects)} | (self.scopes.read(also_unused=also_unused) if self.scopes else {})
+        return {"objects": dict(self.objects)} | self.scopes.read(also_unused=also_unused)
 
     def node_of(self, thing: object) -> Node | None:
         """None if it is a new object."""
@@ -191,8 +191,7 @@ class Baseline:
         self._follow()
 
     def _with_running_code(self) -> dict[str, Variables]:
-        if self.scopes:
-            self.scopes.note_running_code()
+        self.scopes.note_running_code()
         return self.variables()
 
     def _is_trained_model(self, variable: tuple[str, Any]) -> bool:
@@ -222,7 +221,7 @@ class Baseline:
         while self._waiting:
             node = self._waiting.popleft()
             thing = node.get()
-            if self.scopes and type(thing) is types.ModuleType and is_users_module(thing):
+            if type(thing) is types.ModuleType and is_users_module(thing):
                 self.scopes.note_module(vars(thing))
             if str(type(thing).__module__).startswith("seamark.") and type(thing).__weakrefoffset__:
                 # The result of track() has this baseline.
@@ -246,7 +245,7 @@ class Baseline:
 
     def _open(self, node: Node, thing: Any) -> None:
         kind = type(thing)
-        if self.scopes and is_users_function(thing):
+        if is_users_function(thing):
             self.scopes.note_code(thing.__code__, thing.__globals__)
         for part in kinds.parts_of(kind):
             if part in (ITEMS, SEQUENCE) and _is_long(kinds.members(thing, part), node):
@@ -260,7 +259,7 @@ class Baseline:
                     first[key] = self._reach(value, node, (part, key if type(key) in (str, int) else (index,)))
             if kinds.can_change(kind, part):
                 (self._quiet if kinds.is_followed(thing, part) else self._busy).append(holder)
-        if self.scopes and not issubclass(kind, type):
+        if not issubclass(kind, type):
             self._reach_classes(kind)
 
     def _reach_classes(self, kind: type) -> None:

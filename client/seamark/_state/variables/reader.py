@@ -99,7 +99,7 @@ class VariableReader:
             wanted = {k: v for k, v in zip(keys, values, strict=True) if only is None or (*path, part, k) in only}
             if len(path) > 1:
                 self._try(path, self._update, path, part, wanted, removed if only is None else [])
-            elif path[0] in scopes and self._baseline.scopes:
+            elif path[0] in scopes:
                 present, root = scopes[path[0]], self._baseline.roots.get(path[0])
                 if keeps_locals and root is None:
                     wanted = {k: v for k, v in wanted.items() if type(v) not in SCALARS or k not in present}

@@ -6,7 +6,7 @@ import contextlib
 import ctypes
 import inspect
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import CodeType, FrameType
 from typing import Any
 
@@ -17,9 +17,15 @@ Variables = dict[str, Any]
 
 
 class Scopes:
-    """A scope has the name of its function, or ``module`` and the name of its module."""
+    """A scope has the name of its function, or ``module`` and the name of its module.
 
-    def __init__(self) -> None:
+    Args:
+        has_loop: whether the script runs the loop. If a trainer does, the script's running functions only wait for
+            it, and are left out.
+    """
+
+    def __init__(self, *, has_loop: bool = True) -> None:
+        self._frames: Callable[[], Iterable[tuple[str, FrameType]]] = _frames if has_loop else tuple
         self._modules: dict[str, tuple[Variables, set[str]]] = {}
         """By scope: the global variables, and those of them that a function uses."""
         self._attributes: set[str] = set()
@@ -47,7 +53,7 @@ class Scopes:
 
     def note_running_code(self) -> None:
         """Notes the functions that run now, and what the modules use as attributes of others."""
-        for _, frame in _frames():
+        for _, frame in self._frames():
             if _is_function(frame):
                 self.note_code(frame.f_code, frame.f_globals)
             else:
@@ -59,7 +65,7 @@ class Scopes:
     def read(self, *, also_unused: bool = False) -> dict[str, Variables]:
         """By scope, the variables that may still be read, from the outermost function on."""
         found: dict[str, Variables] = {}
-        for scope, frame in (frames := list(_frames())):
+        for scope, frame in (frames := list(self._frames())):
             live, variables = liveness.live_names(frame.f_code, frame.f_lasti), frame.f_locals
             if frame is frames[-1][1]:
                 live |= self._in_head
@@ -75,7 +81,7 @@ class Scopes:
 
     def assign(self, scope: str, values: Mapping[str, Any]) -> None:
         """Sets variables. A function that does not run, or has no such variable any more, gets nothing."""
-        frame = dict(_frames()).get(scope)
+        frame = dict(self._frames()).get(scope)
         if frame is None or not _is_function(frame):
             (frame.f_globals if frame else self._modules.get(scope, ({},))[0]).update(values)
             return

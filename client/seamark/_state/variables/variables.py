@@ -232,7 +232,7 @@ class Variables:
             return {key: first for key, first in firsts.items() if type(first) in kinds.SCALARS - {type(None)}}
 
         for scope, variables in self.baseline.variables().items():
-            if scope in self.baseline.roots and self.baseline.scopes:
+            if scope in self.baseline.roots:
                 self.baseline.scopes.assign(scope, undone(self.baseline.roots[scope], variables))
         for holder in self.baseline.busy_holders(looks=True):
             if holder.part != SEQUENCE and (holder.part != ITEMS or type(holder.node.get()) is dict):

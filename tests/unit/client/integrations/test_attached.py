@@ -7,12 +7,14 @@ import os
 import shutil
 import signal
 import textwrap
+import types
 
 import pytest
 import torch
 
 from seamark._storage.disk.directory import Directory
 from seamark.integrations import attached
+from seamark.integrations.attributes import Holder
 from support.one_rank import end_job, new_process
 
 
@@ -125,21 +127,83 @@ def test_only_a_date_that_the_user_has_not_typed_gives_that_note(output, command
     assert bool(attached.about_later_runs(f"{output}/_seamark", command)) == is_told
 
 
-def test_a_dataclass_of_a_library_in_a_model_is_restored(memory, tmp_path, monkeypatch):
+class Rows:
+    def __init__(self):
+        self.rows, self.total = [], torch.zeros(1)
+
+
+OF_LIBRARY = {"__module__": "torchdata"}
+HELPERS = {
+    "dataclass": lambda: dataclasses.make_dataclass("Card", ["rows", "total"], namespace=OF_LIBRARY)(
+        [], torch.zeros(1)
+    ),
+    "library": type("Average", (), {**OF_LIBRARY, "__init__": lambda self: Rows.__init__(self)}),
+    "script": Rows,
+}
+
+
+@pytest.mark.parametrize("is_in_dict", [False, True])
+@pytest.mark.parametrize("owner", ["model", "callback"])
+@pytest.mark.parametrize("kind", HELPERS)
+def test_any_object_of_a_model_or_a_callback_is_restored(
+    memory, tmp_path, monkeypatch, caplog, kind, owner, is_in_dict
+):
     monkeypatch.setattr(attached, "_has_ended", {})
-    card = dataclasses.make_dataclass("Card", ["rows"], namespace={"__module__": "torchdata"})
 
     def attempt(steps):
         new_process()
-        model = torch.nn.Linear(1, 1)
-        model.card = card([])
+        owners, helper = {"model": torch.nn.Linear(1, 1), "callback": types.SimpleNamespace()}, HELPERS[kind]()
+        owners[owner].helper = {"loss": helper} if is_in_dict else helper
         with attached.AttachedTraining(tmp_path) as training:
-            training.begin("", 0, {"model": model}, {})
+            training.begin("", 0, {"model": owners["model"]}, {"callback": Holder(owners["callback"])})
             training.load()
             for step in range(training.run.step, steps):
                 training.before_step()
-                model.card.rows.append(step)
+                helper.rows.append(step)
+                helper.total += step
                 training.after_step()
-        return model.card.rows
+        return helper.rows, helper.total.item()
 
-    assert (attempt(3), attempt(4)) == ([0, 1, 2], [0, 1, 2, 3])
+    assert (attempt(3), attempt(4), attempt(5)) == (([0, 1, 2], 3), ([0, 1, 2, 3], 6), ([0, 1, 2, 3, 4], 10))
+    assert "first values" not in caplog.text
+
+
+STEPS, best = [], -1
+
+
+class WithGlobals:
+    calls = 0
+
+    def __init__(self):
+        total = 0
+
+        def add(step):
+            nonlocal total
+            return (total := total + step)
+
+        self.add = add
+
+    def on_step(self, step):
+        global best
+        STEPS.append(step)
+        best, WithGlobals.calls = max(best, 9 - step), WithGlobals.calls + 1
+        return [*STEPS], best, WithGlobals.calls, self.add(step)
+
+
+def test_the_global_variables_and_closures_of_a_callback_are_restored(memory, tmp_path, monkeypatch):
+    monkeypatch.setattr(attached, "_has_ended", {})
+
+    def attempt(steps):
+        new_process()
+        globals().update(STEPS=[], best=-1)
+        WithGlobals.calls, callback = 0, WithGlobals()
+        with attached.AttachedTraining(tmp_path) as training:
+            training.begin("", 0, {"model": torch.nn.Linear(1, 1)}, {"callback": Holder(callback)})
+            training.load()
+            for step in range(training.run.step, steps):
+                training.before_step()
+                result = callback.on_step(step)
+                training.after_step()
+        return result
+
+    assert (attempt(3), attempt(5)) == (([0, 1, 2], 9, 3, 3), ([0, 1, 2, 3, 4], 9, 5, 10))

@@ -35,6 +35,7 @@ from seamark._worker.notices import tell_user
 from seamark.integrations import attached, auto_resume, lightning_loop
 from seamark.integrations.lightning import AutoResume, fit
 from support import one_rank
+from support.one_rank import Unsaved
 from support.proofs import cases, size
 
 pytestmark = [pytest.mark.proof, pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")]
@@ -159,9 +160,10 @@ class Manual(Model):
 
 
 class Faults(lightning.Callback):
-    """Has its state outside, so that no snapshot restores it. A planned ``SIGTERM`` is sent, and not raised."""
+    """A planned ``SIGTERM`` is sent, and not raised."""
 
     def __init__(self, planned, seen):
+        planned, seen = Unsaved(planned), Unsaved(seen)
         for hook in HOOKS:
             setattr(self, hook, lambda trainer, *_, hook=hook: reach(hook, trainer))
 
@@ -481,12 +483,12 @@ def test_a_trainer_of_the_other_package_continues():
         other.Trainer(accelerator="cpu", callbacks=list(callbacks), **options).fit(model := Small(fails), shuffled()[0])
         return model.layer.weight.tolist()
 
-    steps = []
+    steps = Unsaved(begun := [])
     with pytest.raises(Fault):
         script(AutoResume(), fails=True)
     new_process()
     assert script(AutoResume()) == script()
-    assert steps[:9] == [*range(7), 6, 7]
+    assert begun[:9] == [*range(7), 6, 7]
 
 
 class NewOptimizer(lightning.Callback):

@@ -21,7 +21,7 @@ from seamark._engine.bad_steps.verdicts import BadStep
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.integrations import attached
 from seamark.integrations.transformers import AutoResume
-from support.one_rank import end_job, new_process
+from support.one_rank import Unsaved, end_job, new_process
 
 
 class Fault(Exception):
@@ -72,9 +72,8 @@ class Stream(IterableDataset):
 
 
 class Faults(TrainerCallback):
-    """Has its state outside, so that no snapshot restores it."""
-
     def __init__(self, planned, seen):
+        planned, seen = Unsaved(planned), Unsaved(seen)
         for hook in ("on_step_begin", "on_step_end", "on_epoch_end", "on_evaluate", "on_save", "on_train_end"):
             setattr(self, hook, lambda args, state, control, hook=hook, **_: reach(hook, state.global_step))
 

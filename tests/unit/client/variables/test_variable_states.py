@@ -25,6 +25,7 @@ from seamark._state.encoding import pack, unpack
 from seamark._state.schema import LARGE_VARIABLES, metadata
 from seamark._state.variables import liveness, variables
 from seamark._state.variables.baseline import Baseline
+from seamark._state.variables.scopes import Scopes
 from seamark._state.variables.variables import Variables
 from seamark._worker.notices import tell_user
 
@@ -35,7 +36,7 @@ def _nothing_told_yet():
 
 
 def variables_of(root: object) -> Variables:
-    found = Variables(Baseline(None, {"root": root}, lambda _: False))
+    found = Variables(Baseline(Scopes(has_loop=False), {"root": root}, lambda _: False))
     found.leave_to_state([], [])
     return found
 
