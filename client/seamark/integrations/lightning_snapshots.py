@@ -424,7 +424,7 @@ class AsWithoutSeamark(FitLoop):
             "this strategy": strategy not in STRATEGIES,
             "this precision plugin": type(trainer.precision_plugin).__name__ not in PRECISIONS,
             "AsyncCheckpointIO, whose newest file a fault may lose": inside.saves_in_background(trainer),
-            "what on_load_checkpoint restores beside plain attributes": with_own_loading(trainer),
+            "an on_load_checkpoint that does more than set attributes": with_own_loading(trainer),
         }
         return with_limits(f"{type(trainer).__name__} (Lightning {version}, {strategy})", untested)
 

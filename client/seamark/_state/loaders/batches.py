@@ -221,8 +221,8 @@ class Batches(Generic[Batch]):
         if len(wanted.draws) >= COMPARED:
             return "shuffle only at the begin of an epoch, or with a generator that is an attribute of the sampler"
         return (
-            "make a new pass over the same data in each epoch, don't choose it by the weights at the epoch's begin, "
-            "seed all generators, and load in no other thread"
+            "make a new pass over the same data in each epoch, seed all generators, load in no other thread, and "
+            "don't let the loader draw from what the training changes, such as the weights or a replay buffer"
         )
 
     def _rewind(self, taken: int, state: Any, wanted: Position, *, skips: bool) -> None:
