@@ -70,7 +70,7 @@ def test_a_stream_with_a_shuffle_buffer_loses_no_sample(tmp_path: Path) -> None:
     (script := tmp_path / "script.py").write_text(SCRIPT)
     with standalone(tmp_path, "--nproc-per-node", "2", script=script, arguments=("stream", "30")) as run:
         assert samples_of(run) == list(range(60))
-        assert run.text().count("note: the state of the loader of Stream does not restore its batches") == 1
+        assert run.text().count("because its state does not restore its batches") == 1
 
 
 @pytest.mark.suite
