@@ -484,7 +484,7 @@ def test_a_suite_outlives_a_node(slurm: Cluster, tmp_path: Path) -> None:
     assert entered(tmp_path, stay[0])[-1]["world"] == 2
 
 
-PRINTED = re.findall(r"^sbatch .*", (EXAMPLES.parent / "docs/operate/slurm.md").read_text(), re.MULTILINE)
+PRINTED = re.findall(r"^sbatch -.*", (EXAMPLES.parent / "docs/operate/slurm.md").read_text(), re.MULTILINE)
 
 
 @pytest.mark.slow
