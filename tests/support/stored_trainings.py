@@ -1,6 +1,7 @@
-"""Trainings that a release has saved at a SIGTERM: ``tests/released/VERSION`` has them, with the script and the wheel.
+"""Trainings that a release has saved at a SIGTERM: ``tests/released/VERSION`` has them, with the wheel.
 
-To store those of a new release, put its wheel and a ``train.py`` there, and run this in ``tests``:
+To store those of a new release, put its wheel there. If it has new kinds of training, add them to ``FIRST_RELEASE``,
+with a ``train.py`` beside the wheel. Then run this in ``tests``:
 
     python -m support.stored_trainings VERSION /srv/demo
 
@@ -20,17 +21,22 @@ from pathlib import Path
 from support.installations import released_wheel
 from support.standalone import Standalone, standalone, wait_for
 
-KINDS = (
-    *("track-ddp", "track-fsdp", "live-ddp", "live-fsdp"),
-    *("auto-resume-transformers", "auto-resume-lightning", "train", "fit"),
-)
+FIRST_RELEASE = {
+    **dict.fromkeys(("track-ddp", "track-fsdp", "live-ddp", "live-fsdp"), "0.3.0"),
+    **dict.fromkeys(("auto-resume-transformers", "auto-resume-lightning", "train", "fit"), "0.3.0"),
+    "auto-resume-loop": "0.4.0",
+}
+"""For each kind of training, the release whose ``train.py`` has it."""
 STEPS = 20
 
 
-def training(home: Path, version: str, kind: str, *variables: str) -> AbstractContextManager[Standalone]:
-    """The release's script, with ``home`` as its working directory."""
+def training(home: Path, kind: str, *variables: str) -> AbstractContextManager[Standalone]:
+    """The script of this kind, with ``home`` as its working directory."""
     options = ("--nproc-per-node", "2", *["--auto-resume"] * kind.startswith("auto-resume"))
-    script, prefix = released_wheel(version).with_name("train.py"), ("env", "--chdir", str(home), *variables)
+    if kind == "auto-resume-loop":
+        options += ("--checkpoint-dir", str(home / kind))
+    script = released_wheel(FIRST_RELEASE[kind]).with_name("train.py")
+    prefix = ("env", "--chdir", str(home), *variables)
     home.mkdir(parents=True, exist_ok=True)
     return standalone(home, *options, script=Path(shutil.copy(script, home)), arguments=(kind,), prefix=prefix)
 
@@ -48,9 +54,9 @@ def store(version: str, kind: str, place: Path) -> None:
     """Stores what the release saves at a SIGTERM, and the weights that it computes without one."""
     whole, stopped, stored = place / kind / "whole", place / kind, released_wheel(version).with_name("stored")
     release = f"PYTHONPATH={place / 'release'}"
-    with training(whole, version, kind, release) as run:
+    with training(whole, kind, release) as run:
         assert run.finish(300.0) == 0, run.text() + run.logs()
-    with training(stopped, version, kind, release, "SLOW=1") as run:
+    with training(stopped, kind, release, "SLOW=1") as run:
         wait_for("the tenth step", lambda: steps_made(stopped) >= 10, 300.0)
         run.process.send_signal(signal.SIGTERM)
         run.finish()
@@ -65,7 +71,7 @@ def main(version: str, place: Path) -> None:
     try:
         with zipfile.ZipFile(released_wheel(version)) as wheel:
             wheel.extractall(place / "release")
-        for kind in KINDS:
+        for kind in FIRST_RELEASE:
             store(version, kind, place)
     finally:
         shutil.rmtree(place)
