@@ -48,6 +48,8 @@ def main() -> None:
     arguments.out.mkdir(parents=True, exist_ok=True)
     seamark.map_failure(Bad, "poison_input")
     multiprocessing.set_start_method(arguments.start)
+    # Otherwise each worker of each pass imports torch again, and a busy host misses the deadline of the test.
+    multiprocessing.set_forkserver_preload(["torch"])
     trainer = Trainer(arguments)
     if arguments.wrapped:
         seamark.Wrapper()(trainer.train)()
