@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from seamark._torch.modules import has_reducer
 
@@ -52,9 +53,21 @@ def hook_states(ddp: Any) -> list[Any]:
     return [state for _, state in getattr(ddp, "_comm_hooks", ())]
 
 
+class _WithoutZeros(TorchDispatchMode):  # type: ignore[misc] # torch has no type for it
+    """While it is active, ``zeros_like`` returns an empty tensor."""
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is torch.ops.aten.zeros_like.default:
+            return args[0].new_empty(0)
+        return func(*args, **(kwargs or {}))
+
+
 def gradient_buckets(ddp: Any) -> list[list[torch.Tensor]]:
     """The parameters in each of its buckets."""
-    return [bucket.parameters() for bucket in ddp.reducer._get_zeros_like_grad_buckets()]
+    # torch shows the buckets only together with zeros of the size of all gradients, for which a full GPU has no room.
+    with _WithoutZeros():
+        buckets = ddp.reducer._get_zeros_like_grad_buckets()
+    return [bucket.parameters() for bucket in buckets]
 
 
 def rebuild_buckets(ddp: Any) -> bool:
