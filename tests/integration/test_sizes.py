@@ -115,6 +115,7 @@ def peak_memory(pid: int) -> int:
 
 
 @pytest.mark.proof
+@pytest.mark.alone  # 2,000 mock nodes need both cores of a small host.
 def test_many_nodes_and_jobs_are_served(tmp_path: Path) -> None:
     """2,000 and 100 are promised; more than a hundred is enough for each list to be too long."""
     count, jobs = size((120, 6), (2_000, 100))
