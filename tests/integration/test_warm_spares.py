@@ -29,7 +29,7 @@ while not (HERE / "finish").exists():
     time.sleep(0.05)
 """
 PACKAGES = {
-    "common": "",
+    "common": "import os; os.environ.get('PYTHONPATH')",
     "by_rank": "import os; RANK = os.environ.get('RANK')",
     "slow": "import os, time\nwhile os.path.exists(os.environ['HOLD']): time.sleep(0.05)",
 }
@@ -38,13 +38,13 @@ PACKAGES = {
 class Job:
     """One rank, whose keeper can't finish its imports while the file ``hold`` exists."""
 
-    def __init__(self, daemons: Suite, home: Path) -> None:
+    def __init__(self, daemons: Suite, home: Path, *more: str) -> None:
         self.daemons, self.home, self.hold = daemons, home, home / "hold"
         (site := home / "site-packages").mkdir()
         for name, source in PACKAGES.items():
             (site / f"{name}.py").write_text(source)
         (home / "script.py").write_text(SCRIPT)
-        options = ("--preload", "slow", "--max-restarts", "0", "--env", f"PYTHONPATH={site}")
+        options = ("--preload", "slow", "--max-restarts", "0", "--env", f"PYTHONPATH={site}", *more)
         self.run: Run = daemons.run(
             home / "job", *options, "--env", f"HOLD={self.hold}", name=home.name, script=home / "script.py"
         )
@@ -124,6 +124,14 @@ def test_a_rank_works_until_its_next_node_is_ready_also_if_daemons_restart(two: 
         two.command("undrain", there)
         assert job.start(2)["node"] == there
     job.finish()
+
+
+def test_a_node_gets_the_imports_of_an_auto_resumed_job(two: Suite, tmp_path: Path) -> None:
+    with closing(Job(two, tmp_path, "--auto-resume")) as job:
+        with two.drained(job.start(0)["node"]):
+            assert job.start(1)["ahead"] == ["common"]
+        job.finish()
+        assert "PYTHONPATH" not in job.run.text()
 
 
 def test_a_free_node_gets_warm_by_itself_and_the_job_does_not_miss_a_killed_keeper(two: Suite, job: Job) -> None:

@@ -9,24 +9,27 @@ from __future__ import annotations
 import base64
 import hashlib
 import json
+import os
 import zlib
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from itertools import takewhile
 
 from ..imports.import_log import LOG_BYTES, ImportLog, Step, stamp
 
 CODE = "\0code"
 """Stands for the directory of the job's Seamark, which differs between nodes. No path has this character."""
+SET_BY_AUTO_RESUME = {"PYTHONPATH", "SEAMARK_LOOPS_DIRECTORY"}
+"""These paths change before the script's first line, and alike in all ranks. They are carried as ``sys.path`` is."""
 
 
 def pack(steps: Iterable[Step], code_directory: str, argv: list[str]) -> str:
     """The first steps of a worker with these arguments, as far as they hold for any rank with the same files."""
     plain = []
-    for step in takewhile(lambda step: not step.variables, steps):
+    for step in takewhile(lambda step: step.variables.keys() <= SET_BY_AUTO_RESUME, steps):
         if any(stamp(path) != old for path, old in step.files.items()):
             break
-        path = _renamed(step.path, code_directory, CODE)
-        plain.append(vars(step) | {"path": path, "files": _described(step, _digest)})
+        plain.append(vars(_moved(step, code_directory, CODE)) | {"files": _described(step, _digest)})
     return base64.b64encode(zlib.compress(json.dumps([argv, plain]).encode())).decode() if plain else ""
 
 
@@ -38,15 +41,22 @@ def unpack(text: str, code_directory: str, argv: list[str]) -> ImportLog:
         for step in (Step(**fields) for fields in plain):
             if its_argv != argv or step.files != _described(step, _digest):
                 break
-            step.path, step.files = _renamed(step.path, CODE, code_directory), _described(step, stamp)
-            log.append(step)
+            log.append(replace(_moved(step, CODE, code_directory), files=_described(step, stamp)))
     except (ValueError, TypeError, IndexError, zlib.error):
         pass  # there are no imports, or a keeper of another release has packed them
     return log
 
 
-def _renamed(path: list[str], old: str, new: str) -> list[str]:
-    return [new + entry[len(old) :] if old and entry.startswith(f"{old}/") else entry for entry in path]
+def _moved(step: Step, old: str, new: str) -> Step:
+    """The step with another directory of the job's Seamark."""
+
+    def renamed(path: list[str]) -> list[str]:
+        return [new + entry[len(old) :] if old and entry.startswith(f"{old}/") else entry for entry in path]
+
+    variables = {
+        name: value and os.pathsep.join(renamed(value.split(os.pathsep))) for name, value in step.variables.items()
+    }
+    return replace(step, path=renamed(step.path), variables=variables)
 
 
 def _described(step: Step, describe: Callable[[str], str]) -> dict[str, str]:
