@@ -41,7 +41,10 @@ class ScriptFiles:
         """The text files that were opened with "w"."""
         self._open: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
         self._grown: set[str] = set()
-        """Those of them that were opened again with "a"."""
+        """Those of them that were opened again with "a", and logs that were opened again in any way."""
+        self._sizes: dict[str, int] = {}
+        """The logs among them, which a snapshot has found open or grown. A log stays one after it is closed."""
+        self._were_open: set[str] = set()
         self._appended: set[str] = set()
         """The other files that were opened so."""
         self._has_gone_on = False
@@ -101,7 +104,10 @@ class ScriptFiles:
             named["opener"] = lambda name, flags: os.open(name, flags & ~os.O_TRUNC | os.O_APPEND, 0o666)
         opened = original(file, mode, *more, **named)
         if len(self._written) + len(self._appended) < MOST_FILES and stat.S_ISREG(os.fstat(opened.fileno()).st_mode):
-            (self._written if "w" in mode else self._grown if path in self._written else self._appended).add(path)
+            if path in self._sizes or ("w" not in mode and path in self._written):
+                self._grown.add(path)
+            else:
+                (self._written if "w" in mode else self._appended).add(path)
             if path in self._written:
                 self._open[path] = opened
         return opened
@@ -143,16 +149,18 @@ class ScriptFiles:
 
     def sizes(self) -> dict[str, int]:
         """The value of ``Metadata.logs``. What the script has written is in the files afterwards."""
-        sizes = {}
-        for path in self._grown | {path for path, file in list(self._open.items()) if not file.closed}:
+        are_open = {path for path, file in list(self._open.items()) if not file.closed}
+        for path in self._grown | are_open | self._were_open:
+            self._sizes.pop(path, None)
             # A failing log never ends the training.
             with contextlib.suppress(OSError, ValueError):
                 self._flush(path)
-                sizes[path] = os.path.getsize(path)
-        if new := sorted(sizes.keys() - set(self._index.own.logs)):
+                self._sizes[path] = os.path.getsize(path)
+        self._were_open = are_open
+        if new := sorted(self._sizes.keys() - set(self._index.own.logs)):
             self._index.own.logs = [*self._index.own.logs, *new][-MOST_FILES:]
             self._index.write()
-        return sizes
+        return dict(self._sizes)
 
     def go_on(self, sizes: Mapping[str, int] | None) -> None:
         """Call it when a training goes on. With the sizes of the newest snapshot, the repeated lines are removed."""
@@ -162,7 +170,8 @@ class ScriptFiles:
             tell_user(f"code that has run again with later weights than the first time has written {names}")
         if sizes is None:
             return
-        for path in self._protected & self._written:
+        logs = self._protected & self._written
+        for path in logs:
             with contextlib.suppress(OSError, ValueError):
                 self._flush(path)
                 if os.path.getsize(path) >= sizes.get(path, float("inf")):
@@ -170,10 +179,9 @@ class ScriptFiles:
                 if (file := self._open.get(path)) and not file.closed and "a" not in file.mode:
                     fcntl.fcntl(file, fcntl.F_SETFL, fcntl.fcntl(file, fcntl.F_GETFL) & ~os.O_APPEND)
                     file.seek(0, os.SEEK_END)
-        # The script may only open it again when it has something to add.
-        self._grown |= sizes.keys() & (self._written - set(self._open))
+        self._sizes |= {path: sizes[path] for path in sizes.keys() & self._written}
         self._has_gone_on = True
-        if appended := sorted(filter(_is_result, self._appended)):
+        if appended := sorted(filter(_is_result, self._appended | (logs - sizes.keys()))):
             tell_user(f"the script has begun again, so {some(appended, ', ')} may have some lines twice")
 
     def _flush(self, path: str) -> None:

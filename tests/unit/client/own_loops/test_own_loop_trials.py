@@ -251,6 +251,49 @@ def test_a_stop_that_the_later_weights_decide_is_said(trial, tmp_path: Path, scr
     assert "so its result differs from that of an undisturbed run" in read(tmp_path / "out")
 
 
+LOGS = {
+    "opened again now and then": """\
+with open("log0", "w") as log:
+    log.write("header\\n")
+for step in range(12):
+    update(optimizer, model(torch.randn(4, 4)).square().mean())
+    if step % 10 == 0:
+        with open("log0", "a") as log:
+            print(step, file=log)
+""",
+    "one for each training": """\
+for fold in range(2):
+    model, optimizer = build()
+    with open(f"log{fold}", "w") as log:
+        log.write("header\\n")
+        for step in range(4 + 4 * fold):
+            print(update(optimizer, model(torch.randn(4, 4)).square().mean()), file=log)
+        log.write("end\\n")
+""",
+}
+
+
+@pytest.mark.parametrize("kind", LOGS)
+def test_a_log_that_is_closed_at_the_faults_has_each_line_once(trial, tmp_path: Path, script: Path, kind: str) -> None:
+    script.write_text(SCRIPT.partition("total")[0] + LOGS[kind])
+    out, plain = tmp_path / "out", tmp_path / "plain"
+    assert trial(plain, script, resumes=False) == 0
+    assert [trial(out, script, kill_at=moment) for moment in (13, 7, 0)] == [KILLED, KILLED, 0]
+    logs = [{path.name: path.read_text() for path in place.glob("log*")} for place in (out, plain)]
+    assert (logs[0], notes(out)) == (logs[1], [])
+
+
+def test_a_log_that_the_restored_step_does_not_know_is_named(trial, tmp_path: Path, script: Path) -> None:
+    script.write_text(SCRIPT.partition("total")[0] + LOGS["opened again now and then"].replace("% 10 == 0", "== 7"))
+    directory = leave_on_disk(trial, out := tmp_path / "out", script)
+    shutil.copytree(directory / "loop-1", tmp_path / "older")
+    assert (trial(out, script, kill_at=11), trial(out, script, ends_job=True)) == (KILLED, 0)
+    shutil.rmtree(directory / "loop-1")
+    (tmp_path / "older").rename(directory / "loop-1")
+    assert trial(out, script) == 0
+    assert f"{out}/log0 may have some lines twice" in read(out)
+
+
 def test_the_log_of_the_script_and_a_late_generator_get_no_notes(trial, tmp_path: Path, script: Path) -> None:
     begin = "import logging\nlogging.basicConfig(filename='log', filemode='w')\nheld_out = (n for n in range(9))\n"
     script.write_text(begin + SCRIPT.replace("finish(model,", "    logging.warning(next(held_out))\nfinish(model,"))
