@@ -379,6 +379,21 @@ def test_a_job_completes_although_power_is_lost_at_its_end() -> None:
         assert record.state == "SUCCEEDED", told(cluster, seed, f"{record.state} {record.result}")
 
 
+RARE = {
+    "a loss is not published": (test_each_restart_of_all_processes_is_an_incident_whichever_daemon_is_away, 204),
+    "a quorum is not published": (test_each_restart_of_all_processes_is_an_incident_whichever_daemon_is_away, 658),
+    "the count of restarts is cut off": (test_hosts_are_lost_and_come_back_and_the_world_is_whole_again, 514),
+    "the count of restarts is lost": (test_power_is_lost_and_the_job_goes_on, 1819),
+}
+
+
+@pytest.mark.parametrize("case", RARE)
+def test_a_rare_order_of_events_leaves_true_records(monkeypatch: pytest.MonkeyPatch, case: str) -> None:
+    proof, seed = RARE[case]
+    monkeypatch.setattr("test_recovery.SEEDS", [seed])
+    proof()
+
+
 def test_the_model_finds_a_defect(monkeypatch: pytest.MonkeyPatch) -> None:
     """A lighthouse that takes every incarnation it does not expect for a stale one, as it once did."""
     refusal = Group._refusal

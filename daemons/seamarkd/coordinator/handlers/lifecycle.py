@@ -434,13 +434,16 @@ class Lifecycle:
     def _close_incident(self, now: float, job: Job) -> bool:
         """All workers are gone. If no incident says why, this makes one. False if it was closed before."""
         cause, job.interruption, incidents = job.interruption, None, job.incidents
-        if not incidents.is_open and (cause is not None or incidents.ended_generation < job.generation):
-            # The failure of a rank may be part of an earlier incident, which a quorum has answered.
-            if cause is None or not self._add_failure(now, job, cause):
-                why = job.restarted_because if cause is not None else ""
-                self._add_failure(now, job, of_whole_job(now, job, why or FORGOTTEN))
-            elif begins_fault(incidents.incidents[-1], cause):
+        is_missing = not incidents.is_open and (cause is not None or incidents.ended_generation < job.generation)
+        # A lighthouse may end after it has published the error of a peer, and before the loss that has caused it.
+        needs_cause = is_missing or (incidents.lacks_its_cause and cause is not None and cause.kind == "lost")
+        if needs_cause and cause is not None and self._add_failure(now, job, cause):
+            if begins_fault(incidents.incidents[-1], cause):
                 self._history.faulted(now, cause.node, job.spec.name, cause)
+        elif is_missing:
+            # The failure of a rank may be part of an earlier incident, which a quorum has answered.
+            why = job.restarted_because if cause is not None else ""
+            self._add_failure(now, job, of_whole_job(now, job, why or FORGOTTEN))
         if incidents.is_open and any(one.cause.kind in ("node", "joined") for one in incidents.incidents[-1].failures):
             job.protection.forget_snapshots()
         return incidents.restarted(job.generation, job.last_step, job.last_step_date)

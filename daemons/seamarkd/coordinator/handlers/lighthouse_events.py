@@ -254,9 +254,10 @@ class LighthouseEvents:
             return []
         if has_incident := job.incidents.answered(event):
             self._fault_is_over(now, job)
-        # The lighthouse also counts the start of new processes, whose incident is closed already.
-        has_new_processes = event.iteration // SESSION_STRIDE > job.iteration // SESSION_STRIDE
-        for _ in range(min(event.restarts - job.restarts - has_incident - has_new_processes, MOST_MISSED)):
+        # The lighthouse also counts each start of new processes, whose incident is closed already. The iteration says
+        # how often the present processes can have restarted.
+        in_process = min(event.restarts - job.restarts, event.iteration % SESSION_STRIDE)
+        for _ in range(min(in_process - has_incident, MOST_MISSED)):
             for cause in causes_in_process(now, job):
                 if self._cluster.add_failure(now, job, as_event(job, cause), alone=True):
                     break
@@ -268,7 +269,9 @@ class LighthouseEvents:
         job.completed = False
         if ending := self._failures.if_no_further(now, job):
             return ending
-        again, job.restarts = event.restarts > job.restarts, event.restarts
+        # The lighthouse's count begins again if it is lost together with all ranks.
+        restarts = max(event.restarts, job.restarts + (has_incident and event.iteration > 0))
+        again, job.restarts = restarts > job.restarts, restarts
         self._cluster.counts.function_restarts += again
         if job.state != "RESTARTING":
             job.sentence = "runs"

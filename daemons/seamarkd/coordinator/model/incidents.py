@@ -70,6 +70,11 @@ class IncidentLog:
         return self._open
 
     @property
+    def lacks_its_cause(self) -> bool:
+        """Whether the open incident has only errors which say that another rank is gone."""
+        return self._open and all(follows_from_peer(failure.cause) for failure in self.incidents[-1].failures)
+
+    @property
     def ended_generation(self) -> int:
         """The latest generation of processes whose end has an incident; -1 if there is none."""
         return self.numbered(self._restarted_after).ended_generation if self._restarted_after else -1
