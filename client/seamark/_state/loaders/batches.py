@@ -74,6 +74,8 @@ class Batches(Generic[Batch]):
         """The time that this rank has waited for the batches of the epoch."""
         self._later_state: Callable[[], object] | None = None
         self._needs_later_state = False
+        self._keeps_batches = False
+        """Whether it hands out earlier batches again, so that these have to be real and equal too."""
         if position is not None:
             self.go_to(position, on_all_ranks)
 
@@ -164,12 +166,13 @@ class Batches(Generic[Batch]):
         """Brings the loader to a position in the fastest way that gives the same batches, or says that none does."""
         states, has_state = wanted.states, _has_state(self._loader) and wanted.taken > 0
         near = max((count for count in states if count <= wanted.taken - COMPARED), default=min(states, default=0))
-        # itertools.cycle hands out the batches of its first pass for good, so they have to be real.
-        may_skip = bool(wanted.passes) and not near and type(self._inner) is not itertools.cycle
+        self._keeps_batches |= type(self._inner) is itertools.cycle
+        may_skip = bool(wanted.passes) and not near and not self._keeps_batches
         reaches = functools.partial(self._reaches, wanted)
         is_same = reaches(wanted.taken, (near, states[near] if near else None), skips=may_skip)
         if on_all_ranks(is_same):
             return True
+        self._keeps_batches |= self._passes.are_kept
         has_choice, name = (has_state or self._passes.has_skipped) and self._can_begin_again(), self._name
         is_needed = near > 0 or not is_same
         # A loader may still have the state that it got above, and then needs that of the epoch's begin.
@@ -182,7 +185,8 @@ class Batches(Generic[Batch]):
                     tell_user(f"after each restart, {name} takes the time to load its epoch again, because {why}")
                 return True
         if has_choice:
-            is_same = reaches(wanted.taken, (near, states.get(near)), skips=may_skip, is_last=True)
+            skips = may_skip and not self._keeps_batches
+            is_same = reaches(wanted.taken, (near, states.get(near)), skips=skips, is_last=True)
         if not is_same:
             tell_user(
                 f"{name} gives other batches than before the restart: the result differs from that of an undisturbed "
@@ -218,6 +222,8 @@ class Batches(Generic[Batch]):
             return "set persistent_workers=False: such workers keep their own copy of the data set from pass to pass"
         if self._seed is None and self._call.startswith("live"):
             return "leave out seed=None in call.live()"
+        if self._keeps_batches and wanted.draws:
+            return "make a new pass in each epoch: itertools.cycle repeats the random numbers of the first one"
         if len(wanted.draws) >= COMPARED:
             return "shuffle only at the begin of an epoch, or with a generator that is an attribute of the sampler"
         return (
@@ -244,7 +250,11 @@ class Batches(Generic[Batch]):
             while (taken := self._position.taken) < until:
                 if taken and self._batches is not None and (self._seed is None or self._passes.are_skipping):
                     self._pass_over(next(count for count in notable if count > taken) - 1, progress)
-                put_back_random_numbers(wanted.draws.get(self._position.taken + 1, {}))
+                draws = wanted.draws.get(self._position.taken + 1, {})
+                if self._keeps_batches and self._position.taken + 1 == _first_after_lost_draws(wanted):
+                    # If the steps have drawn between the earlier batches, these have got other numbers now.
+                    is_same = is_same and not drawn_from(draws)
+                put_back_random_numbers(draws)
                 self._next_in_epoch()
                 progress.after(taken := self._position.taken)
                 if taken == 1 and self._later_state and self._needs_later_state:
@@ -425,6 +435,11 @@ class Epoch(Batches[Batch]):
 
     def _set_epoch(self, epoch: int) -> None:
         """That is left to the script, as without Seamark."""
+
+
+def _first_after_lost_draws(position: Position) -> int:
+    """The earliest batch whose generators are saved, if those of earlier ones were dropped; otherwise 0."""
+    return first if len(position.draws) >= COMPARED and (first := min(position.draws)) > 2 else 0
 
 
 def _has_state(loader: object) -> bool:

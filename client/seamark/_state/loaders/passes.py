@@ -227,6 +227,7 @@ class Passes:
 
     Attributes:
         has_skipped: whether a batch was left out on the way back.
+        are_kept: whether a wrapper has kept the stand-ins for later.
         is_in_snapshots: whether each snapshot has these passes. The script may drop an iterator of its own.
     """
 
@@ -234,7 +235,7 @@ class Passes:
         self._count, self.is_in_snapshots = 0, is_in_snapshots
         self._open: dict[int, tuple[Pass, weakref.ref[Any]]] = {}
         self._saved: Saved = 0, {}
-        self._skips = self.has_skipped = False
+        self._skips = self.has_skipped = self.are_kept = False
         self._stand_ins: dict[str, Any] = {}
         self._uses: dict[str, int] = {}
 
@@ -324,9 +325,9 @@ class Passes:
         """Ends the way back. Returns False if the indices differ, or a wrapper has kept the stand-ins for later."""
         uses = ((kind, count) for kind, count in self._uses.items() if count >= FEWEST_SKIPPED)
         # The dict and the argument refer to a stand-in too.
-        are_kept = any(sys.getrefcount(self._stand_ins[kind]) - 2 >= count for kind, count in uses)
+        self.are_kept = any(sys.getrefcount(self._stand_ins[kind]) - 2 >= count for kind, count in uses)
         self._saved, self._stand_ins, self._uses = (0, {}), {}, {}
-        return all([found.arrive() for found in self]) and not are_kept  # noqa: C419 - each has to arrive
+        return all([found.arrive() for found in self]) and not self.are_kept  # noqa: C419 - each has to arrive
 
 
 def _length(sized: Any) -> int:

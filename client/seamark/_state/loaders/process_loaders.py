@@ -139,11 +139,19 @@ def _prepare_workers(loader: Any, begin: dict[str, Any] | None) -> None:
     if not (begin or known.is_stale or is_new):
         return
     claimed, known.is_stale = _claim(known), False
+    if claimed and not begin and _has_workers(loader, claimed):
+        # The way back has brought them here. New ones would lack what else their data sets have changed.
+        return
     if begin or claimed or not is_new:
         data_loader.stop_workers(loader)
     if running := begin["running"] if begin else claimed and claimed[2:]:
         starting = Pass(loader, Workers(loader.num_workers), None)
         starting.workers.tell(data_loader.start_workers(loader, starting, running[0]), running[1])
+
+
+def _has_workers(loader: Any, saved: SavedWorkers) -> bool:
+    found = data_loader.watcher_of(data_loader.persistent_iterator(loader))
+    return found is not None and found.has_ended and (found.seed, found.workers.latest) == saved[2:]
 
 
 def _claim(known: _Known) -> SavedWorkers | None:

@@ -191,6 +191,18 @@ def test_any_loader_goes_on_with_the_same_batches_or_the_user_is_told(memory, ca
     check(case_of(seed), caplog)
 
 
+@pytest.mark.parametrize(
+    "given",
+    [
+        {"wrapper": Twice, "data": Augmented, "workers": 0, "persistent": False, "start": None},
+        {"wrapper": InAThread, "data": WithHiddenCount, "workers": 1, "persistent": True, "start": "fork"},
+    ],
+    ids=["kept batches have drawn between the steps", "a thread has used persistent workers"],
+)
+def test_batches_that_differ_only_long_after_the_fault_are_not_overlooked(memory, caplog, given: dict) -> None:
+    check(case_of(0) | {"evaluation": None, "break_at": None, "loop": "epoch", "faults": [9]} | given, caplog)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("start", ["spawn", "forkserver"])
 def test_workers_that_are_not_forked_get_their_generators_too(memory, caplog, start: str) -> None:
