@@ -76,6 +76,7 @@ class Batches(Generic[Batch]):
         self._needs_later_state = False
         self._keeps_batches = False
         """Whether it hands out earlier batches again, so that these have to be real and equal too."""
+        self._has_other_kept_batches = False
         if position is not None:
             self.go_to(position, on_all_ranks)
 
@@ -94,6 +95,12 @@ class Batches(Generic[Batch]):
         before = get_random_numbers() if self._seed is None else None
         if self._return_to(position, on_all_ranks):
             self._position = self._position._replace(draws=position.draws, digests=position.digests)
+            if self._has_other_kept_batches:
+                tell_user(
+                    f"{self._name} keeps its batches, as itertools.cycle does, and they have got other random numbers "
+                    "than before the restart: when they come again, the result differs from that of an undisturbed "
+                    "run. To avoid that, make a new pass over the data in each epoch"
+                )
         if before:
             put_back_random_numbers(before)
 
@@ -222,8 +229,6 @@ class Batches(Generic[Batch]):
             return "set persistent_workers=False: such workers keep their own copy of the data set from pass to pass"
         if self._seed is None and self._call.startswith("live"):
             return "leave out seed=None in call.live()"
-        if self._keeps_batches and wanted.draws:
-            return "make a new pass in each epoch: itertools.cycle repeats the random numbers of the first one"
         if len(wanted.draws) >= COMPARED:
             return "shuffle only at the begin of an epoch, or with a generator that is an attribute of the sampler"
         return (
@@ -253,7 +258,7 @@ class Batches(Generic[Batch]):
                 draws = wanted.draws.get(self._position.taken + 1, {})
                 if self._keeps_batches and self._position.taken + 1 == _first_after_lost_draws(wanted):
                     # If the steps have drawn between the earlier batches, these have got other numbers now.
-                    is_same = is_same and not drawn_from(draws)
+                    self._has_other_kept_batches = bool(drawn_from(draws))
                 put_back_random_numbers(draws)
                 self._next_in_epoch()
                 progress.after(taken := self._position.taken)
