@@ -383,12 +383,15 @@ RARE = {
     "a loss is not published": (test_each_restart_of_all_processes_is_an_incident_whichever_daemon_is_away, 204),
     "a quorum is not published": (test_each_restart_of_all_processes_is_an_incident_whichever_daemon_is_away, 658),
     "the count of restarts is cut off": (test_hosts_are_lost_and_come_back_and_the_world_is_whole_again, 514),
+    "two drains are one incident": (test_hosts_are_lost_and_come_back_and_the_world_is_whole_again, 8088),
+    "the store moves before the roster": (test_hosts_are_lost_and_come_back_and_the_world_is_whole_again, 8605),
+    "nobody knows the last quorum": (test_hosts_are_lost_and_come_back_and_the_world_is_whole_again, 3854),
     "the count of restarts is lost": (test_power_is_lost_and_the_job_goes_on, 1819),
 }
 
 
 @pytest.mark.parametrize("case", RARE)
-def test_a_rare_order_of_events_leaves_true_records(monkeypatch: pytest.MonkeyPatch, case: str) -> None:
+def test_a_rare_order_of_events_is_handled(monkeypatch: pytest.MonkeyPatch, case: str) -> None:
     proof, seed = RARE[case]
     monkeypatch.setattr("test_recovery.SEEDS", [seed])
     proof()

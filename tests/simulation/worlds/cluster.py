@@ -55,7 +55,7 @@ from seamarkd.coordinator.model import effects as coordinator
 from seamarkd.coordinator.model.job import JobRecord
 from seamarkd.coordinator.model.node_states import NodeRecord
 from seamarkd.coordinator.shell import TICK
-from seamarkd.lighthouse.core import Lighthouse
+from seamarkd.lighthouse.core import EPOCH_SHIFT, Lighthouse
 from seamarkd.software import SOFTWARE
 from support.job_specs import job_spec
 
@@ -874,7 +874,7 @@ class Cluster:
         self.gave_up: set[str] = set()
         """Hosts that were away."""
         self.story: list[str] = []
-        self._given: dict[int, tuple[str, ...]] = {}
+        self._given: dict[int, dict[tuple[str, ...], int]] = {}
         self._order = itertools.count()
         self._due: list[tuple[float, int, Callable[[], None]]] = []
         self.hosts = {name: Host(self, name) for name in (f"n{number}" for number in range(hosts))}
@@ -955,5 +955,10 @@ class Cluster:
         if last is not None and (answer.iteration <= last.iteration or answer.quorum_id < last.quorum_id):
             self.violations.append(f"{worker.incarnation} went back from {last.iteration} to {answer.iteration}")
         members = tuple(member.incarnation for member in answer.members)
-        if self._given.setdefault(answer.iteration, members) != members:
-            self.violations.append(f"iteration {answer.iteration} has two lists of members")
+        given = self._given.setdefault(answer.iteration, {})
+        given[members] = answer.quorum_id >> EPOCH_SHIFT
+        for others, epoch in given.items():
+            # A new lighthouse can't know of a quorum that the coordinator has missed and whose members are all cut
+            # off. Only then its number may come again.
+            if others != members and (epoch == given[members] or set(others) & set(members)):
+                self.violations.append(f"iteration {answer.iteration} has two lists of members")

@@ -794,6 +794,7 @@ def test_a_store_whose_host_was_lost_is_started_on_another_node() -> None:
     (order,) = bench.told(PrepareJob, effects)
     assert order.store
     assert "starts another TCPStore on node n1" in bench.job.sentence
+    bench.core.from_lighthouse(bench.now, Acknowledged(bench.job.roster_request))
     moved = bench.send(StoreReady(order.request, "job", "10.0.0.2", 20400, MOVED))
     (lost,) = (effect.message for effect in moved if isinstance(effect, ToLighthouse))
     assert isinstance(lost, StoreLost)

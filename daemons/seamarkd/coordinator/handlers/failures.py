@@ -93,7 +93,7 @@ class Failures:
     def renew_budget(self, now: float, job: Job, before: float) -> list[Effect]:
         """Forgets the restarts before this time, and tells the nodes."""
         if job.budget.renew(before) and job.state == "RUNNING":
-            return self._cluster.to_nodes(job, self._cluster.roster(now, job))
+            return self._cluster.update_nodes(now, job)
         return []
 
     def tick(self, now: float, job: Job) -> list[Effect]:

@@ -134,7 +134,7 @@ class LighthouseEvents:
                 job.store_lost_message = None
             if job.roster_request == answer.request and job.state in ("STARTING", "RUNNING"):
                 job.roster_request = 0
-                effects += self._cluster.to_nodes(job, self._cluster.roster(now, job))
+                effects += self._cluster.update_nodes(now, job)
         return effects
 
     def _in_order(self, now: float, job: Job, event: Event) -> list[Effect]:
@@ -254,9 +254,11 @@ class LighthouseEvents:
             return []
         if has_incident := job.incidents.answered(event):
             self._fault_is_over(now, job)
-        # The lighthouse also counts each start of new processes, whose incident is closed already. The iteration says
-        # how often the present processes can have restarted.
-        in_process = min(event.restarts - job.restarts, event.iteration % SESSION_STRIDE)
+        in_process = event.restarts - job.restarts
+        if job.generation:
+            # The lighthouse also counts each new generation, whose incident is closed already. The iteration says how
+            # often the present processes can have restarted.
+            in_process = min(in_process, event.iteration % SESSION_STRIDE)
         for _ in range(min(in_process - has_incident, MOST_MISSED)):
             for cause in causes_in_process(now, job):
                 if self._cluster.add_failure(now, job, as_event(job, cause), alone=True):

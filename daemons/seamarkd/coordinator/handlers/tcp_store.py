@@ -89,7 +89,7 @@ class TcpStores:
         take_store(job, report, node)
         job.store_lost_message = self._store_lost(now, job)
         job.store_check_at = now + MOVE_RETRY
-        told = cluster.to_nodes(job, cluster.roster(now, job))
+        told = cluster.update_nodes(now, job)
         if before != node and before in job.former_nodes and all(slot.node != before for slot in job.slots):
             # The job used this node only for the store.
             told += cluster.stop_leftovers(job, before)

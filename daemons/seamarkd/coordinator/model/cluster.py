@@ -280,6 +280,10 @@ class Cluster:
             started_placement=job.started_placement,
         )
 
+    def update_nodes(self, now: float, job: Job) -> list[Effect]:
+        """Sends the roster to the nodes. If the lighthouse has yet to acknowledge it, they get it after that."""
+        return [] if job.roster_request else self.to_nodes(job, self.roster(now, job))
+
     def announce(self, now: float, job: Job) -> list[Effect]:
         """Sends the roster to the lighthouse. The nodes get it afterwards, because they report to the lighthouse."""
         job.roster_request = self.next_request()
