@@ -385,7 +385,7 @@ RARE = {
     "the count of restarts is cut off": (test_hosts_are_lost_and_come_back_and_the_world_is_whole_again, 514),
     "two drains are one incident": (test_hosts_are_lost_and_come_back_and_the_world_is_whole_again, 8088),
     "the store moves before the roster": (test_hosts_are_lost_and_come_back_and_the_world_is_whole_again, 8605),
-    "nobody knows the last quorum": (test_hosts_are_lost_and_come_back_and_the_world_is_whole_again, 3854),
+    "the last quorum is cut off": (test_hosts_are_lost_and_come_back_and_the_world_is_whole_again, 3854),
     "the count of restarts is lost": (test_power_is_lost_and_the_job_goes_on, 1819),
 }
 
