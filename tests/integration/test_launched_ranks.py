@@ -14,7 +14,7 @@ import pytest
 
 from support.checkout import PROGRAMS
 from support.launchers import LAUNCHED, check_kills_and_sigterm, run_plainly, run_with_faults, with_hooks
-from support.standalone import Run, standalone, wait_for
+from support.standalone import Run, standalone, torchrun, wait_for
 from support.suite import free_ports, suite
 from support.unchanged_scripts import EACH_STEP, UNCHANGED, WITH_TRANSFORMERS, check_same_training
 from support.with_deepspeed import updates_per_step
@@ -42,9 +42,14 @@ def steps_of(home: Path, name: str) -> list[int]:
 
 def test_a_nested_torchrun_in_a_pipe(tmp_path: Path) -> None:
     # The pipe hides each failure of torchrun from the shell.
-    torchrun = [*TORCHRUN, "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", "2", *map(str, OWN_LOOP)]
-    terminal = check_kills_and_sigterm(tmp_path, ["sh", "-c", f"{shlex.join(torchrun)} 2>&1 | cat"])
+    command = [*TORCHRUN, "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", "2", *map(str, OWN_LOOP)]
+    terminal = check_kills_and_sigterm(tmp_path, ["sh", "-c", f"{shlex.join(command)} 2>&1 | cat"])
     assert f"Seamark starts the ranks: seamark run --nproc-per-node 2 --auto-resume {OWN_LOOP[0]} ... " in terminal
+
+
+def test_the_ranks_of_another_launcher_can_destroy_their_group_right_after_a_collective(tmp_path: Path) -> None:
+    # Torch 2.6 would deadlock in one of the rounds.
+    assert torchrun(LAUNCHED / "short_lived_groups.py", str(tmp_path)).count("has ended") == 2
 
 
 @pytest.mark.parametrize("method", [pytest.param("spawn", marks=slow), pytest.param("fork", marks=slow)])

@@ -20,6 +20,7 @@ import torch.distributed as dist
 from seamark._base.patching import patch
 from seamark._torch import communicators, nccl
 from seamark._torch.gloo_sockets import Creation
+from seamark._torch.init_again import destroy_without_deadlock
 from seamark._torch.membership import check_members, job_secret
 
 DESCRIPTION = "seamark"
@@ -31,6 +32,9 @@ _owners: dict[str, weakref.ref[object]] = {}
 """By the name of a group."""
 _usable: weakref.WeakSet[Any] = weakref.WeakSet()
 """Seamark's groups, but not one whose check has failed, which torch still lists."""
+
+# A keeper does this for its own workers, but not for the ranks of another launcher.
+destroy_without_deadlock(dist.distributed_c10d)
 
 
 def own_rank() -> int:

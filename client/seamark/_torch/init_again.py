@@ -44,16 +44,18 @@ def give_each_group_new_keys() -> None:
     vars(with_new_keys)["master_store"] = None
     c10d.rendezvous = with_new_keys
     _connect_without_pause(master_port)
-    _destroy_without_deadlock(c10d)
+    destroy_without_deadlock(c10d)
 
 
-def _destroy_without_deadlock(c10d: Any) -> None:
+def destroy_without_deadlock(c10d: Any) -> None:
     """In torch 2.6, a group's destructor holds the interpreter's lock while it waits for threads that may need it.
 
-    They need it right after a collective, and each tracked loop ends with one.
+    They need it right after a collective, and each tracked loop ends with one. Later calls do nothing.
     """
-    if shut_down := getattr(c10d, "_shutdown_backend", None):
+    shut_down = getattr(c10d, "_shutdown_backend", None)
+    if shut_down and not hasattr(shut_down, "__wrapped__"):
 
+        @functools.wraps(shut_down)
         def when_threads_are_done(group: Any) -> None:
             wait_for_torch_threads()
             shut_down(group)
