@@ -205,7 +205,9 @@ def train(call: seamark.CallWrapper):
             # ProcessGroupNCCL2 lets go of the tensors of a finished collective only when the next one begins.
             torch.cuda.synchronize()
             for group in list(dist.distributed_c10d._world.pg_map):
-                dist.barrier(group)
+                # A barrier in Seamark's own groups, which are Gloo's, could cross a collective of its threads.
+                if dist.get_backend(group) == "nccl":
+                    dist.barrier(group)
             say("memory", [torch.cuda.memory_allocated(), torch.cuda.memory_reserved()])
             dist.barrier()
             if RANK == 1:
