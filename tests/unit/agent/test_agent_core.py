@@ -671,6 +671,24 @@ def test_a_store_that_moved_away_can_be_started_here_again() -> None:
     )
 
 
+@pytest.mark.parametrize("listens_first", [False, True])
+def test_a_new_node_keeps_its_store_although_its_first_roster_names_the_lost_one(listens_first: bool) -> None:
+    agent = Agent("here", map("i{}".format, itertools.count()).__next__)
+    own = StoreAddress("10.0.0.2", 20402, "i0")
+    first = msgspec.structs.replace(moved(1, "there", "there", "here"), running=True, store_node="lost")
+    agent.from_coordinator(NOW, PrepareJob(3, spec(), store=True))
+    if listens_first:
+        agent.stores.started("job", own, 20400)
+    assert started(agent.from_coordinator(NOW, first)) == ["job/2"]
+    if not listens_first:
+        assert agent.from_coordinator(NOW, PrepareJob(4, spec(), store=True)) == []
+        agent.stores.started("job", own, 20400)
+    agent.from_coordinator(NOW, msgspec.structs.replace(first, store=own, store_node="here"))
+    (ready,) = to_coordinator(agent.from_coordinator(NOW, PrepareJob(5, spec(), store=True)), StoreReady)
+    assert (ready.store, ready.master_port) == (own, 20400)
+    assert StartStore("job", "i2", 20400) in agent.stores.exited("job")
+
+
 def test_a_rank_that_moves_here_is_started_and_one_that_moves_away_is_killed() -> None:
     bench = Bench()
     effects = bench.agent.from_coordinator(NOW, moved(1, "there", "here", "here"))

@@ -313,10 +313,12 @@ def _present_roster(job: Job) -> Roster | None:
     """The job's roster with what has changed since the coordinator sent it; None if there was none."""
     if job.roster is None:
         return None
+    # A restarted store keeps its address. One with another address was started for a move, and is not in use.
+    is_in_use = (job.store.host, job.store.port) == (job.roster.store.host, job.roster.store.port)
     return replace(
         job.roster,
         request=0,
-        store=job.store if job.store.port else job.roster.store,
+        store=job.store if is_in_use else job.roster.store,
         base_iteration=max(job.roster.base_iteration, job.quorum.iteration if job.quorum else -1),
         allowance=job.allowance,
         running=True,

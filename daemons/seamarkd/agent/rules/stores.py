@@ -95,8 +95,11 @@ class Stores:
         return [Remember(job_name), self._reports.send(now, ToLighthouse(report))]
 
     def named(self, job: Job, roster: Roster) -> None:
-        """Takes the store's address from a new roster, unless the store is on this node and may still be starting."""
-        here = bool(job.store_incarnation) and roster.store_node in ("", self._node.name)
+        """Takes a new roster, and its store's address unless the store is on this node and may still be starting."""
+        # A node that joins a running job may be asked for the next store while the roster still names the lost one.
+        joins = job.roster is None and roster.running
+        job.roster = roster
+        here = bool(job.store_incarnation) and (joins or roster.store_node in ("", self._node.name))
         if not here:
             job.store, job.store_incarnation, job.master_port = roster.store, "", 0
 

@@ -91,7 +91,6 @@ class Workers:
             if roster.generation == known.generation and roster.placement > known.placement:
                 effects += self._change_places(now, job, known, roster)
             return effects
-        job.roster = roster
         self._stores.named(job, roster)
         job.allowance = roster.allowance
         job.wrapped = False
