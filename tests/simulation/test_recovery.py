@@ -327,6 +327,29 @@ def test_each_reboot_of_the_head_is_one_fault_of_its_host_and_the_other_ranks_li
 
 
 @pytest.mark.proof
+def test_each_drain_of_the_stores_host_is_one_restart_and_no_fault_although_messages_are_late() -> None:
+    for seed in seeds(30, 1_000):
+        cluster, head = with_a_spare(seed)
+        cluster.lag = 0.3
+        # After a reboot, the store may be on a node that is new to the job.
+        cluster.at(1.0, cluster.cut_power([head], head=True))
+        cluster.run(12.0)
+        for _ in range(2):
+            host = cluster.hosts[cluster.coordinator.records[JOB].store_node]
+            give_ranks_to(cluster, host)
+            before = len(cluster.coordinator.incidents)
+            host.drain()
+            cluster.run(4.0 + cluster.import_time)
+            host.serve()
+            cluster.run(1.0)
+            incidents = cluster.coordinator.incidents[before:]
+            assert [is_fault(incident) for incident in incidents] == [False], told(cluster, seed, str(incidents))
+            inside = [worker for worker in cluster.workers() if worker.inside and cluster.has_store(worker)]
+            assert len(inside) == WORLD, told(cluster, seed, "they wait")
+        assert not cluster.violations, told(cluster, seed, str(cluster.violations))
+
+
+@pytest.mark.proof
 def test_each_loss_of_a_leader_with_ranks_is_found_within_seconds_and_is_one_fault_of_its_host() -> None:
     for seed in SEEDS:
         cluster, head = with_a_spare(seed)

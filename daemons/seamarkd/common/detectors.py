@@ -20,7 +20,7 @@ CUT_OFF = "probes of the agents"
 QUARANTINE = "quarantine"
 """The coordinator moves the ranks of a node that lives, because its hardware may be bad."""
 COORDINATOR = "the coordinator"
-"""It has restarted all workers, and no lighthouse has published a failure, for instance because none was there."""
+"""It has restarted or moved workers before a lighthouse published a failure, for instance because none was there."""
 FOUND_LATE = frozenset({NEVER_HEARD, REBOOTED})
 """No lighthouse saw the node go, so it was lost some time before this was detected."""
 LOST_NODE = FOUND_LATE | {MISSED_HEARTBEATS}

@@ -115,6 +115,7 @@ class Group:
         quorum.submission = roster.submission
         quorum.store = roster.store
         quorum.store_node, quorum.store_lost, quorum.store_ended = roster.store_node, False, False
+        quorum.store_expected_until = 0.0
         quorum.options = QuorumOptions(roster.min_members, roster.join_timeout, HEARTBEAT_TIMEOUT)
         self.session.renew(roster)
         self.membership.renew(now, roster, HEARTBEAT_TIMEOUT if roster.running else roster.start_timeout)
@@ -126,9 +127,12 @@ class Group:
 
     def _place(self, now: float, roster: Roster) -> list[Effect]:
         effects: list[Effect] = []
-        for slot in self.membership.place(now, roster):
+        moves = self.membership.moves(roster)
+        for slot in moves:
             sentence = f"{slot.member} has its place on node {slot.node} now: this process must end"
             effects += self._requests.refuse_one(slot.member, sentence)
+        effects += self.failures.moved(now, moves)
+        self.membership.place(now, roster)
         if self.recovering:
             self._recovery.keep_only({slot.node for slot in roster.slots})
             effects += self._finish_recovery(now)

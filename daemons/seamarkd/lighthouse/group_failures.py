@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
+
 from seamark._base.shortening import listed
 from seamark.protocol.messages import Cause, Join, MemberFaulted, MemberLost, Slot, StoreLost
-from seamarkd.common.detectors import MISSED_HEARTBEATS, REBOOTED, UNKNOWN
+from seamarkd.common.detectors import COORDINATOR, LOST_NODE, MISSED_HEARTBEATS, REBOOTED, UNKNOWN
 from seamarkd.common.effects import Effect, Publish
 from seamarkd.lighthouse.group_quorum import GroupQuorum
 from seamarkd.lighthouse.hang import all_idle
@@ -55,6 +57,9 @@ class GroupFailures:
             membership.fill(now, state, report.replacement)
         elif group.replaces_nodes and report.cause.kind == "node":
             membership.expected[report.member] = now + PLACEMENT_WINDOW
+        if report.cause.kind == "node" and report.detector not in LOST_NODE and state.slot.node == group.store_node:
+            # The wait gets its end when all ranks are there, because a new node may import for a long time.
+            group.store_expected_until = math.inf
         if group.session.done and report.cause.kind != "node":
             return []
         if report.cause.kind == "discarded":
@@ -105,8 +110,14 @@ class GroupFailures:
                 state.presumed = lives and detector != REBOOTED
         return effects
 
+    def moved(self, now: float, slots: list[Slot]) -> list[Effect]:
+        """Loses those members of moved slots that still live: a roster may overtake the agent's report of a drain."""
+        membership = self._group.membership
+        living = [membership.members[slot.member] for slot in slots if slot.member in membership.living]
+        return [effect for one in living for effect in self._lost_with_node(now, one, one.incarnation, COORDINATOR)]
+
     def _lost_with_node(self, now: float, state: MemberState, incarnation: str, detector: str) -> list[Effect]:
-        what = "has rebooted" if detector == REBOOTED else "is gone"
+        what = {REBOOTED: "has rebooted", COORDINATOR: "has left the job"}.get(detector, "is gone")
         report = MemberLost(
             request=0,
             job=self._group.job,
@@ -185,6 +196,7 @@ class GroupFailures:
         group.store = report.store
         group.store_node = report.node or group.store_node
         group.store_lost = group.store_ended = False
+        group.store_expected_until = 0.0
         published = [] if group.session.done else group.incidents.faulted(now, failure)
         reset = group.requests.reset("store failed") if published else []
         return [*published, *reset, *group.answer_if_ready(now)]

@@ -20,6 +20,9 @@ from seamarkd.lighthouse.requests import Requests
 from seamarkd.lighthouse.session import Session
 
 ABSENT_SHOWN = 4
+STORE_WINDOW = 5.0
+"""Seconds that a complete quorum waits for a TCPStore that moves. The wait has an end because the store may stay where
+it is, for instance if a drain is undone."""
 
 
 class GroupQuorum:
@@ -59,6 +62,8 @@ class GroupQuorum:
         """The host of the TCPStore was lost: no quorum could use the store."""
         self.store_ended = False
         """The store does not come back with its host, which has rebooted."""
+        self.store_expected_until = 0.0
+        """The job leaves the store's node. A quorum with the old store would be interrupted again by the new one."""
 
     def answer_if_ready(self, now: float) -> list[Effect]:
         """Answers the quorum if all its members have asked."""
@@ -85,6 +90,10 @@ class GroupQuorum:
         self.reason = decision.reason
         if decision.members is None:
             self.reason = self._missing(joins.keys()) or decision.reason
+            return []
+        self.store_expected_until = min(self.store_expected_until, now + STORE_WINDOW)
+        if now < self.store_expected_until:
+            self.reason = f"waits for another TCPStore: the job leaves node {self.store_node}, where it was"
             return []
         return self._answer(now, decision.members)
 

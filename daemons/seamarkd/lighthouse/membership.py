@@ -95,15 +95,15 @@ class Membership:
             self._on_node.setdefault(slot.node, []).append(slot.member)
         self.expected = {slot.member: now + patience for slot in roster.slots}
 
-    def place(self, now: float, roster: Roster) -> list[Slot]:
-        """Moves slots of lost nodes to other nodes, or takes them away for now, and adds new ones.
+    def moves(self, roster: Roster) -> list[Slot]:
+        """The slots that this roster moves to other nodes: their earlier processes have to end."""
+        known = (slot for slot in roster.slots if slot.member in self.members)
+        return [slot for slot in known if self.members[slot.member].is_elsewhere(slot.node)]
 
-        Returns:
-            The slots that have moved: their earlier processes have to end.
-        """
+    def place(self, now: float, roster: Roster) -> None:
+        """Moves slots of lost nodes to other nodes, or takes them away for now, and adds new ones."""
         self.placement = roster.placement
         self.places |= {slot.node for slot in roster.slots}
-        moved: list[Slot] = []
         for slot in roster.slots:
             state = self.members.get(slot.member)
             if state is not None and state.slot.placed == slot.placed:
@@ -111,7 +111,6 @@ class Membership:
             if state is None:
                 state = self.members[slot.member] = MemberState(slot)
             elif state.slot.node != slot.node:
-                moved.append(slot)
                 self._on_node[state.slot.node].remove(slot.member)
                 self.dead |= {state.incarnation} - {""}
                 self.living.discard(slot.member)
@@ -124,7 +123,6 @@ class Membership:
                 self.expected[slot.member] = now + self._join_timeout
         for member in self.members.keys() - {slot.member for slot in roster.slots}:
             self.expected.pop(member, None)
-        return moved
 
     # --- processes -----------------------------------------------------------------------------------------
 

@@ -114,7 +114,9 @@ class Link:
             self._queue.clear()
 
     def _schedule(self) -> None:
-        self._last = max(self._last, self._cluster.now + self._cluster.chance.uniform(0.0001, 0.002))
+        chance, lag = self._cluster.chance, self._cluster.lag
+        longest = lag if lag and chance.random() < 0.15 else 0.002
+        self._last = max(self._last, self._cluster.now + chance.uniform(0.0001, longest))
         connection = self._connection
         self._cluster.at(self._last - self._cluster.now, lambda: self._arrive(connection))
 
@@ -863,6 +865,8 @@ class Cluster:
         """Probability that a rank in a collective sees the end of a peer by itself."""
         self.import_time = 0.0
         """Seconds until a new keeper can fork."""
+        self.lag = 0.0
+        """Seconds by which some messages are late, as on busy hosts."""
         self.bad_keepers = 0.0
         """Probability that a warm keeper fails."""
         self.violations: list[str] = []

@@ -28,10 +28,11 @@ from seamark.protocol.messages import (
     StoreAddress,
     StoreLost,
 )
-from seamarkd.common.detectors import MISSED_HEARTBEATS
+from seamarkd.common.detectors import MISSED_HEARTBEATS, is_planned
 from seamarkd.lighthouse.events import EventLog
 from seamarkd.lighthouse.group import HEARTBEAT_TIMEOUT, Group
 from seamarkd.lighthouse.group_failures import PLACEMENT_WINDOW
+from seamarkd.lighthouse.group_quorum import STORE_WINDOW
 from seamarkd.lighthouse.incidents import CONSEQUENCES_KEPT, EVIDENCE_WINDOW
 from seamarkd.lighthouse.quorum import Decision, compute_quorum
 from support.lighthouse_bench import KILLED, WORLD, Bench, members, roster
@@ -964,6 +965,35 @@ def test_survivors_wait_for_the_placement_of_ranks_whose_node_drains_too(spread:
     assert len(answered(spread)) == 1, "nobody knows yet whether they get other places"
     spread.do(spread.group.set_roster(spread.now, placed(2)))
     assert answered(spread)[-1] == ["job/0", "job/1"]
+
+
+@pytest.mark.parametrize("store_moves", [True, False])
+@pytest.mark.parametrize("is_reported", [True, False])
+def test_a_quorum_waits_a_while_for_the_store_of_a_drained_node(
+    spread: Bench, is_reported: bool, store_moves: bool
+) -> None:
+    old, new = StoreAddress("n2", 29502, "s1"), StoreAddress("n0", 29502, "s2")
+    spread.do(spread.group.set_roster(spread.now, placed(1, r2="n2")))
+    spread.do(spread.group.failures.store_lost(spread.now, StoreLost(0, "job", 0, old, spread.now, "n2")))
+    newcomer(spread, 2)
+    spread.join(0, 1, 2)
+    spread.said.clear()
+    if is_reported:
+        drained = MemberLost(0, "job", 0, "job/2", "job/2#0+", Cause(kind="node"), -1.0, spread.now, "exit status")
+        spread.do(spread.group.failures.lost(spread.now, drained))
+    spread.do(spread.group.set_roster(spread.now, placed(2, r2="n3")))
+    spread.now += STORE_WINDOW
+    newcomer(spread, 2)
+    spread.join(0, 1, 2)
+    assert answered(spread) == []
+    if store_moves:
+        spread.do(spread.group.failures.store_lost(spread.now, StoreLost(0, "job", 0, new, spread.now, "n0")))
+    else:
+        spread.now += STORE_WINDOW
+        spread.do(spread.group.tick(spread.now))
+    assert {answer.store for answer in spread.sent(QuorumAnswer)} == {new if store_moves else old}
+    (event,) = spread.published(FailureEvent)
+    assert (event.failure.node, is_planned(event.failure)) == ("n2", True)
 
 
 def test_a_join_is_refused_once_its_slot_has_moved_to_another_node(spread: Bench) -> None:
