@@ -258,6 +258,15 @@ def test_reports_are_repeated_until_acknowledged() -> None:
     assert bench.agent.reports.due(NOW + 60.0) == []
 
 
+def test_a_new_coordinator_hears_of_an_unacknowledged_exit_at_once() -> None:
+    bench = Bench()
+    bench.agent.node.jobs["job"].allowance = 0
+    (exited,) = to_coordinator(bench.exit(-9), WorkerExited)
+    assert to_coordinator(bench.agent.welcomed(NOW), WorkerExited) == [exited]
+    bench.agent.from_coordinator(NOW, Acknowledged(exited.request))
+    assert to_coordinator(bench.agent.welcomed(NOW), WorkerExited) == []
+
+
 def test_the_store_is_started_once_per_order_and_restarted_if_it_dies() -> None:
     agent = Agent("here", lambda: "s0")
     order = PrepareJob(3, spec(), store=True)

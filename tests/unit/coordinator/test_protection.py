@@ -173,6 +173,18 @@ def test_a_kill_that_no_lighthouse_has_published_is_an_incident_with_the_time_of
     assert measure(job.core, job.now)["seamark_repeated_steps_total"] == 1
 
 
+@pytest.mark.parametrize(("ordered", "culprit"), [(False, 1), (True, 0)])
+def test_an_unpublished_kill_is_the_cause_although_its_peer_was_reported_first(ordered, culprit):
+    job = Training()
+    error = "RuntimeError: [gloo/transport/tcp/pair.cc:561] Connection closed by peer"
+    tail = ["Traceback (most recent call last):", error]
+    job.send(WorkerExited(0, "job", 0, "job/0", "g0r0", 1, False, False, False, "", "/log", tail, 0))
+    job.send(WorkerExited(0, "job", 0, "job/1", "g0r1", -9, False, False, ordered, "", "/log", [], 0))
+    job.restart()
+    (incident,) = job.job.incidents.incidents
+    assert (incident.failures[0].rank, incident.failures[0].node) == (culprit, "n0")
+
+
 def test_an_event_that_is_slower_than_the_restart_belongs_to_its_incident():
     job = Training()
     job.exit(1, -9)

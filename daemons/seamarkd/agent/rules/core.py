@@ -132,7 +132,8 @@ class Agent:
 
     def welcomed(self, now: float) -> list[Effect]:
         """The coordinator has restarted, or meets this agent for the first time: tells it which workers run."""
-        effects: list[Effect] = []
+        # An exit may be the cause of a restart, which could be over before the report is repeated.
+        effects: list[Effect] = [ToCoordinator(one) for one in self.reports.exits().values() if not one.replacement]
         for job in self.node.jobs.values():
             for worker in job.workers.values():
                 if worker.process.pid:

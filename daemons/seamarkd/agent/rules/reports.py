@@ -85,10 +85,10 @@ class Reports:
         self._waiting = {number: report for number, report in self._waiting.items() if number not in dropped}
         return [effect for report in dropped.values() for effect in report.then]
 
-    def exits(self) -> set[str]:
-        """The incarnations whose exit is being reported."""
+    def exits(self) -> dict[str, WorkerExited]:
+        """By incarnation: the exits that are being reported."""
         messages = [report.effect.message for report in self._waiting.values()]
-        return {message.incarnation for message in messages if isinstance(message, WorkerExited)}
+        return {message.incarnation: message for message in messages if isinstance(message, WorkerExited)}
 
     def due(self, now: float) -> list[Effect]:
         """The reports to send again. One that can't be encoded is dropped, and the effects behind it follow."""

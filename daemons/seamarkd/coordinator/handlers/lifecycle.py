@@ -39,7 +39,7 @@ from seamarkd.coordinator.model.cluster import NODE_SILENT, STOP_GRACE, SUSPENDE
 from seamarkd.coordinator.model.effects import CopyResult, Effect, ToLighthouse, persist
 from seamarkd.coordinator.model.fault_causes import count_fault, no_further, with_findings
 from seamarkd.coordinator.model.gpus import assign
-from seamarkd.coordinator.model.interruptions import FORGOTTEN, as_event, cause_of_restart, of_whole_job
+from seamarkd.coordinator.model.interruptions import FORGOTTEN, as_event, cause_of_restart, of_whole_job, root_cause
 from seamarkd.coordinator.model.job import (
     Job,
     State,
@@ -433,7 +433,8 @@ class Lifecycle:
 
     def _close_incident(self, now: float, job: Job) -> bool:
         """All workers are gone. If no incident says why, this makes one. False if it was closed before."""
-        cause, job.interruption, incidents = job.interruption, None, job.incidents
+        cause = root_cause(now, job, job.interruption) if job.interruption is not None else None
+        job.interruption, incidents = None, job.incidents
         is_missing = not incidents.is_open and (cause is not None or incidents.ended_generation < job.generation)
         # A lighthouse may end after it has published the error of a peer, and before the loss that has caused it.
         needs_cause = is_missing or (incidents.lacks_its_cause and cause is not None and cause.kind == "lost")

@@ -8,7 +8,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from seamark.protocol.messages import RANKS, Cause, Failure, FailureEvent, WorkerExited
-from seamarkd.common.detectors import COORDINATOR, MISSED_HEARTBEATS, UNKNOWN
+from seamarkd.common.detectors import COORDINATOR, MISSED_HEARTBEATS, UNKNOWN, follows_from_peer
 from seamarkd.common.worker_exits import exit_cause
 from seamarkd.coordinator.model.incidents import RECENT
 from seamarkd.coordinator.model.job import Job
@@ -31,6 +31,19 @@ def cause_of_restart(now: float, job: Job, sentence: str, *, drains: bool = Fals
     who = slot.member, process.incarnation if process is not None else UNKNOWN, slot.rank, slot.node
     cause, detector = Cause(kind="node", text=sentence.partition(";")[0]), COORDINATOR if drains else MISSED_HEARTBEATS
     return Failure("lost", *who, job.iteration, cause, -1.0, now, now, detector)
+
+
+def root_cause(now: float, job: Job, first: Failure) -> Failure:
+    """The failure that was reported first. If it only says that a peer is gone, the exit of that peer instead."""
+    if not follows_from_peer(first.cause):
+        return first
+    nodes = {slot.member: slot.node for slot in job.slots}
+    failures = (
+        replace(_of_exit(now, job, one), node=nodes[one.member])
+        for one in job.incidents.exits(job.generation)
+        if one.status and one.member in nodes and not (one.ordered or one.replacement or one.drains or one.discarded)
+    )
+    return next((failure for failure in failures if not follows_from_peer(failure.cause)), first)
 
 
 def causes_in_process(now: float, job: Job) -> list[Failure]:
