@@ -405,8 +405,6 @@ def test_a_job_completes_although_power_is_lost_at_its_end() -> None:
 RARE = {
     "a loss is not published": (test_each_restart_of_all_processes_is_an_incident_whichever_daemon_is_away, 204),
     "a quorum is not published": (test_each_restart_of_all_processes_is_an_incident_whichever_daemon_is_away, 658),
-    "the count of restarts is cut off": (test_hosts_are_lost_and_come_back_and_the_world_is_whole_again, 514),
-    "two drains are one incident": (test_hosts_are_lost_and_come_back_and_the_world_is_whole_again, 8088),
     "the store moves before the roster": (test_hosts_are_lost_and_come_back_and_the_world_is_whole_again, 8605),
     "the last quorum is cut off": (test_hosts_are_lost_and_come_back_and_the_world_is_whole_again, 3854),
     "the count of restarts is lost": (test_power_is_lost_and_the_job_goes_on, 1819),

@@ -1550,3 +1550,17 @@ def test_a_job_that_may_use_only_some_nodes_names_them_while_it_waits() -> None:
     bench.job.only_on = ["n0", "gone"]
     bench.hello("n1")
     assert bench.job.sentence.endswith("free now: 8 on n0; its ranks may run only on n0, gone")
+
+
+def test_restarts_and_incidents_agree_when_lighthouses_are_lost_with_their_events() -> None:
+    bench = Bench()
+    bench.run()
+    bench.core.from_lighthouse(0.0, QuorumEvent("job", RANKS, 1, 1, 1, 0, 0, 0, [], 0.0, -1, []))
+    # The iteration has gone to the next hundred, so it does not tell the number of restarts.
+    bench.core.from_lighthouse(1.0, QuorumEvent("job", RANKS, 2, 1, 2, 0, 100, 2, [], 1.0, -1, []))
+    assert (bench.job.restarts, bench.job.incidents.count) == (2, 2)
+    # The third lighthouse has heard from no rank that knows the count.
+    failure = Failure("faulted", "job/0", "g0r0", 0, "n0", 100, Cause("exception"), 2.0, 2.0, 2.0, "wrapper")
+    bench.core.from_lighthouse(2.0, FailureEvent("job", RANKS, 3, 1, failure))
+    bench.core.from_lighthouse(2.0, QuorumEvent("job", RANKS, 3, 2, 3, 0, 101, 1, [], 2.0, 100, []))
+    assert (bench.job.restarts, bench.job.incidents.count) == (3, 3)
