@@ -57,8 +57,10 @@ for name; do
         on_gpus 2 python -m pytest tests/gpu/test_auto_resume_torchtitan.py
         ;;
     megatron)
-        install megatron-core==0.16.1
+        # This release needs torch.jit.script at its import, and torch 2.16 has removed that.
+        PIP_CONSTRAINT=<(echo 'torch==2.14.*') install megatron-core==0.16.1 'torch==2.14.*'
         on_gpus 4 python -m pytest --long tests/gpu/test_megatron_on_gpus.py
+        on_gpus 4 python -m pytest -m "not proof" tests/gpu/test_megatron_on_gpus.py
         ;;
     oldest)
         install transformers==5.3.0 lightning==2.5.0.post0
