@@ -56,19 +56,20 @@ class Node:
         self._beats = 0
         self._requests = 0
         self.known: set[str] = set()
+        self._announced: set[tuple[object, ...]] = set()
         self._tracked: dict[str, Roster] = {}
         self._lighthouse = self._connected(context, lighthouse, self._on_lighthouse)
         self._coordinator = self._connected(context, coordinator, self._on_coordinator)
-        self._introduce()
+        self._introduce_to(self._lighthouse, self._coordinator)
 
     def _connected(self, context: zmq.Context[Any], address: str, handler: Any) -> Channel:
         socket = make_socket(context, zmq.DEALER, identity=self._incarnation.encode())
         socket.connect(address)
         return Channel(socket, handler)
 
-    def _introduce(self) -> None:
+    def _introduce_to(self, *daemons: Channel) -> None:
         hello = NodeHello(self.name, self._incarnation, "tcp://127.0.0.1:1", SLOTS, draining=self._reason)
-        for daemon in (self._lighthouse, self._coordinator):
+        for daemon in daemons:
             daemon.send(hello)
 
     def beat(self, each: int) -> None:
@@ -89,14 +90,15 @@ class Node:
         if isinstance(message, Welcome):
             self.known.add("lighthouse")
         elif isinstance(message, BeatAnswer) and not message.known:
-            self._introduce()
+            self._announced.clear()
+            self._introduce_to(self._lighthouse)
 
     def _on_coordinator(self, _: bytes, message: Message) -> None:
         match message:
             case Welcome():
                 self.known.add("coordinator")
             case BeatAnswer(known=False):
-                self._introduce()
+                self._introduce_to(self._coordinator)
             case PrepareJob(store=True):
                 store = StoreAddress("127.0.0.1", 2, "store")
                 self._coordinator.send(StoreReady(message.request, message.spec.name, "127.0.0.1", 1, store))
@@ -106,7 +108,7 @@ class Node:
                 self._coordinator.send(WorkersStopped(message.request, message.job, message.generation))
             case DrainNode():
                 self._reason = "" if message.undo else message.reason
-                self._introduce()
+                self._introduce_to(self._lighthouse, self._coordinator)
 
     def _start(self, roster: Roster) -> None:
         if roster.spec.argv[0] == "tracked.py" and roster.slots[0].node == self.name:
@@ -115,7 +117,10 @@ class Node:
             if slot.node == self.name:
                 self._requests += 2
                 who = (roster.job, roster.generation, slot.member, f"i-{slot.member}")
-                self._lighthouse.send(MemberStarted(self._requests, *who, self.name))
+                # A node whose beat was late gets its roster again. Like an agent, it then tells only the coordinator.
+                if (roster.submission, who) not in self._announced:
+                    self._announced.add((roster.submission, who))
+                    self._lighthouse.send(MemberStarted(self._requests, *who, self.name))
                 self._coordinator.send(WorkerStarted(self._requests + 1, *who, 1, 0.0, "", self.name))
                 if self._reason:
                     self._coordinator.send(NodeLeft(roster.job, self.name))
