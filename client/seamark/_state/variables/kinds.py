@@ -79,6 +79,17 @@ NAMESPACES = (argparse.Namespace, types.SimpleNamespace, UserDict, UserList)
 TRAINING_CLASSES = (nn.Module, torch.optim.Optimizer, LRScheduler, torch.amp.GradScaler, DataLoader, Dataset, Sampler)
 LOCKS = (threading.Condition, threading.Event, type(threading.Lock()), type(threading.RLock()))
 HANDLES = (io.IOBase, socket.socket, threading.Thread, *LOCKS)
+PIPE = "multiprocessing.connection.Connection"
+CHANNELS = {
+    PIPE,
+    "_queue.SimpleQueue",
+    "multiprocessing.managers.BaseProxy",
+    "multiprocessing.queues.Queue",
+    "multiprocessing.queues.SimpleQueue",
+    "queue.Queue",
+    "socket.socket",
+}
+"""Classes that bring data from another thread or process. They stand by name, so that nothing is imported for them."""
 LEADING_ON: dict[type, tuple[str, ...]] = {
     types.FunctionType: ("__closure__", "__defaults__", "__kwdefaults__"),
     types.MethodType: ("__self__", "__func__"),
@@ -139,7 +150,7 @@ def _kind_of_class(kind: type) -> Kind | None:
     if issubclass(kind, Iterator):
         return Kind.ITERATOR
     is_internal = package == "torch" and not module.startswith("torch.distributions.")
-    if package in sys.stdlib_module_names or is_internal or hasattr(kind, "__del__"):
+    if _is_standard(kind) or is_internal or hasattr(kind, "__del__"):
         return Kind.OF_PROCESS
     return _NEEDS_A_LOOK if has_contents else Kind.CLOSED
 
@@ -148,6 +159,35 @@ def _is_layer_or_sampler(kind: type) -> bool:
     """FSDP1 and TorchScript keep their tensors in ways of their own. Other modules of these packages are plain."""
     is_special = issubclass(kind, torch.jit.ScriptModule) or kind.__name__ == "FullyShardedDataParallel"
     return issubclass(kind, nn.Module | Sampler) and not is_special
+
+
+def is_input(thing: Any) -> bool:
+    """Whether a loop may take data from it, although no snapshot has its state: a queue, a pipe, a file to read."""
+    kind = type(thing)
+    if _is_standard(kind) and issubclass(kind, io.IOBase):
+        try:
+            return bool(not thing.closed and thing.readable() and not thing.writable())
+        except ValueError:  # its buffer is detached
+            return False
+    if _names_of_bases(kind) & CHANNELS:
+        return True
+    if _is_standard(kind) or kind_of(thing) is not Kind.OF_PROCESS:
+        return False
+    # A library's queue is usually that of a logger. Its pipes lead to workers, such as a simulator's environments.
+    wanted = CHANNELS if is_users_class(kind) else {PIPE}
+    values = contents(thing, ATTRIBUTES).values()
+    held = (value[0] if type(value) in (list, tuple) and value else value for value in values)
+    return any(_names_of_bases(type(value)) & wanted for value in held)
+
+
+@_by_class
+def _is_standard(kind: type) -> bool:
+    return str(kind.__module__).partition(".")[0] in sys.stdlib_module_names
+
+
+@_by_class
+def _names_of_bases(kind: type) -> set[str]:
+    return {f"{base.__module__}.{base.__qualname__}" for base in kind.__mro__}
 
 
 @_by_class

@@ -58,6 +58,8 @@ class Variables:
         aliases = [key for key, watch in watched if self._is_in_weight(watch.get(), addresses)]
         self.baseline.leave_out({*aliases, *map(id, self._weights), *map(id, others)})
         self.baseline.watches.read_digests()
+        nodes = self.baseline.nodes.values()
+        self._name_inputs(node.path for node in nodes if not node.is_data_set and kinds.is_input(node.get()))
         if left_out := self.baseline.left_out:
             limits = f"only {MOST_OBJECTS} objects are looked at, up to {DEEPEST} steps from a variable"
             self._name({path[:3]: f"may have changes that are not seen, because {limits}" for path in left_out})
@@ -73,6 +75,7 @@ class Variables:
     def packed(self, kept: Callable[[], Iterable[torch.Tensor]]) -> PackedState:
         """Their entries in a snapshot. ``kept`` returns the tensors in the states of its other objects."""
         writer = self._write(WHOLE, kept, looks=True)
+        self._name_inputs(writer.inputs)
         before, self._left = self._left, writer.left
         # An object that stays the same is from before the loop, unless the baseline has seen it change.
         old = {path for path, node in writer.result()["data"] if node[0] == "left"}
@@ -258,6 +261,15 @@ class Variables:
         for name in set(names) - self._named:
             self._named.add(name)
             tell_user(f"a snapshot does not have the position of {name}, so after a fault it begins again: {cure}")
+
+    def _name_inputs(self, paths: Iterable[Path]) -> None:
+        if names := tuple(name for name in dict.fromkeys(map(shown, paths)) if name not in self._named):
+            self._named.update(names)
+            tell_user(
+                f"a snapshot does not have the position of the queue, pipe or file in {some(names, ', ')}. If the "
+                "loop's body takes data from there, a fault can change the result. A DataLoader keeps its position",
+                names,
+            )
 
     def _name(self, losses: Mapping[Path, str]) -> None:
         new = {name: why for path, why in losses.items() if (name := shown(path)) not in self._named}

@@ -82,6 +82,7 @@ class VariableWriter:
 
     Attributes:
         left: by the path of a variable or attribute that is not complete: why, and what shows a later change in it.
+        inputs: the paths of those that lead to a new queue, pipe or file to read.
     """
 
     def __init__(self, baseline: Baseline, others: Others, room: Budget) -> None:
@@ -95,6 +96,7 @@ class VariableWriter:
         self._path: Path = ()
         self._values = self._bytes = 0.0
         self.left: dict[Path, tuple[str, object]] = {}
+        self.inputs: list[Path] = []
 
     def result(self) -> dict[str, Any]:
         """All that was added."""
@@ -202,6 +204,9 @@ class VariableWriter:
         if old := self._baseline.node_of(thing):
             return "old", old.path
         if kind is Kind.OF_PROCESS or self._baseline.is_closed(thing) or _is_wrapper(thing):
+            # A data set has a smaller budget. What it reads is a part of its loader's position.
+            if self._bytes == WHOLE.bytes and kinds.is_input(thing):
+                self.inputs.append(self._path)
             return NOT_NEEDED
         position = self._others.position_of(thing) if kind is Kind.ITERATOR else None
         if kind is Kind.CLOSED or (kind is Kind.ITERATOR and position is None):

@@ -10,8 +10,11 @@ import copy
 import dataclasses
 import datetime
 import enum
+import multiprocessing
+import queue
 import random
 import sys
+import threading
 import types
 from pathlib import Path
 
@@ -236,3 +239,49 @@ def test_a_variable_that_is_set_before_it_is_read_is_not_live() -> None:
 
     train(0, 0, 0, 0)
     assert live == {"total", "best", "fallback", "items"}
+
+
+class Producer(threading.Thread):
+    def __init__(self) -> None:
+        super().__init__()
+        self.batches = queue.Queue()
+
+
+class Lines(torch.utils.data.Dataset):
+    def __init__(self, file) -> None:
+        self.file = file
+
+
+def of_a_library(**attributes):
+    thing = type("Client", (), {"__module__": "numpy"})()
+    vars(thing).update(attributes, lock=threading.Lock())
+    return thing
+
+
+INPUTS = {
+    "queue": lambda _: queue.LifoQueue(),
+    "queue of processes": lambda _: multiprocessing.get_context("fork").Queue(),
+    "pipe": lambda _: multiprocessing.Pipe()[0],
+    "file": lambda opened: opened("r"),
+    "thread": lambda _: Producer(),
+    "environments": lambda _: of_a_library(pipes=multiprocessing.Pipe()),
+}
+NO_INPUTS = {
+    "log": lambda opened: opened("a+"),
+    "closed file": lambda opened: (file := opened("rb")).close() or file,
+    "data set": lambda opened: Lines(opened("r")),
+    "logger": lambda _: of_a_library(events=queue.Queue()),
+}
+
+
+@pytest.mark.parametrize("name", INPUTS | NO_INPUTS)
+@pytest.mark.parametrize("is_old", [False, True])
+def test_an_input_without_a_position_is_named_once_before_a_fault(name, is_old, tmp_path, caplog) -> None:
+    (path := tmp_path / "lines").touch()
+    with contextlib.ExitStack() as files:
+        thing = (INPUTS | NO_INPUTS)[name](lambda mode: files.enter_context(path.open(mode)))
+        found = variables_of(root := {"source": thing} if is_old else {})
+        root["source"] = thing
+        found.packed(tuple)
+        found.packed(tuple)
+    assert caplog.text.count("pipe or file in root['source']") == (name in INPUTS)
