@@ -311,9 +311,11 @@ def about_later_runs(directory: str, command: Sequence[str]) -> str:
     # No run follows those of ``seamark verify``, whose directories are temporary.
     if not dates or is_typed or VERIFY_SEED in os.environ:
         return ""
+    # Lightning's directory has a checksum of the arguments in its name.
+    also = "" if os.path.basename(directory) == DIRECTORY else "keep the script's arguments the same, and "
     return (
         "the trainer's output directory has a date in its name. If a later run gets another directory, it starts "
-        f"at step 0. To continue this training, give that run --env {TRAINER_DIR}={shlex.quote(output)}"
+        f"at step 0. To continue this training, {also}give that run --env {TRAINER_DIR}={shlex.quote(output)}"
     )
 
 

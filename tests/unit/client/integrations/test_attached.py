@@ -127,6 +127,11 @@ def test_only_a_date_that_the_user_has_not_typed_gives_that_note(output, command
     assert bool(attached.about_later_runs(f"{output}/_seamark", command)) == is_told
 
 
+def test_that_note_asks_for_the_same_arguments_if_the_directory_depends_on_them():
+    assert "arguments" in attached.about_later_runs("runs/2031-01-02/_seamark-423f18e6", [])
+    assert "arguments" not in attached.about_later_runs("runs/2031-01-02/_seamark", [])
+
+
 class Rows:
     def __init__(self):
         self.rows, self.total = [], torch.zeros(1)
