@@ -102,7 +102,8 @@ class TrackedState(LoopState):
             *state.all_parameters(),
             *(each for model in models for each in (*model.parameters(), *all_buffers(model))),
         ]
-        plain = [optimizer.state for _, optimizer in state.optimizers() if _has_torch_state(optimizer)]
+        variables.optimizers = {name: found for name, found in state.optimizers() if _has_torch_state(found)}
+        plain = [optimizer.state for optimizer in variables.optimizers.values()]
         of_parameters = [entry for found in plain for entry in found.values()]
         variables.baseline.leave_out_attribute((layer for model in models for layer in model.modules()), "training")
         variables.leave_to_state(weights, [*plain, *of_parameters, *tensors_in(of_parameters), *self.whole.values()])

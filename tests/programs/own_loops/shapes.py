@@ -5,6 +5,7 @@ import collections
 import copy
 import itertools
 import os
+import queue
 import random
 import sys
 import threading
@@ -194,6 +195,18 @@ def own_checkpoint():
     finish(model)
 
 
+def kept_state_dicts():
+    """One goes on changing with the optimizer, and its deep copy does not."""
+    model, optimizer = build()
+    for step in range(16):
+        update(optimizer, model(torch.randn(4, 4)).square().mean())
+        if step == 0:
+            shallow = optimizer.state_dict()
+            deep, tensors = copy.deepcopy(shallow), dict(shallow["state"][0])
+    entries = (shallow["state"][0], deep["state"][0], tensors)
+    finish(model, [value.tolist() for entry in entries for value in entry.values()])
+
+
 class Lookahead(torch.optim.Optimizer):
     def __init__(self, inner):
         self.inner, self.param_groups, self.state, self.count = inner, inner.param_groups, inner.state, 0
@@ -263,6 +276,16 @@ def slices_of_a_generator():
     for _ in range(3):
         for batch in itertools.islice(stream, 4):
             update(optimizer, model(batch).square().mean())
+    finish(model)
+
+
+def batches_from_a_queue():
+    model, optimizer = build()
+    batches = queue.Queue()
+    for batch in torch.randn(12, 4, 4):
+        batches.put(batch)
+    for _ in range(12):
+        update(optimizer, model(batches.get()).square().mean())
     finish(model)
 
 

@@ -57,7 +57,7 @@ class VariableReader:
     Args:
         baseline: of this process.
         saved: as ``VariableWriter.result`` returns it. None of its tensors is kept.
-        iterators: by the number of their node, those that are at their positions.
+        ready: by the number of their node, the iterators that are at their positions, and parts of loaded optimizers.
 
     Attributes:
         lost: the variables and attributes that could not be given their values.
@@ -65,9 +65,9 @@ class VariableReader:
             in their place, what they were made from, and the position.
     """
 
-    def __init__(self, baseline: Baseline, saved: Mapping[str, Any], iterators: Mapping[int, Any]) -> None:
+    def __init__(self, baseline: Baseline, saved: Mapping[str, Any], ready: Mapping[int, Any]) -> None:
         self._baseline, self._saved = baseline, saved
-        self._made: dict[int, Any] = dict(iterators)
+        self._made: dict[int, Any] = dict(ready)
         self._filled: set[int] = set()
         self._iterators: dict[int, Any] = {}
         self._path: Path = ()

@@ -13,6 +13,7 @@ import torch
 
 from seamark._base.exceptions import RestartAbort
 from seamark._state.schema import LARGE_VARIABLES, PackedState, entries, metadata
+from seamark._state.state_dicts import parameters_of
 from seamark._state.variables import kinds
 from seamark._state.variables.baseline import DEEPEST, MISSING, MOST_OBJECTS, Baseline, Path, shown
 from seamark._state.variables.kinds import ITEMS, SEQUENCE, Kind
@@ -41,10 +42,12 @@ class Variables:
 
     Attributes:
         iterators: None if the script's calls of ``next()`` are not seen.
+        optimizers: by name, those whose state the rest of a snapshot has.
     """
 
     def __init__(self, baseline: Baseline, iterators: Iterators | None = None) -> None:
         self.baseline, self.iterators = baseline, iterators
+        self.optimizers: dict[str, torch.optim.Optimizer] = {}
         self._weights: list[torch.Tensor] = []
         self._by_address: dict[int, torch.Tensor] = {}
         self._left: dict[Path, tuple[str, object]] = {}
@@ -86,7 +89,7 @@ class Variables:
                 if path in old or before.get(path, (why, sign))[1] != sign
             }
         )
-        saved, large, room = writer.result(), {}, GATHERED_BYTES
+        saved, large, room = writer.result(self._parts_of_optimizers()), {}, GATHERED_BYTES
         for number, tensor in sorted(saved["tensors"].items(), key=lambda entry: entry[1].nbytes):
             if (room := room - tensor.nbytes) < 0:
                 large[number] = saved["tensors"].pop(number)
@@ -135,6 +138,14 @@ class Variables:
             if kinds.kind_of(baseline.nodes[number].get()) is Kind.ITERATOR:
                 writer.add_iterator(baseline.nodes[number].path, positions[number][1])
         return writer
+
+    def _parts_of_optimizers(self) -> Iterator[tuple[Path, Any]]:
+        """A ``state_dict()`` that the script keeps has these very objects, and so changes with each later step."""
+        for name, optimizer in self.optimizers.items():
+            for index, entry in enumerate(map(optimizer.state.get, parameters_of(optimizer))):
+                if isinstance(entry, dict):
+                    yield (name, index), entry
+                    yield from (((name, index, key), value) for key, value in entry.items())
 
     def _find_addresses(self) -> None:
         self._by_address = {local(weight).data_ptr(): weight for weight in self._weights if has_memory(weight)}
@@ -195,7 +206,9 @@ class Variables:
             elif number is not None:
                 iterators[number] = made
         load_objects()
-        second = VariableReader(self.baseline, saved, iterators)
+        parts = dict(self._parts_of_optimizers())
+        shared = {number: parts[place] for number, place in saved.get("shared", {}).items() if place in parts}
+        second = VariableReader(self.baseline, saved, iterators | shared)
         second.apply(keeps_locals=is_other_rank)
         names = list(dict.fromkeys(map(shown, [*second.lost, *lost])))
         if second.has_lost_weights and names:

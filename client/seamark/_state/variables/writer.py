@@ -18,6 +18,8 @@ changes  for each part of an old object or each scope: its path, the part, the k
 data     for each old tensor, array, generator, iterator or shuffled list: its path, and its present state
 nodes    as above
 tensors  by number
+shared   only if a node is a part of an optimizer's state: by its number, the optimizer's name, the index of
+         the parameter, and the key. Without a key, it is the parameter's whole entry
 =======  =====================================================================================================
 """
 
@@ -98,14 +100,15 @@ class VariableWriter:
         self.left: dict[Path, tuple[str, object]] = {}
         self.inputs: list[Path] = []
 
-    def result(self) -> dict[str, Any]:
-        """All that was added."""
+    def result(self, of_optimizers: Iterable[tuple[Path, Any]] = ()) -> dict[str, Any]:
+        """All that was added. The argument has the parts of the optimizers' states, each after its place."""
+        shared = {self._written[id(part)][0]: place for place, part in of_optimizers if id(part) in self._written}
         return {
             "changes": self._changes,
             "data": self._data,
             "nodes": self._nodes,
             "tensors": dict(enumerate(self._tensors)),
-        }
+        } | ({"shared": shared} if shared else {})
 
     def add_variables(self, scope: str, variables: Mapping[str, Any]) -> None:
         """Adds those that have changed. All have, if the function did not run when the baseline was taken."""

@@ -21,7 +21,7 @@ KILLED, ABORTED = -9, 130
 SHAPES = [
     "epochs", "persistent_workers", "curriculum", "teacher", "by_hand", "two_loops_in_an_epoch", "folds",
     "new_optimizer_in_each_epoch", "shuffled_list", "own_checkpoint", "wrapped_optimizer", "late_first_update",
-    "logging_generator", "compiled",
+    "logging_generator", "compiled", "kept_state_dicts",
 ]  # fmt: skip
 
 
@@ -77,6 +77,7 @@ def test_kills_at_random_moments_leave_the_result_of_the_plain_script(trial, tmp
     ("shape", "kill_at", "before", "after"),
     [
         ("slices_of_a_generator", 14, "does not have the position of stream", "gives other batches than before"),
+        ("batches_from_a_queue", 12, "the queue, pipe or file in batches", "differ from the first time"),
         ("hidden_counter", 12, "", "has repeated step 5, and these differ from the first time: the gradients"),
     ],
 )
