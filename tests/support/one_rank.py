@@ -76,7 +76,9 @@ class Diary:
 
     def __init__(self) -> None:
         self.append = (entries := queue.SimpleQueue()).put
-        self.read = lambda: [entries.get() for _ in range(entries.qsize())]
+        # Only its methods are kept, because the terminal would name the queue itself.
+        take, count = entries.get, entries.qsize
+        self.read = lambda: [take() for _ in range(count())]
 
 
 class Unsaved:
