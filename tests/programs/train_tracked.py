@@ -125,13 +125,14 @@ class Fault:
         self._moment = MOMENTS[number % len(MOMENTS)] if number < options.faults else ""
         ranks = dist.get_world_size()
         self._is_victim = dist.get_rank() in chance.sample(range(ranks), chance.choice([1, 1, 2, ranks]))
-        # A number in an attribute would come back with the script's variables.
-        self.steps = queue.SimpleQueue()
+        # A number in an attribute would come back with the script's variables, and the terminal would name a queue.
+        steps = queue.SimpleQueue()
+        self.note_step, self._count_steps = steps.put, steps.qsize
         dist.barrier()
         Fault.current = self
 
     def happen(self, moment, within=0.0):
-        if moment == self._moment and self._is_victim and self.steps.qsize() == (0 if moment == "restore" else 2):
+        if moment == self._moment and self._is_victim and self._count_steps() == (0 if moment == "restore" else 2):
             self._file.write_text(moment)
             if not within:
                 os.kill(os.getpid(), signal.SIGKILL)
@@ -187,7 +188,7 @@ def train(kind):
         schedule.step()
         report("step", kind=kind, step=step, attempt=attempt)
         seconds = time.monotonic() - began
-        fault.steps.put(step)
+        fault.note_step(step)
     digest = hashlib.sha256(repr(totals).encode())
     for tensor in (*model.parameters(), *model.buffers()):
         digest.update(getattr(tensor, "_local_tensor", tensor).detach().cpu().numpy().tobytes())

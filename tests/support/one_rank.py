@@ -77,8 +77,8 @@ class Diary:
     def __init__(self) -> None:
         self.append = (entries := queue.SimpleQueue()).put
         # Only its methods are kept, because the terminal would name the queue itself.
-        take, count = entries.get, entries.qsize
-        self.read = lambda: [take() for _ in range(count())]
+        take, self.count = entries.get, entries.qsize
+        self.read = lambda: [take() for _ in range(self.count())]
 
 
 class Unsaved:

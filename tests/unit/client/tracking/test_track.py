@@ -6,7 +6,6 @@ import collections
 import copy
 import math
 import os
-import queue
 import random
 import threading
 from pathlib import Path
@@ -21,7 +20,7 @@ import seamark
 from seamark._storage.memory import limits
 from seamark._storage.memory.slots import slots_in
 from seamark.checkpointing import saving
-from support.one_rank import new_process
+from support.one_rank import Diary, new_process
 from support.standalone import wait_for
 
 
@@ -227,19 +226,18 @@ def growing(state, made, fault):
 
 def result(script, track, fault_at=-1, directory=None, **options):
     """The script's result, and how often it has come to a place of a fault."""
-    # A list would come back after the fault, as the script's other variables do.
-    calls = queue.SimpleQueue()
+    calls = Diary()
 
     def fault():
-        calls.put(None)
-        if calls.qsize() - 1 == fault_at:
+        calls.append(None)
+        if calls.count() - 1 == fault_at:
             raise Fault
 
     new_process()
     made = build()
     returned = script(track(directory, **options, **made), made, fault)
     weights = [tensor.tolist() for tensor in made["model"].state_dict().values()]
-    return (returned, weights, made["totals"], torch.rand(1).item()), calls.qsize()
+    return (returned, weights, made["totals"], torch.rand(1).item()), calls.count()
 
 
 @pytest.mark.filterwarnings("ignore:Detected call of")
