@@ -99,6 +99,9 @@ class ScriptFiles:
             # For a temporary file, ``tempfile`` gives ``open`` only the directory.
             if self.has_later_weights and _is_result(path) and not os.path.isdir(path):
                 self._rewritten.append(path)
+            if ".tfevents." in os.path.basename(path) and not more:
+                # tensorboardX flushes every two minutes, so a kill would take the points of many finished steps.
+                named.setdefault("buffering", 0)
             return original(file, mode, *more, **named)
         if path in self._protected and "w" in mode and "opener" not in named and len(more) < 6:
             named["opener"] = lambda name, flags: os.open(name, flags & ~os.O_TRUNC | os.O_APPEND, 0o666)
@@ -108,8 +111,7 @@ class ScriptFiles:
                 self._grown.add(path)
             else:
                 (self._written if "w" in mode else self._appended).add(path)
-            if path in self._written:
-                self._open[path] = opened
+            self._open[path] = opened
         return opened
 
     def _make_directory(self, original: Callable[..., Any], path: Any, *more: Any, **named: Any) -> None:
@@ -150,6 +152,10 @@ class ScriptFiles:
     def sizes(self) -> dict[str, int]:
         """The value of ``Metadata.logs``. What the script has written is in the files afterwards."""
         are_open = {path for path, file in list(self._open.items()) if not file.closed}
+        for path in are_open - self._written:
+            with contextlib.suppress(OSError, ValueError):
+                self._flush(path)
+        are_open &= self._written
         for path in self._grown | are_open | self._were_open:
             self._sizes.pop(path, None)
             # A failing log never ends the training.

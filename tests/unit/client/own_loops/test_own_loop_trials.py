@@ -116,6 +116,14 @@ def test_a_temporary_file_at_the_begin_of_an_epoch_is_no_output(trial, tmp_path:
     assert notes(tmp_path) == []
 
 
+@pytest.mark.parametrize(("name", "mode", "prefix"), [("log", "a", ""), ("events.out.tfevents.1.host", "ab", "b")])
+def test_a_kill_takes_no_finished_step_out_of_a_log(trial, tmp_path: Path, script: Path, name, mode, prefix) -> None:
+    end = f"        log.write({prefix}'%d ' % (4 * epoch + step))\nlog.close()\nfinish(model"
+    script.write_text(f"log = open({name!r}, {mode!r})\n" + SCRIPT.replace("finish(model", end))
+    assert (trial(tmp_path, script, kill_at=13), trial(tmp_path, script)) == (KILLED, 0)
+    assert set(map(int, read(tmp_path, name).split())) == set(range(12))
+
+
 def leave_on_disk(trial, out: Path, script: Path) -> Path:
     assert trial(out, script, kill_at=13) == KILLED
     assert trial(out, script, ends_job=True) == 0
