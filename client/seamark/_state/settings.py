@@ -116,7 +116,7 @@ def name_continuation(step: int, directory: str, wanted: Mapping[str, str], save
     replaced = [
         f"{name} is {saved[name]}, not {value}" for name, value in wanted.items() if saved.get(name, value) != value
     ]
-    settings = f", with its settings: {some(replaced, '; ')}. For a new training, name another directory"
+    settings = f", with its first settings: {some(replaced, '; ')}. For a new training, name another directory"
     tell_user(f"the training continues from step {step}, which is saved in {directory}{settings if replaced else ''}")
 
 

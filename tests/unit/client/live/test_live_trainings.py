@@ -150,6 +150,7 @@ def test_a_run_that_continues_names_the_step_and_the_replaced_settings(call, tmp
         "this run makes no step in live.steps(5), because the saved training is that far already",
     ]
     assert run(0.5, 3, 7)[0] == (
-        f"{continues}, with its settings: schedule step_size is 2, not 3; optimizer lr is 0.01, not 0.5; the seed is "
+        f"{continues}, with its first settings: schedule step_size is 2, not 3; optimizer lr is 0.01, not 0.5; "
+        "the seed is "
         "1, not 7. For a new training, name another directory"
     )
