@@ -151,7 +151,8 @@ class ScriptFiles:
 
     def sizes(self) -> dict[str, int]:
         """The value of ``Metadata.logs``. What the script has written is in the files afterwards."""
-        are_open = {path for path, file in list(self._open.items()) if not file.closed}
+        # Another thread may open a log meanwhile, which items() would not survive.
+        are_open = {known.key for known in self._open.valuerefs() if (file := known()) and not file.closed}
         for path in are_open - self._written:
             with contextlib.suppress(OSError, ValueError):
                 self._flush(path)
