@@ -52,6 +52,7 @@ class Variables:
         self._by_address: dict[int, torch.Tensor] = {}
         self._left: dict[Path, tuple[str, object]] = {}
         self._named: set[str] = set()
+        self._named_inputs: set[str] = set()
 
     def leave_to_state(self, weights: Iterable[torch.Tensor], others: Iterable[object]) -> None:
         """Call it before the first update, with the tensors and containers that the rest of a snapshot has."""
@@ -276,8 +277,8 @@ class Variables:
             tell_user(f"a snapshot does not have the position of {name}, so after a fault it begins again: {cure}")
 
     def _name_inputs(self, paths: Iterable[Path]) -> None:
-        if names := tuple(name for name in dict.fromkeys(map(shown, paths)) if name not in self._named):
-            self._named.update(names)
+        if names := tuple(name for name in dict.fromkeys(map(shown, paths)) if name not in self._named_inputs):
+            self._named_inputs.update(names)
             tell_user(
                 f"a snapshot does not have the position of the queue, pipe or file in {some(names, ', ')}. If the "
                 "loop's body takes data from there, a fault can change the result. A DataLoader keeps its position",

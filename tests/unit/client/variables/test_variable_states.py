@@ -285,3 +285,11 @@ def test_an_input_without_a_position_is_named_once_before_a_fault(name, is_old, 
         found.packed(tuple)
         found.packed(tuple)
     assert caplog.text.count("pipe or file in root['source']") == (name in INPUTS)
+
+
+def test_that_note_hides_no_other_loss_in_the_same_variable(caplog) -> None:
+    found = variables_of(root := {})
+    for items in (iter("a"), iter("b")):
+        root["source"] = [queue.Queue(), items]
+        found.packed(tuple)
+    assert "a fault would lose what the loop puts into root['source']" in caplog.text
