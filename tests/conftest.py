@@ -23,8 +23,8 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # The agents of a test share one machine. Threads of OpenMP would spin while they wait for each other.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-# From Python 3.14 on, the workers of a DataLoader come from a fork server. Each of them would import torch again.
-multiprocessing.set_forkserver_preload(["torch", "torchdata.stateful_dataloader"])
+# From Python 3.14 on, the workers of a DataLoader come from a fork server. Each of them would import these again.
+multiprocessing.set_forkserver_preload(["torch", "torchdata.stateful_dataloader", "transformers.trainer"])
 
 pytest_plugins = ("support.postgres_server", "support.coordinator_stores", "support.one_rank", "support.file_times")
 
