@@ -6,6 +6,7 @@ import multiprocessing
 import os
 import signal
 from contextlib import suppress
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -73,6 +74,12 @@ def _restored_environment():
     """The same for variables that are set while the tests of a file run."""
     with mock.patch.dict(os.environ):
         yield
+
+
+@pytest.fixture
+def tmp_path(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Short, because sockets are in it: the path of a Unix socket has 107 bytes at most."""
+    return tmp_path_factory.mktemp("t")
 
 
 def pytest_collection_finish() -> None:

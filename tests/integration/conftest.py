@@ -16,16 +16,10 @@ from support.standalone import PACE, standalone
 
 @pytest.fixture
 def directory() -> Iterator[Path]:
-    """For a keeper and its socket, whose path has 107 bytes at most."""
-    path = Path(tempfile.mkdtemp(prefix="keeper-"))
+    """Even shorter than ``tmp_path``, for sockets with long paths below it."""
+    path = Path(tempfile.mkdtemp(prefix="seamark-"))
     yield path
     shutil.rmtree(path)
-
-
-@pytest.fixture
-def tmp_path(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Short, because sockets are in it: the path of a Unix socket has 107 bytes at most."""
-    return tmp_path_factory.mktemp("t")
 
 
 @pytest.fixture(scope="session")

@@ -45,11 +45,11 @@ def on_a_terminal(made: Suite, *arguments: str) -> str:
     return said.decode().replace("\r\n", "\n")
 
 
-def test_hostile_text_is_plain_text_everywhere(tmp_path: Path) -> None:
+def test_hostile_text_is_plain_text_everywhere(directory: Path) -> None:
     """Also the names of the suite's directories."""
-    script = tmp_path / "train.py"
+    script = directory / "train.py"
     script.write_text(SCRIPT)
-    with suite(tmp_path / ODD, agents=1) as made:
+    with suite(directory / ODD, agents=1) as made:
         made.wait_healthy()
         options = (
             "--nproc-per-node",
