@@ -579,7 +579,8 @@ def train_with_nan(times, *callbacks, skips=False):
     for _ in range(3):
         new_process()
         lightning.seed_everything(0)
-        saves = builtin.ModelCheckpoint("saved", every_n_train_steps=1, save_on_exception=True)
+        saves = builtin.ModelCheckpoint("saved", every_n_train_steps=1)
+        saves.save_on_exception = True  # Lightning 2.5.0 has no such argument.
         with contextlib.suppress(BadStep):
             made(saves, *callbacks, max_epochs=1).fit(model := WithNan(), shuffled()[0])
             return model.layer.weight.tolist()
