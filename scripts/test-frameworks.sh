@@ -67,7 +67,9 @@ for name; do
         # That release can't be imported beside the present ones of these.
         python -m pip uninstall --quiet --yes kernels peft
         python -m pytest tests/unit/client/integrations/test_auto_resume_{trainer,lightning_trainer}.py
-        python -m pytest tests/integration/test_auto_resume_transformers.py -k change_no_step
+        # Also under torchrun, this Trainer can't load its own checkpoint to "cpu:0", the default device of several ranks.
+        CUDA_VISIBLE_DEVICES='' ACCELERATE_TORCH_DEVICE=cpu \
+            python -m pytest tests/integration/test_auto_resume_transformers.py -k change_no_step
         ;;
     *)
         echo "test-frameworks.sh: no set is called $name: give trl, deepspeed, torchtitan, megatron or oldest" >&2
