@@ -1,11 +1,11 @@
-"""Writes the commit into what is built; all else is in setup.cfg."""
+"""Finds the packages of both source roots, and writes the commit into what is built. All else is in setup.cfg."""
 
 from __future__ import annotations
 
 import sys
 from pathlib import Path
 
-from setuptools import setup
+from setuptools import find_packages, setup
 from setuptools.command.build_py import build_py
 from setuptools.command.sdist import sdist
 
@@ -30,4 +30,7 @@ class SourceArchive(sdist):
         (Path(base_dir) / "daemons" / "seamarkd" / BUILT).write_text(f"{revision()}\n")
 
 
-setup(cmdclass={"build_py": BuildPython, "sdist": SourceArchive})
+setup(
+    packages=find_packages("client") + find_packages("daemons"),
+    cmdclass={"build_py": BuildPython, "sdist": SourceArchive},
+)

@@ -1,6 +1,6 @@
 """A descriptor that a process keeps when it executes another program, and that programs which it starts don't get.
 
-The keeper has a symbolic link to this file, which therefore imports only the standard library.
+The keeper loads this file by path, so it imports only the standard library.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 A Python that was built for an old C library, as conda-forge's are, lacks them on every kernel. So they are made through
 ctypes, and in the same way on every Python. They raise ``OSError`` as those in ``os`` do.
 
-The keeper runs in interpreters without Seamark. Its package has a symbolic link to this file, which therefore imports
-only the standard library.
+The keeper runs in interpreters without Seamark and loads this file by path, so it imports only the standard
+library.
 """
 
 from __future__ import annotations

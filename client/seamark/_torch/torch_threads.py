@@ -1,6 +1,6 @@
 """Lets torch's threads finish before Python shuts down, and finds those that have no name.
 
-The keeper's package has a symbolic link to this file, which therefore imports only the standard library.
+The keeper loads this file by path, so it imports only the standard library.
 """
 
 from __future__ import annotations

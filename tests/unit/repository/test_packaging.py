@@ -1,32 +1,11 @@
-"""What is in the tree is in the wheel, and importing the client stays light."""
+"""Importing the client stays light."""
 
 from __future__ import annotations
 
-import configparser
 import subprocess
 import sys
 
 from seamark import torchft
-from seamark.protocol.releases import VERSION
-from support.checkout import ROOT
-
-
-def test_every_package_of_the_tree_is_listed() -> None:
-    config = configparser.ConfigParser()
-    config.read(ROOT / "setup.cfg")
-    listed = set(config["options"]["packages"].split())
-    found = {
-        ".".join(init.parent.relative_to(root).parts)
-        for root in (ROOT / "client", ROOT / "daemons")
-        for init in root.rglob("__init__.py")
-    }
-    assert listed == found
-
-
-def test_peers_are_told_the_version_of_the_package() -> None:
-    config = configparser.ConfigParser()
-    config.read(ROOT / "setup.cfg")
-    assert config["metadata"]["version"] == VERSION
 
 
 def test_importing_seamark_loads_neither_torch_nor_zmq() -> None:

@@ -15,7 +15,7 @@ _BASE = re.compile(
     r"^<|"  # frozen or generated code without a file
     r"/lib(64)?/python3(\.\d+t?)?/(?!(site|dist)-packages/)|"  # the standard library
     r"/torch/(_[a-z]+|autograd|cuda|distributed|fx|nn|optim|utils)/|/torch/[^/]+\.py$|"
-    r"/torchinductor_|/seamarkd/agent/keeper/|/site-packages/seamark/"
+    r"/torchinductor_|/seamarkd/agent/keeper/|/seamark/_(base|torch)/|/site-packages/seamark/"
 )
 _INSTALLED = re.compile(r"/(site|dist)-packages/")
 _COLLECTIVES = "/torch/distributed/distributed_c10d.py"

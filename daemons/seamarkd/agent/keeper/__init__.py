@@ -45,5 +45,5 @@ Each part imports only those below it. `__main__.py` keeps its path, because ear
     children  a worker or store, from its fork or exec to its exit
     imports   preloading, and watching a worker's imports
     base      requests, records, /proc, the job's memory
-    linked    links to files of `seamark._base`
+    shared    modules of the client library, loaded by path
 """

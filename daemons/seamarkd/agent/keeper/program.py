@@ -17,11 +17,11 @@ from .base.processes import show_command_line
 from .children.child_process import Task, add_options, task_of, wait_at_gate
 from .children.worker import run_and_exit
 from .imports.preload import PRELOAD, THREAD_VARIABLES, preload
-from .linked.source_files import SOURCE_FILES
 from .server.connection import CannotListenError, Listener, leads_here, listen_again
 from .server.job_code import DIRECTORY, JobCode, back_up_own_copy
 from .server.launch import Launcher
 from .server.loop import Keeper
+from .shared import source_files
 
 PR_SET_CHILD_SUBREAPER = 36
 
@@ -42,7 +42,7 @@ def keep(options: argparse.Namespace) -> Task:
     os.environ.update(dict.fromkeys(THREAD_VARIABLES, "1"))
     code = JobCode(os.environ.pop(DIRECTORY, ""))
     os.environ.update(code.variables(os.environ))
-    SOURCE_FILES.watch_imports()
+    source_files.SOURCE_FILES.watch_imports()
     preloaded = preload(filter(None, options.preload.split(",")))
     if preloaded.reason:
         log_line(f"workers are started by exec, not forked: {preloaded.reason}")
@@ -74,7 +74,7 @@ def main(argv: list[str]) -> Task:
         if options.gate is not None:
             wait_at_gate(options.gate)
         back_up_own_copy()
-        SOURCE_FILES.watch_imports()
+        source_files.SOURCE_FILES.watch_imports()
         return task
     if options.socket is None or options.job is None:
         parser.error("--socket and --job are needed")

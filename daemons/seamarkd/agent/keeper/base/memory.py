@@ -12,7 +12,7 @@ import hashlib
 import os
 from collections.abc import Iterable
 
-from ..linked.system_calls import memfd_create
+from ..shared import system_calls
 from .log import log_line
 from .marks import marked
 
@@ -32,7 +32,7 @@ def keepers_memory(socket_path: str) -> int | None:
     try:
         fd = find_memory(socket_path, [os.getppid(), *marked()])
         if fd is None:
-            fd = memfd_create(_name(socket_path))
+            fd = system_calls.memfd_create(_name(socket_path))
         try:
             # `spawn` overwrites the lower numbers before it duplicates this descriptor.
             return fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, AFTER_EXEC + 1)

@@ -8,7 +8,7 @@ import struct
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from ..linked.system_calls import sealed_memfd
+from ..shared import system_calls
 from .marks import lives, mark_on
 from .requests import Message, Refused, process_key
 
@@ -131,7 +131,7 @@ class Records:
 
 
 def blank_page() -> int:
-    return sealed_memfd(PROGRESS_NAME, PROGRESS_BYTES)
+    return system_calls.sealed_memfd(PROGRESS_NAME, PROGRESS_BYTES)
 
 
 def says_discarded(page: int) -> bool:

@@ -22,10 +22,7 @@ from ..base.records import PROGRESS_FD, write_status
 from ..imports.first_import import hide_torch, use_threads
 from ..imports.import_log import ImportLog
 from ..imports.import_recorder import Recorder
-from ..linked.init_again import give_each_group_new_keys
-from ..linked.own_descriptor import keep_in_this_process
-from ..linked.source_files import SOURCE_FILES
-from ..linked.torch_threads import wait_for_torch_threads
+from ..shared import init_again, own_descriptor, source_files, torch_threads
 from .stderr_copy import copy_stderr
 
 # As in seamark._base.environment.
@@ -90,7 +87,7 @@ class Worker:
     def run(self) -> None:
         copy_stderr()
         if MEMORY_FD in os.environ:
-            keep_in_this_process(int(os.environ[MEMORY_FD]))
+            own_descriptor.keep_in_this_process(int(os.environ[MEMORY_FD]))
             numbers = (os.environ[PROGRESS_FD], os.environ[MEMORY_FD], os.environ.get("WORLD_SIZE", "1"))
             os.environ[WORKER] = ":".join([str(os.getpid()), *numbers])
         try:
@@ -99,7 +96,7 @@ class Worker:
             sys.exit(f"can't enter the working directory {self.cwd}: {error.strerror}")
         bind_to(self.cpus)
         prepare_checkpoints()
-        give_each_group_new_keys()
+        init_again.give_each_group_new_keys()
         if self.head_start is None:
             main = self.prepare_imports()
         else:
@@ -126,7 +123,7 @@ class Worker:
         name, sys.argv[0] = self.argv[0], "-m"
         if not sys.flags.safe_path:
             sys.path.insert(0, os.getcwd())
-        SOURCE_FILES.begin(os.getcwd())
+        source_files.SOURCE_FILES.begin(os.getcwd())
         prepare_main(main, {})
         # `python -m` calls this too. runpy.run_module would not use the process's one `__main__`.
         runpy._run_module_as_main(name)  # type: ignore[attr-defined]
@@ -143,8 +140,8 @@ class Worker:
         directory = os.path.dirname(os.path.realpath(path))
         if not sys.flags.safe_path:
             sys.path.insert(0, directory)
-        SOURCE_FILES.begin(directory)
-        SOURCE_FILES.add(os.path.basename(path), source)
+        source_files.SOURCE_FILES.begin(directory)
+        source_files.SOURCE_FILES.add(os.path.basename(path), source)
         loader = importlib.machinery.SourceFileLoader("__main__", path)
         cached = {"__cached__": None} if sys.version_info < (3, 15) else {}
         prepare_main(main, {"__file__": path, "__loader__": loader, **cached})
@@ -234,7 +231,7 @@ class Exit:
 
 EXIT = Exit()
 # These functions run in reverse order, after the threads have ended. So these two follow those of preloaded modules.
-atexit.register(wait_for_torch_threads)
+atexit.register(torch_threads.wait_for_torch_threads)
 atexit.register(EXIT.report)
 
 

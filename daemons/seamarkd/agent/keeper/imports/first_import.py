@@ -18,7 +18,7 @@ from functools import partial
 from types import ModuleType
 from typing import Any, Literal, NamedTuple
 
-from ..linked.init_again import give_each_group_new_keys
+from ..shared import init_again
 from .preload import READ_LATER, READERS, THREAD_VARIABLES
 
 TORCH_THREADS = ("MKL_NUM_THREADS", "OMP_NUM_THREADS")
@@ -267,7 +267,7 @@ class ThreadsOfTorch(importlib.abc.MetaPathFinder):
         def exec_module(module: ModuleType) -> None:
             del loader.exec_module
             execute(module)
-            give_each_group_new_keys()
+            init_again.give_each_group_new_keys()
             asked = threads_asked_for(os.environ)
             module.set_num_threads(asked if asked and asked != self._asked_before else self._count)
 

@@ -17,7 +17,7 @@ from importlib.machinery import ModuleSpec
 from types import FrameType, FunctionType, ModuleType
 from typing import Any
 
-from ..linked.source_files import SEAMARK, STANDARD_LIBRARY
+from ..shared import source_files
 
 LOG_BYTES = 4 << 20
 """Only the pages that are written take memory."""
@@ -120,11 +120,15 @@ def as_part_of_importlib(function: Any) -> Any:
 
 def users_files(spec: ModuleSpec) -> list[str]:
     """Where the module is, unless it is part of Python, Seamark or a package that was copied to site-packages."""
-    if spec.name.partition(".")[0] in SEAMARK:
+    if spec.name.partition(".")[0] in source_files.SEAMARK:
         return []
     places = [spec.origin] if spec.has_location and spec.origin else spec.submodule_search_locations or []
     installed = ("/site-packages/", "/dist-packages/")
-    return [path for path in places if not path.startswith(STANDARD_LIBRARY) and not any(x in path for x in installed)]
+    return [
+        path
+        for path in places
+        if not path.startswith(source_files.STANDARD_LIBRARY) and not any(x in path for x in installed)
+    ]
 
 
 def stamp(path: str) -> str:

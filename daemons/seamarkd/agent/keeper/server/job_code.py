@@ -13,8 +13,7 @@ from collections.abc import Mapping
 
 from ..base.log import log_line
 from ..children.child_process import PROGRAM
-from ..linked.code_copy import CodeCopy, import_from, search_path
-from ..linked.source_files import LOG
+from ..shared import DIRECTORIES, code_copy, source_files
 
 DIRECTORY = "SEAMARK_CODE_DIRECTORY"
 """The variable with the directory. An option would be refused by the keepers of earlier releases."""
@@ -36,7 +35,7 @@ def back_up_own_copy() -> None:
     place, in_copy, _ = PROGRAM.rpartition(f"/{COPY}/{KEEPER_IN_COPY}/")
     if in_copy:
         with contextlib.suppress(OSError):
-            CodeCopy({}).back_up(os.path.join(place, COPY))
+            code_copy.CodeCopy({}).back_up(os.path.join(place, COPY))
 
 
 class JobCode:
@@ -61,8 +60,9 @@ class JobCode:
         try:
             is_there = os.path.isdir(self._place)
             if is_there:
-                import_from(self._place)
-            self._copy = CodeCopy({KEEPER_IN_COPY: os.path.dirname(PROGRAM)})
+                code_copy.import_from(self._place)
+            shared = {f"agent/{name}": path for name, path in DIRECTORIES.items()}
+            self._copy = code_copy.CodeCopy({KEEPER_IN_COPY: os.path.dirname(PROGRAM), **shared})
             self.digest = self._copy.digest
             self._write()
         except OSError as error:
@@ -70,7 +70,7 @@ class JobCode:
             log_line(f"can't copy Seamark for this job: {error}")
             return
         if not is_there:
-            import_from(self._place)
+            code_copy.import_from(self._place)
         self._copy.back_up(self._place)
         self.copied, self.program = True, program_in(directory)
 
@@ -88,8 +88,8 @@ class JobCode:
 
     def variables(self, env: Mapping[str, str]) -> dict[str, str]:
         """What a worker needs in its environment besides ``env``."""
-        log = {LOG: os.path.join(self.directory, SOURCES)} if self.directory else {}
-        return log | (search_path(self._place, env) if self.copied else {})
+        log = {source_files.LOG: os.path.join(self.directory, SOURCES)} if self.directory else {}
+        return log | (code_copy.search_path(self._place, env) if self.copied else {})
 
     def _write(self) -> None:
         if not os.path.isdir(self._place):

@@ -19,7 +19,7 @@ from ..children.child_process import ChildSpec, ForkedChild, Task, fork, spawn
 from ..children.store import Store, listen
 from ..children.worker import Worker
 from ..imports.preload import Preloaded, why_environment_needs_exec, why_unsafe_to_fork
-from ..linked.system_calls import pidfd_open
+from ..shared import system_calls
 from ..standby.foreign_imports import pack, unpack
 from ..standby.pool import StandbyPool
 from .endings import exit_timeout
@@ -157,7 +157,7 @@ class Launcher:
                 fork_seconds=fork_seconds,
                 why_exec=why_exec,
                 port=task.port if isinstance(task, Store) else None,
-                pidfd=pidfd_open(pid),
+                pidfd=system_calls.pidfd_open(pid),
                 page=page,
                 mark=mark,
                 gate=keeper_gate,

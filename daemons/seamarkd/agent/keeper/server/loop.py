@@ -38,7 +38,7 @@ from ..base.requests import (
 )
 from ..children.child_process import ForkedChild
 from ..imports.preload import Preloaded, has_gpu
-from ..linked.system_calls import memfd_create
+from ..shared import system_calls
 from .cleanup import LEFTOVER_CHECK_SECONDS, STOP_CHECK_SECONDS, Alive, Stop, WaitingWorkers
 from .connection import Connection, Listener
 from .endings import Ending
@@ -424,7 +424,7 @@ class Keeper:
     def _on_imports(self, connection: Connection, request: Message) -> None:
         imports = self._launcher.imports()
         # They may be too long for a packet.
-        with open(memfd_create("seamark-imports"), "w") as file:
+        with open(system_calls.memfd_create("seamark-imports"), "w") as file:
             file.write(imports or "")
             file.flush()
             connection.send({"type": "imports", "id": request_id(request)}, [] if imports is None else [file.fileno()])

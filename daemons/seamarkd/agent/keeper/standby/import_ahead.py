@@ -46,7 +46,7 @@ from ..imports.import_log import (
     users_files,
 )
 from ..imports.preload import READ_LATER, READERS, has_opened_gpu, record_readers
-from ..linked.system_calls import memfd_create
+from ..shared import system_calls
 
 SPARE_MEGABYTES = "SEAMARK_SPARE_MEGABYTES"
 DEFAULT_MEGABYTES = 1024
@@ -232,7 +232,7 @@ class ImportsAhead:
         with open(os.devnull) as null:
             os.dup2(null.fileno(), 0)
         for number in (1, 2):
-            self._outputs.append(memfd_create("seamark-output"))
+            self._outputs.append(system_calls.memfd_create("seamark-output"))
             os.dup2(self._outputs[-1], number)
         # If memory runs out, the kernel is to kill this process, and not a worker. Anybody may take this back.
         with contextlib.suppress(OSError), open("/proc/self/oom_score_adj") as file:

@@ -1,1 +1,0 @@
-../../../../../client/seamark/_base/code_copy.py

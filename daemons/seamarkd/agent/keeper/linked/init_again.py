@@ -1,1 +1,0 @@
-../../../../../client/seamark/_torch/init_again.py

@@ -1,1 +1,0 @@
-../../../../../client/seamark/_base/own_descriptor.py

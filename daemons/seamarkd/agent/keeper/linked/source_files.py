@@ -1,1 +1,0 @@
-../../../../../client/seamark/_base/source_files.py

@@ -1,1 +1,0 @@
-../../../../../client/seamark/_base/system_calls.py

@@ -1,1 +1,0 @@
-../../../../../client/seamark/_torch/torch_threads.py

@@ -1,0 +1,30 @@
+"""The modules that the keeper shares with the client library.
+
+The job's interpreter may have no Seamark, or another release. So this package loads them by path, from the client that
+was installed with this keeper. They may import only the standard library and, by relative imports, each other.
+
+    code_copy       makes the job's copy of Seamark
+    init_again      lets a script call `init_process_group` a second time
+    own_descriptor  keeps the job's memory from programs that a worker starts
+    source_files    logs the user's files that a worker runs
+    system_calls    pidfds and files in memory
+    torch_threads   waits for torch's threads at the end
+"""
+
+import os
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from seamark._base import code_copy, own_descriptor, source_files, system_calls
+    from seamark._torch import init_again, torch_threads
+
+__all__ = ["DIRECTORIES", "code_copy", "init_again", "own_descriptor", "source_files", "system_calls", "torch_threads"]
+
+# An installation has both packages in one directory. A checkout has them in daemons/ and client/.
+_root = os.path.abspath(os.path.join(__file__, *[os.pardir] * 5))
+if not os.path.isdir(os.path.join(_root, "seamark", "_base")):
+    _root = os.path.join(os.path.dirname(_root), "client")
+
+DIRECTORIES = {name: os.path.join(_root, name) for name in ("seamark/_base", "seamark/_torch")}
+"""The directories of the shared modules, by their path in an installation."""
+__path__ = list(DIRECTORIES.values())
