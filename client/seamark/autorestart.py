@@ -17,9 +17,9 @@ from collections.abc import Collection
 from seamark._base import environment as names
 from seamark._base.container_init import fork_below_init
 from seamark._base.system_calls import why_unsupported
+from seamark.monitor.backoff import Lives
 from seamark.monitor.launch import LaunchedRank, MonitorError
 from seamark.monitor.monitor import Monitor
-from seamark.monitor.patience import Lives
 
 __all__ = ["Lives", "fork_and_monitor"]
 

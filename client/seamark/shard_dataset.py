@@ -26,7 +26,7 @@ from seamark import sharding
 from seamark._worker.progress import InHand
 from seamark.failures.exceptions import export_mappings, import_mappings
 from seamark.protocol.messages import CheckpointShard, CompleteShard, Dataset, ShardLease
-from seamark.sharded import in_hand
+from seamark.sharded import current_batch
 from seamark.sharded.inputs import Inputs
 from seamark.sharded.leases import Shards
 from seamark.sharded.requests import ShardError
@@ -115,7 +115,7 @@ class ShardBatch:
     def _settle(self, lease: ShardLease) -> tuple[Shards, Shard]:
         trainer, shard = self._trainer(lease)
         trainer.current, self.settled = None, True
-        in_hand.set_in_hand(None)
+        current_batch.set_in_hand(None)
         return trainer, shard
 
     def __enter__(self) -> Self:
@@ -145,8 +145,8 @@ class ShardBatch:
 
 
 def _set_loading(loader: int, what: InHand | None) -> None:
-    if in_hand.loaders is not None:
-        in_hand.loaders.set(loader, what)
+    if current_batch.loaders is not None:
+        current_batch.loaders.set(loader, what)
 
 
 class ShardDataset(IterableDataset[ShardBatch]):  # type: ignore[misc]
@@ -197,21 +197,21 @@ class ShardDataset(IterableDataset[ShardBatch]):  # type: ignore[misc]
         self.load = load
         again = sharding.abandon(name) or name in _trainers
         sharding.watch_exceptions()
-        in_hand.loaders = in_hand.LoaderMemory()
+        current_batch.loaders = current_batch.LoaderMemory()
         _trainers[name] = Shards(self.spec, "trainer", "process" if again else "", inputs)
 
     def __getstate__(self) -> dict[str, Any]:
         """Adds what a forked worker of a DataLoader inherits. Since Python 3.14 they are not forked by default."""
-        if get_spawning_popen() is None or in_hand.loaders is None:
+        if get_spawning_popen() is None or current_batch.loaders is None:
             return self.__dict__
-        return self.__dict__ | {"_inherited": (export_mappings(), DupFd(in_hand.loaders.fd))}
+        return self.__dict__ | {"_inherited": (export_mappings(), DupFd(current_batch.loaders.fd))}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(state)
         if inherited := self.__dict__.pop("_inherited", None):
             mappings, memory = inherited
             import_mappings(mappings)
-            in_hand.loaders = in_hand.LoaderMemory(memory.detach())
+            current_batch.loaders = current_batch.LoaderMemory(memory.detach())
 
     def __iter__(self) -> Iterator[ShardBatch]:
         worker = get_worker_info()

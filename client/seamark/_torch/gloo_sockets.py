@@ -111,7 +111,7 @@ class Creation:
         try:
             found = list(_gloo_loops())
         except OSError:
-            # There is no free descriptor to look with. ``Stillness`` finds a thread that stays blocked.
+            # There is no free descriptor to look with. ``NativeBlock`` finds a thread that stays blocked.
             return []
         if self._born is None:
             return [loop for loop in found if loop.listener.inode not in self._before]

@@ -32,10 +32,10 @@ from seamark._worker.error_report import clear_frames, describe, forget_recorded
 from seamark._worker.fence import Fence
 from seamark._worker.frameworks import forget_process_group
 from seamark._worker.hangs.frames import main_frame
+from seamark._worker.hangs.native_block import GPU_STUCK_AFTER, STUCK_AFTER, NativeBlock
 from seamark._worker.hangs.signs_of_life import Signs, interval
 from seamark._worker.hangs.slow_lines import SlowLines
 from seamark._worker.hangs.stacks import StacksOnSignal, explain, in_collective, log_crashes
-from seamark._worker.hangs.stillness import GPU_STUCK_AFTER, STUCK_AFTER, Stillness
 from seamark._worker.interrupt import REPEAT_INTERVAL, Interrupter
 from seamark._worker.notices import tell_user
 from seamark._worker.progress import Phase, Timeouts
@@ -96,7 +96,7 @@ class Restarter:
         self._inside = -1
         """The iteration whose process groups exist; -1 for none."""
         self._cut_lock = threading.Lock()
-        self._stillness = Stillness(threading.get_native_id())
+        self._native_block = NativeBlock(threading.get_native_id())
         self._ask_for_replacement_at = 0.0
         self._explained = -1
         """The last iteration whose stacks were written to the log."""
@@ -485,7 +485,7 @@ class Restarter:
                 self.call.fence.abort_when_safe(self._abort_nccl)
         if first:
             stamps["aborted"] = time.monotonic()
-            self._stillness.restart()
+            self._native_block.restart()
         if (first or inside) and not self.call.fence.in_block:
             self._begin_user_abort(iteration)
         if self._interrupter.interrupt(REPEAT_INTERVAL):
@@ -498,7 +498,7 @@ class Restarter:
         """Whether the main thread will never leave the function."""
         uses_nccl = bool(nccl.groups()) or (gpu.is_used() and self._groups.is_creating)
         uses_gpu = uses_nccl or gpu.is_used() or gpu.is_starting(main_frame())
-        if not self._stillness.is_blocked(self._interrupter.handled, uses_gpu=uses_gpu, uses_nccl=uses_nccl):
+        if not self._native_block.is_blocked(self._interrupter.handled, uses_gpu=uses_gpu, uses_nccl=uses_nccl):
             return False
         # An atomic block has all the time that it needs, but not for a communicator whose ranks have left.
         return not self._interrupter.in_atomic or (uses_nccl and in_collective())

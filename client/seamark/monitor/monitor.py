@@ -27,9 +27,9 @@ from seamark._base.system_calls import memfd_create, pidfd_open, pidfd_wait
 from seamark._worker import progress
 from seamark._worker.host_memory import MEMFD_NAME
 from seamark.monitor import marks
+from seamark.monitor.backoff import MAX_RESTART_DELAY, MAX_SHORT_LIVES, Lives
 from seamark.monitor.launch import LaunchedRank
 from seamark.monitor.own_code import OwnCode
-from seamark.monitor.patience import MAX_RESTART_DELAY, MAX_SHORT_LIVES, Lives
 from seamark.monitor.processes import END_TIMEOUT, Service, StoreService, Watched
 from seamark.monitor.writer import RankWriter
 

@@ -27,7 +27,7 @@ from seamark.protocol.messages import (
     ShardAnswer,
     ShardEntry,
 )
-from seamark.sharded import in_hand
+from seamark.sharded import current_batch
 from seamark.sharded.inputs import Inputs, digest_of
 from seamark.sharded.requests import Line, ShardError
 from seamark.sharded.shard import Batch, Shard
@@ -81,7 +81,7 @@ class Shards:
         self.finished = False
         """Every shard of the data set is done, failed or quarantined."""
         self._latest = 0
-        in_hand.share_with_agent(worker)
+        current_batch.share_with_agent(worker)
         self.current: Shard | None = None
         """The shard that the loop reached last."""
         if digest:
@@ -98,7 +98,7 @@ class Shards:
         if not self._leased:
             raise StopIteration
         before, self.current = self.current, self._leased.popleft()
-        in_hand.set_in_hand(InHand(self.current.lease_id))
+        current_batch.set_in_hand(InHand(self.current.lease_id))
         if self.current.attempt > 1:
             # This shard may crash the process. Then it must be the oldest one that the process holds.
             self.settle()
@@ -254,7 +254,7 @@ class Shards:
             batch = shard.current if batch is None else batch
             hand = InHand(shard.lease_id, _batch_number(batch), *shard.span_of(batch))
         else:
-            crashed = in_hand.loaders.crashed() if in_hand.loaders is not None and batch is None else None
+            crashed = current_batch.loaders.crashed() if current_batch.loaders is not None and batch is None else None
             hand = crashed or InHand(0, _batch_number(batch))
         self._line.tell_failure(kind, hand.batch, text, hand.lease_id, hand.start, hand.stop)
 

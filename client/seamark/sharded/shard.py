@@ -15,7 +15,7 @@ from seamark.failures.exceptions import kind_of
 from seamark.protocol.codec import UnsendableError
 from seamark.protocol.messages import CheckpointShard, Dataset, FailShard, Message, ReleaseShard, ShardLease
 from seamark.sharded.batching import Batching
-from seamark.sharded.in_hand import set_in_hand
+from seamark.sharded.current_batch import set_in_hand
 
 if TYPE_CHECKING:
     import numpy as np

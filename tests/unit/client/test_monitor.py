@@ -16,9 +16,9 @@ import pytest
 from seamark._base.system_calls import pidfd_open
 from seamark._worker import progress
 from seamark.autorestart import Lives, fork_and_monitor
+from seamark.monitor.backoff import MAX_SHORT_LIVES, SHORT_LIFE
 from seamark.monitor.launch import LaunchedRank, MonitorError
 from seamark.monitor.monitor import Monitor, _Child
-from seamark.monitor.patience import MAX_SHORT_LIVES, SHORT_LIFE
 from seamark.monitor.slurm import SPAN, first_host, master_port
 
 TORCHRUN = {

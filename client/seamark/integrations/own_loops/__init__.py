@@ -2,6 +2,6 @@
 
 ``rewriting`` gives the loops in the user's files a call of ``hooks``, which imports no torch. ``tracker`` follows the
 loops that run, each as a ``level``, until an optimizer steps in them. Then ``training`` takes snapshots, and leads a
-new process back through these loops. ``index`` tells that process which loops to stop at, ``by_hand`` follows
-``next()``, ``files`` keeps the script's logs, and ``witness`` compares a repeated step with its first time.
+new process back through these loops. ``index`` tells that process which loops to stop at, ``iterators`` follows
+``next()``, ``files`` keeps the script's logs, and ``replay_check`` compares a repeated step with its first time.
 """

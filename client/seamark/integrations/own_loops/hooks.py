@@ -61,7 +61,7 @@ def call(function: Callable[..., Any], *arguments: Any) -> Any:
     """Calls what the script means by ``iter`` or ``next``."""
     if is_compiling() or _tracker is None or not _tracker.is_following or not _is_script():
         return function(*arguments)
-    return _tracker.by_hand.call(function, *arguments)
+    return _tracker.iterators.call(function, *arguments)
 
 
 def _is_script() -> bool:

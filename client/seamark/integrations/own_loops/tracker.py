@@ -29,8 +29,8 @@ from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import is_in_wrapped_function
 from seamark.integrations import found_trainings
 from seamark.integrations.attaching import Unsupported, reason_of
-from seamark.integrations.own_loops.by_hand import ByHand
 from seamark.integrations.own_loops.index import INDEX
+from seamark.integrations.own_loops.iterators import Iterators
 from seamark.integrations.own_loops.level import Level, Saved
 from seamark.integrations.own_loops.rewriting import Site
 from seamark.integrations.own_loops.training import OwnTraining, Start
@@ -57,7 +57,7 @@ class Tracker:
     def __init__(self, cold: set[str], sites: Mapping[str, Site], optimizers: Collection[Any]) -> None:
         watch_loaders()
         self._cold, self._sites, self._optimizers = cold, sites, optimizers
-        self.by_hand = ByHand()
+        self.iterators = Iterators()
         self._levels: list[Level] = []
         self._training: OwnTraining | None = None
         self._last_run: TrainingRun | None = None
@@ -305,7 +305,7 @@ class Tracker:
         try:
             if len(INDEX.own.trainings) >= MOST_TRAININGS:
                 raise Unsupported(f"the script has made {MOST_TRAININGS} trainings, and a restart passes through each")
-            self._training = OwnTraining(self._levels, owner, optimizer, self.by_hand)
+            self._training = OwnTraining(self._levels, owner, optimizer, self.iterators)
         except Exception as error:
             self._given_up = owner
             found_trainings.leave_alone(reason_of(error), is_trainer=False)
@@ -356,7 +356,7 @@ class Tracker:
             self._reached.add(key)
             self._put_last_run_away()
             try:
-                self._training = OwnTraining(self._levels, level, None, self.by_hand)
+                self._training = OwnTraining(self._levels, level, None, self.iterators)
             except Unsupported as reason:
                 raise RestartAbort(f"the training in {INDEX.directory} can't go on, because {reason}") from None
             found_trainings.note_found(is_trainer=False)

@@ -36,11 +36,11 @@ from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import current_call, why_no_rank
 from seamark._worker.state_settings import StateSettings
 from seamark.integrations.attaching import Unsupported, refuse
-from seamark.integrations.own_loops.by_hand import ByHand
 from seamark.integrations.own_loops.files import FILES
 from seamark.integrations.own_loops.index import INDEX
+from seamark.integrations.own_loops.iterators import Iterators
 from seamark.integrations.own_loops.level import Level, Saved
-from seamark.integrations.own_loops.witness import Witness
+from seamark.integrations.own_loops.replay_check import ReplayCheck
 from seamark.tracking.pending_state import PendingState
 
 MEETING = timedelta(seconds=30)
@@ -67,7 +67,7 @@ class Start:
         """Whether an optimizer trains something that was there."""
         return any(self.baseline.node_of(weight) for group in optimizer.param_groups for weight in group["params"])
 
-    def state(self, optimizer: Any, position: Any, by_hand: ByHand) -> TrackedState:
+    def state(self, optimizer: Any, position: Any, iterators: Iterators) -> TrackedState:
         """That of the training. Raises `Unsupported` if it can't have snapshots."""
         kinds = {kind.__name__ for module in self._named(nn.Module).values() for kind in type(module).__mro__}
         for kind in kinds & UNKNOWN_MODULES.keys():
@@ -90,7 +90,7 @@ class Start:
             raise Unsupported(f"no variable of the script leads to its {type(optimizer).__name__}")
         # Those of now may be of the middle of the first step.
         state.state.settings = self._settings or state.state.settings
-        state.keep_variables(Variables(self.baseline, by_hand))
+        state.keep_variables(Variables(self.baseline, iterators))
         return state
 
     def _named(self, kind: type) -> dict[str, Any]:
@@ -133,15 +133,15 @@ class OwnTraining:
         Unsupported: it can't have snapshots.
     """
 
-    def __init__(self, levels: Sequence[Level], outermost: Level, optimizer: Any, by_hand: ByHand) -> None:
+    def __init__(self, levels: Sequence[Level], outermost: Level, optimizer: Any, iterators: Iterators) -> None:
         assert outermost.start is not None
         self.outermost, self.start, self._levels = outermost, outermost.start, levels
         refuse(why_no_rank())
-        self.state = self.start.state(optimizer, self._position, by_hand)
+        self.state = self.start.state(optimizer, self._position, iterators)
         self.run: TrainingRun | None = None
         self.pending: PendingState | None = None
         self._running = contextlib.ExitStack()
-        self._witness: Witness | None = None
+        self._replay_check: ReplayCheck | None = None
         self._number = 0
         self._has_new_loop = self._is_of_earlier_run = False
 
@@ -186,7 +186,7 @@ class OwnTraining:
         INDEX.own.trainings = [*known, key] if key not in known else known
         INDEX.write()
         self._running.enter_context(run.running(self.state))
-        self._witness = Witness(run.training.memory, compares=not run.repeats_bad_step)
+        self._replay_check = ReplayCheck(run.training.memory, compares=not run.repeats_bad_step)
         if own_rank() == 0 and self._is_of_earlier_run:
             tell_user(f"an earlier run has left that state: to start again, remove {INDEX.directory}")
         if not self.pending:
@@ -205,8 +205,8 @@ class OwnTraining:
 
     def before_update(self, optimizer: Any, level: Level) -> None:
         """Call it before each step of an optimizer."""
-        if self._witness and self.run and not self.pending and self.state.variables:
-            self._witness.before_update(
+        if self._replay_check and self.run and not self.pending and self.state.variables:
+            self._replay_check.before_update(
                 self.run.step, optimizer, level.items.last_digest, self.state.variables.counters()
             )
 

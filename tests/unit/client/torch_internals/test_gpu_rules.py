@@ -14,8 +14,8 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from seamark._torch import nccl  # noqa: E402
-from seamark._worker.hangs import stillness  # noqa: E402
-from seamark._worker.hangs.stillness import Stillness  # noqa: E402
+from seamark._worker.hangs import native_block  # noqa: E402
+from seamark._worker.hangs.native_block import NativeBlock  # noqa: E402
 from seamark.store import counters  # noqa: E402
 
 
@@ -71,10 +71,10 @@ def test_an_old_nccl_is_named() -> None:
 @pytest.mark.parametrize(
     ("uses_gpu", "uses_nccl", "thread", "blocked_after"),
     [
-        (False, False, "sleeps", stillness.STUCK_AFTER),
-        (True, False, "sleeps", stillness.GPU_STUCK_AFTER),
-        (True, True, "sleeps", stillness.GPU_STUCK_AFTER),
-        (True, True, "spins", stillness.GPU_STUCK_AFTER),
+        (False, False, "sleeps", native_block.STUCK_AFTER),
+        (True, False, "sleeps", native_block.GPU_STUCK_AFTER),
+        (True, True, "sleeps", native_block.GPU_STUCK_AFTER),
+        (True, True, "spins", native_block.GPU_STUCK_AFTER),
         (True, False, "spins", None),
         (True, True, "answers", None),
         (True, True, "takes memory", None),
@@ -86,13 +86,13 @@ def test_the_time_until_a_thread_counts_as_blocked_depends_on_its_activity_and_t
     monkeypatch: pytest.MonkeyPatch, uses_gpu: bool, uses_nccl: bool, thread: str, blocked_after: float | None
 ) -> None:
     look = 0
-    monkeypatch.setattr(stillness, "time", SimpleNamespace(monotonic=lambda: look / 10))
-    # Whether it sleeps is another test's subject (test_stillness.py).
-    monkeypatch.setattr(Stillness, "lasted", lambda self, handled: look / 10 if thread == "sleeps" else 0.0)
+    monkeypatch.setattr(native_block, "time", SimpleNamespace(monotonic=lambda: look / 10))
+    # Whether it sleeps is another test's subject (test_native_block.py).
+    monkeypatch.setattr(NativeBlock, "lasted", lambda self, handled: look / 10 if thread == "sleeps" else 0.0)
     state = "D" if thread == "waits for a disk" else "R"
-    monkeypatch.setattr(Stillness, "_fields", lambda self: [state, *[str(look * (thread == "takes memory"))] * 12])
-    monkeypatch.setattr(stillness, "places_in_backward", lambda: {look * ("backward" in thread)})
-    watch = Stillness(os.getpid())
+    monkeypatch.setattr(NativeBlock, "_fields", lambda self: [state, *[str(look * (thread == "takes memory"))] * 12])
+    monkeypatch.setattr(native_block, "places_in_backward", lambda: {look * ("backward" in thread)})
+    watch = NativeBlock(os.getpid())
     found = None
     for look in range(200):
         if watch.is_blocked(look * (thread == "answers"), uses_gpu=uses_gpu, uses_nccl=uses_nccl):

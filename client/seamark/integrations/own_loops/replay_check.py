@@ -27,7 +27,7 @@ LARGEST_COUNTER = 10**9
 Marks = dict[str, int]
 
 
-class Witness:
+class ReplayCheck:
     """That of one training on this rank. After a bad step it ``compares`` nothing, because that has to differ."""
 
     def __init__(self, memory: HostMemory | None, *, compares: bool = True) -> None:

@@ -31,7 +31,7 @@ LEAST_WORK = 0.002
 """Seconds of processor time that always count as a sign of life."""
 
 
-class Stillness:
+class NativeBlock:
     """How long the process has been asleep. Only the interrupting thread may ask, because it does not count itself.
 
     ``thread_id`` is the native id of the thread that is interrupted.

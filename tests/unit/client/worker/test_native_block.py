@@ -10,8 +10,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from seamark._worker.hangs import stillness
-from seamark._worker.hangs.stillness import Stillness
+from seamark._worker.hangs import native_block
+from seamark._worker.hangs.native_block import NativeBlock
 from seamark._worker.hangs.thread_times import name_gloo_threads, thread_times
 from support.standalone import wait_for
 
@@ -19,7 +19,7 @@ from support.standalone import wait_for
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     now = [100.0]
-    monkeypatch.setattr(stillness, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    monkeypatch.setattr(native_block, "time", SimpleNamespace(monotonic=lambda: now[0]))
     return now
 
 
@@ -35,22 +35,22 @@ def sleeper() -> Iterator[int]:
 
 
 def test_a_sleeping_thread_counts_as_idle_until_it_answers_a_signal(clock: list[float], sleeper: int) -> None:
-    stillness = Stillness(sleeper)
-    while stillness.lasted(0) == 0.0:
+    block = NativeBlock(sleeper)
+    while block.lasted(0) == 0.0:
         clock[0] += 0.1
     clock[0] += 1.0
-    assert stillness.lasted(0) >= 1.0
-    assert stillness.lasted(1) == 0.0, "it answered a signal"
+    assert block.lasted(0) >= 1.0
+    assert block.lasted(1) == 0.0, "it answered a signal"
     clock[0] += 1.0
-    stillness.restart()
-    assert stillness.lasted(1) == 0.0
+    block.restart()
+    assert block.lasted(1) == 0.0
 
 
 def test_a_running_thread_does_not_count_as_idle(clock: list[float]) -> None:
-    stillness = Stillness(threading.get_native_id())
+    block = NativeBlock(threading.get_native_id())
     for _ in range(5):
         clock[0] += 1.0
-        assert stillness.lasted(0) == 0.0
+        assert block.lasted(0) == 0.0
 
 
 def test_a_sleeping_thread_does_not_count_as_idle_while_another_thread_computes(
@@ -65,11 +65,11 @@ def test_a_sleeping_thread_does_not_count_as_idle_while_another_thread_computes(
     worker = threading.Thread(target=work)
     worker.start()
     try:
-        stillness = Stillness(sleeper)
+        block = NativeBlock(sleeper)
         for _ in range(5):
             time.sleep(0.05)
             clock[0] += 1.0
-            assert stillness.lasted(0) == 0.0
+            assert block.lasted(0) == 0.0
     finally:
         end.set()
         worker.join()
