@@ -27,6 +27,7 @@ from rich.table import Table
 from rich.text import Text
 
 from harness import peers
+from harness.children import Child
 from harness.command import (
     BenchmarkRun,
     find_peer,
@@ -42,7 +43,6 @@ from harness.replica_groups import SuiteFleet
 from harness.summary import Summary, duration
 from harness.systems import MAX_RESTARTS, TRAINING
 from lighthouses import servers
-from lighthouses.children import Child
 from seamark._base.system_calls import pidfd_open
 
 SUBSCRIBERS, PROCESSES = 32, 4
@@ -126,7 +126,7 @@ class Holding(SuiteFleet):
         with ExitStack() as running:
             children = []
             for number in range(PROCESSES):
-                child = Child.of_seamark(f"subscribers-{number}", "subscribers", self.directory)
+                child = Child.of_seamark(f"subscribers-{number}", "harness.subscribers", self.directory)
                 children.append(running.enter_context(child))
                 child.tell(lighthouse=self.lighthouse, events=self.events, subscribers=SUBSCRIBERS // PROCESSES)
             for child in children:
@@ -219,7 +219,7 @@ def kill_replicas(row: Row, peer: peers.Peer, seed: int, work: Path, advance: Ca
         server = running.enter_context(servers.torchft(work, peer, 1))
 
         def child(name: str, program: str, members: Sequence[str], **order: Any) -> Child:
-            made = running.enter_context(Child.of_torchft(name, program, work, peer.python))
+            made = running.enter_context(Child.of_torchft(name, f"lighthouses.{program}", work, peer.python))
             made.tell(address=server.address, names=list(members), **order)
             return made
 

@@ -27,6 +27,7 @@ from rich.table import Table
 from rich.text import Text
 
 from harness import peers
+from harness.children import Child
 from harness.command import (
     BenchmarkRun,
     find_peer,
@@ -38,7 +39,6 @@ from harness.command import (
 from harness.processes import SystemFailed
 from harness.summary import Summary, duration
 from lighthouses import servers
-from lighthouses.children import Child
 from lighthouses.seamark_beats import UNANSWERED
 
 JOB = "bench"
@@ -154,7 +154,7 @@ def measure(
         witness = None
         if peer is None:
             tick("the witness")
-            witness = running.enter_context(Child.of_seamark(f"{label}-witness", "witness", work))
+            witness = running.enter_context(Child.of_seamark(f"{label}-witness", "lighthouses.witness", work))
             witness.tell(
                 address=server.address,
                 events=server.events,
@@ -224,7 +224,7 @@ def _loading(
     for process in range(load.processes):
         own, name = names[process * share : (process + 1) * share], f"{label}-{process}"
         if peer is None:
-            child = running.enter_context(Child.of_seamark(name, "seamark_beats", work))
+            child = running.enter_context(Child.of_seamark(name, "lighthouses.seamark_beats", work))
             kind = "node" if load.ranks else "replica"
             child.tell(
                 address=server.address,
@@ -237,7 +237,7 @@ def _loading(
                 interval=load.interval,
             )
         else:
-            child = running.enter_context(Child.of_torchft(name, "torchft_beats", work, peer.python))
+            child = running.enter_context(Child.of_torchft(name, "lighthouses.torchft_beats", work, peer.python))
             child.tell(address=server.address, names=own, clients=min(CLIENTS, len(own)), interval=load.interval)
         children.append(child)
     for child in children:

@@ -22,12 +22,12 @@ from rich.text import Text
 
 from harness import command as options
 from harness.peers import Peer
+from harness.ports import free_port
 from harness.processes import SystemFailed
 from harness.replica_groups import POLL, START_DEADLINE, STOP_DEADLINE, Fleet, Line, Reports, running, seamark_sources
 from harness.restart_table import shown
 from harness.summary import Summary, duration
 from harness.systems import MAX_RESTARTS, RANKS, TRAINING
-from lighthouses.servers import free_port
 
 SETTLE_STEPS, SETTLE_SECONDS = (20, 39), 1.0  # before each kill: one checkpoint, and some steps after it
 LARGE = 100  # million parameters: a step takes seconds, so a fifth of the kills has to do

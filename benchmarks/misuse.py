@@ -18,11 +18,11 @@ from rich.console import Group as Lines
 from rich.table import Table
 from rich.text import Text
 
+from harness.children import Child
 from harness.command import BenchmarkRun, json_option, work_directory
 from harness.processes import SystemFailed
 from harness.summary import Summary, duration
 from lighthouses import servers
-from lighthouses.children import Child
 from seamark.protocol.messages import LighthouseStatus
 from seamarkd.remote.client import ask_one
 
@@ -53,7 +53,7 @@ def measure(
         names = [f"n{number}" for number in range(NODES)]
 
         def child(program: str, **order: Any) -> Child:
-            made = running.enter_context(Child.of_seamark(program, program, work))
+            made = running.enter_context(Child.of_seamark(program, f"lighthouses.{program}", work))
             made.tell(address=server.address, events=server.events, **order)
             return made
 
@@ -69,7 +69,7 @@ def measure(
                 with ExitStack() as misusing:
                     abuser = None
                     if how == "misused":
-                        abuser = misusing.enter_context(Child.of_seamark("abuser", "abuser", work))
+                        abuser = misusing.enter_context(Child.of_seamark("abuser", "lighthouses.abuser", work))
                         abuser.tell(address=server.address, events=server.events, rate=rate, subscribers=SUBSCRIBERS)
                         abuser.hear(CONNECTING)
                         abuser.tell(measure=seconds)

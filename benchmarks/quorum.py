@@ -20,6 +20,7 @@ from rich.progress import TaskID
 from rich.table import Table
 from rich.text import Text
 
+from harness.children import Child
 from harness.command import (
     BenchmarkRun,
     find_peer,
@@ -31,7 +32,6 @@ from harness.command import (
 from harness.processes import SystemFailed
 from harness.summary import SAMPLES_FOR_P99, Summary
 from lighthouses import servers
-from lighthouses.children import Child
 
 PROCESSES = 4
 SIZES = (1, 2, 8, 32, 128)
@@ -95,7 +95,7 @@ def systems_of(chosen: Sequence[str], version: str, peer_env: Path, fuse: float)
         return servers.seamark(directory)
 
     def program(name: str, directory: Path) -> Child:
-        return Child.of_seamark(name, "seamark_members", directory)
+        return Child.of_seamark(name, "lighthouses.seamark_members", directory)
 
     found = []
     if "seamark" in chosen:
@@ -115,7 +115,7 @@ def _torchft(peer_env: Path, fuse: float) -> System:
         return servers.torchft(directory, peer, members)
 
     def program(name: str, directory: Path) -> Child:
-        return Child.of_torchft(name, "torchft_members", directory, peer.python)
+        return Child.of_torchft(name, "lighthouses.torchft_members", directory, peer.python)
 
     return System("torchft", peer.version, serve, program, fuse=fuse, error=why)
 

@@ -12,9 +12,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Self
 
+from harness.children import Child, environment
 from harness.network import Host, Network
 from harness.processes import SystemFailed
-from lighthouses.children import Child, environment
 from seamarkd.cli.show.status import as_data, make_report
 from seamarkd.config.loading import load
 from seamarkd.remote.client import ask
@@ -140,7 +140,7 @@ class Hosts:
 
     def subscribe(self, count: int = 1) -> None:
         """That many subscribers on the head; what they are told goes to ``losses``."""
-        command = [*self.head.prefix, sys.executable, "-m", "lighthouses.subscribers"]
+        command = [*self.head.prefix, sys.executable, "-m", "harness.subscribers"]
         child = Child("subscribers", command, self.home, self.environment(self.head, "lighthouse"))
         self._subscribers = self._running.enter_context(child)
         address = f"tcp://{self.head.address}"

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from harness.peers import Peer
+from harness.ports import free_port
 from harness.processes import (
     FOREIGN_PREFIXES,
     FOREIGN_VARIABLES,
@@ -36,7 +37,6 @@ from harness.provenance import REPOSITORY
 from harness.restarts import MISSES_BEFORE_GIVING_UP
 from harness.run_directory import make_run_directory
 from harness.systems import MAX_RESTARTS, TRAINING
-from lighthouses.servers import free_port
 from seamark.listener import FailureListener
 from seamark.protocol.messages import FailureEvent
 

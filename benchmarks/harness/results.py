@@ -39,8 +39,26 @@ def closing(complete: bool) -> dict[str, object]:
 def write(path: Path, result: Mapping[str, object]) -> None:
     """Write the result file whole or not at all. Infinite numbers become null, for want of a word in JSON."""
     partial = path.with_name(path.name + ".partial")
-    partial.write_text(json.dumps(_finite(result), indent=1, allow_nan=False) + "\n")
+    partial.write_text(_formatted(_finite(result)) + "\n")
     os.replace(partial, path)
+
+
+def _formatted(value: object, indent: str = "") -> str:
+    """Indented JSON in which each series is on one line. A series is a list of numbers, or of flat records."""
+    inner = indent + " "
+    if isinstance(value, dict) and _depth(value) > 1:
+        lines, brackets = [f"{json.dumps(key)}: {_formatted(item, inner)}" for key, item in value.items()], "{}"
+    elif isinstance(value, list) and _depth(value) > 2:
+        lines, brackets = [_formatted(item, inner) for item in value], "[]"
+    else:
+        return json.dumps(value, allow_nan=False)
+    return f"{brackets[0]}\n{inner}" + f",\n{inner}".join(lines) + f"\n{indent}{brackets[1]}"
+
+
+def _depth(value: object) -> int:
+    if not isinstance(value, dict | list):
+        return 0
+    return 1 + max(map(_depth, value.values() if isinstance(value, dict) else value), default=0)
 
 
 def _finite(value: object) -> object:

@@ -5,8 +5,6 @@ A server's start ends with its first answer: to a status request (Seamark), to a
 
 from __future__ import annotations
 
-import itertools
-import os
 import signal
 import socket
 import subprocess
@@ -24,9 +22,10 @@ from typing import Any
 import psutil
 import zmq
 
+from harness.children import environment, last_words
 from harness.peers import Peer
+from harness.ports import free_port
 from harness.processes import SystemFailed
-from lighthouses.children import environment, last_words
 from seamark.protocol.codec import encode
 from seamark.protocol.messages import StatusRequest
 from seamark.protocol.sockets import make_socket
@@ -36,8 +35,6 @@ STOP_DEADLINE = 5.0
 LOOK_AGAIN = 0.002
 READ_METRICS = 1.0
 """Seconds between two readings of the metrics; Prometheus reads them every 15 s or more."""
-FIRST_PORT, LAST_PORT = 20_000, 32_000  # below the ephemeral ports
-_ports = itertools.cycle(range(FIRST_PORT + os.getpid() % 5_000, LAST_PORT))
 
 
 @dataclass(frozen=True)
@@ -58,18 +55,6 @@ class Server:
         """Its resident and its proportional memory, in bytes."""
         full = psutil.Process(self.pid).memory_full_info()
         return int(full.rss), int(full.pss)
-
-
-def free_port() -> int:
-    """A free TCP port."""
-    for port in itertools.islice(_ports, LAST_PORT - FIRST_PORT):
-        with socket.socket() as probe:
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-            return port
-    raise OSError(f"no free port between {FIRST_PORT} and {LAST_PORT}")
 
 
 @contextmanager

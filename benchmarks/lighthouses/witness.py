@@ -13,7 +13,6 @@ from __future__ import annotations
 import json
 import math
 import select
-import socket
 import sys
 import time
 from dataclasses import dataclass
@@ -21,6 +20,7 @@ from typing import Any
 
 import zmq
 
+from harness.ports import address_without_answer
 from lighthouses.seamark_beats import cpu_seconds, say
 from seamark.protocol.codec import decode, encode
 from seamark.protocol.messages import (
@@ -352,25 +352,6 @@ class Witness:
             first_refusals=self.refusals[:8],
             core_share=cpu / seconds,
         )
-
-
-def address_without_answer() -> tuple[str, list[socket.socket]]:
-    """An address where a connection is neither accepted nor refused, as at a host that is gone; and what keeps it so.
-
-    Its listener's queue is full, so the kernel drops what asks for a place in it.
-    """
-    listener = socket.socket()
-    listener.bind(("127.0.0.1", 0))
-    listener.listen(0)
-    held = [listener]
-    while True:
-        queued = socket.socket()
-        queued.settimeout(0.2)
-        held.append(queued)
-        try:
-            queued.connect(listener.getsockname())
-        except TimeoutError:
-            return f"tcp://127.0.0.1:{listener.getsockname()[1]}", held
 
 
 def main() -> None:

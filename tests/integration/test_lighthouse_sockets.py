@@ -14,7 +14,7 @@ import pytest
 import zmq
 
 import seamarkd.lighthouse
-from lighthouses.witness import address_without_answer
+from harness.ports import address_without_answer
 from seamark.protocol.codec import decode, encode
 from seamark.protocol.messages import (
     BeatAnswer,

@@ -13,8 +13,8 @@ from typing import Any
 
 import psutil
 
+from harness.children import Child
 from harness.network import Host, Network
-from lighthouses.children import Child
 from support.census import lives
 from support.checkout import PROGRAMS
 from support.machines import BIN, COORDINATOR, LIGHTHOUSE, Machine, wait

@@ -16,9 +16,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from harness.children import environment
 from harness.hosts import status_of
 from harness.network import Host, Network
-from lighthouses.children import environment
 
 BIN = Path(sys.executable).parent
 PATIENCE = 120.0

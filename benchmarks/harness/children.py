@@ -67,16 +67,18 @@ class Child:
         self._heard = bytearray()
 
     @classmethod
-    def of_seamark(cls, name: str, program: str, directory: Path) -> Self:
-        """A program of this package, in the present environment."""
-        return cls(name, [sys.executable, "-m", f"lighthouses.{program}"], directory, environment())
+    def of_seamark(cls, name: str, module: str, directory: Path) -> Self:
+        """A module of the benchmarks as a program, in the present environment."""
+        return cls(name, [sys.executable, "-m", module], directory, environment())
 
     @classmethod
-    def of_torchft(cls, name: str, program: str, directory: Path, python: Path) -> Self:
-        """A program of this package, in torchft's environment."""
+    def of_torchft(cls, name: str, module: str, directory: Path, python: Path) -> Self:
+        """A module of the benchmarks as a program, in torchft's environment."""
         env = environment()
         del env["PYTHONPATH"]
-        return cls(name, [str(python), str(HERE / f"{program}.py")], directory, env)
+        return cls(
+            name, [str(python), str(HERE.parent.joinpath(*module.split(".")).with_suffix(".py"))], directory, env
+        )
 
     def __enter__(self) -> Self:
         return self
