@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from support.releases import Mixed, install
+from support.mixed_suites import Mixed, install
 from support.standalone import Run, wait_for
 from support.suite import Suite, suite
 

@@ -13,8 +13,8 @@ import pytest
 
 import seamark
 from seamark.sharded.result_files import records
+from support.mixed_suites import DAEMONS, Mixed, install, mixed
 from support.proofs import size
-from support.releases import DAEMONS, Mixed, install, mixed
 from support.standalone import Run, wait_for
 
 pytestmark = [pytest.mark.suite, pytest.mark.proof]

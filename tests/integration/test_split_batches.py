@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from support.mixed_suites import install, mixed
 from support.proofs import size
-from support.releases import install, mixed
 from support.standalone import Run, standalone
 
 SCRIPT = """

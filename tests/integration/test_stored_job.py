@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from seamarkd.common.jobs import ENDED
-from support.releases import RELEASED
+from support.released import RELEASED
 from support.standalone import wait_for
 from support.suite import Suite
 
@@ -39,11 +39,11 @@ def test_an_unfinished_job_of_the_first_release_ends_with_all_shards_once(tmp_pa
     (home / "inputs").mkdir(parents=True)
     for number in range(FILES):
         (home / "inputs" / f"f{number}.py").write_text(f"x = {number}\n")
-    shutil.copy(RELEASED / "infer_shards.py", home)
-    shutil.copytree(RELEASED / "out-half", home / "out-half")
+    shutil.copy(RELEASED / "0.1.0/infer_shards.py", home)
+    shutil.copytree(RELEASED / "0.1.0/out-half", home / "out-half")
     made = Suite(tmp_path / "s", agents=1)
     made.state.mkdir(parents=True, mode=0o700)
-    shutil.copy(RELEASED / "coordinator.db", made.state)
+    shutil.copy(RELEASED / "0.1.0/coordinator.db", made.state)
     move(made.state / "coordinator.db", home)
     with closing(sqlite3.connect(made.state / "coordinator.db")) as connection:
         before = connection.execute(

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from support.checkout import ROOT
-from support.installations import released_wheel
+from support.released import RELEASED
 from support.stored_trainings import FIRST_RELEASE, STEPS, steps_made, training, weights
 from support.torch_versions import needs_fsdp2_on_cpus
 
@@ -29,7 +29,7 @@ def stored_trainings() -> Iterator[object]:
 def test_a_stored_training_repeats_no_step_and_ends_with_the_same_weights(
     tmp_path: Path, version: str, kind: str
 ) -> None:
-    stored = released_wheel(version).with_name("stored")
+    stored = RELEASED / version / "stored"
     expected = json.loads((stored / f"{kind}.json").read_text())
     shutil.copytree(stored / kind, tmp_path / kind)
     with training(tmp_path, kind) as run:

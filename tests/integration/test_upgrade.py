@@ -13,7 +13,8 @@ from typing import Any
 
 import pytest
 
-from support.releases import skip_if_early_releases_cannot_run
+from support.mixed_suites import skip_if_early_releases_cannot_run
+from support.released import export_source
 from support.standalone import TRAINING, Run, wait_for
 
 pytestmark = [
@@ -23,7 +24,6 @@ pytestmark = [
 ]
 
 CHECKOUT = Path(__file__).parents[2]
-RELEASE = "b77808f"
 
 
 class Installation:
@@ -62,11 +62,7 @@ class Installation:
 @pytest.fixture
 def installation(tmp_path: Path) -> Iterator[Installation]:
     skip_if_early_releases_cannot_run()
-    archive = subprocess.run(["git", "-C", str(CHECKOUT), "archive", RELEASE], capture_output=True, check=False)
-    if archive.returncode:
-        pytest.skip(f"this checkout has no commit {RELEASE}")
-    (tmp_path / "release").mkdir()
-    subprocess.run(["tar", "-x", "-C", str(tmp_path / "release")], input=archive.stdout, check=True)
+    export_source("0.1.0", tmp_path / "release")
     script = "ip link set lo up && echo ready && exec sleep infinity"
     network = subprocess.Popen(["unshare", "--net", "sh", "-c", script], stdout=subprocess.PIPE, text=True)
     assert network.stdout is not None

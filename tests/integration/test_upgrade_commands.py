@@ -17,7 +17,7 @@ from seamark.protocol.releases import VERSION
 from seamarkd.config.loading import load
 from seamarkd.software import SOFTWARE
 from seamarkd.web.daemon_link import DaemonLink
-from support.releases import install, mixed
+from support.mixed_suites import install, mixed
 from support.suite import Suite
 
 pytestmark = pytest.mark.suite

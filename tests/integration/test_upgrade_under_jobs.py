@@ -14,8 +14,9 @@ import pytest
 import torch
 
 from support.checkout import PROGRAMS
-from support.installations import Installation, build_wheel, changed_wheel, released_wheel
-from support.releases import skip_if_early_releases_cannot_run
+from support.installations import Installation, build_wheel, changed_wheel
+from support.mixed_suites import skip_if_early_releases_cannot_run
+from support.released import released_wheel
 from support.standalone import TORCH, Run, standalone, wait_for
 from support.suite import Suite, free_ports, suite
 

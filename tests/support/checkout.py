@@ -4,3 +4,5 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 PROGRAMS = ROOT / "tests" / "programs"
+CACHE = ROOT / ".cache"
+"""What test runs keep for later ones. Git ignores it."""

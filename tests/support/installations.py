@@ -16,11 +16,6 @@ PIP = (sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check")
 OFFLINE = ("--no-index", "--no-deps")
 
 
-def released_wheel(version: str) -> Path:
-    (wheel,) = (ROOT / "tests" / "released" / version).glob("*.whl")
-    return wheel
-
-
 def build_wheel(directory: Path) -> Path:
     """The wheel of this checkout. It is built from a copy, because a build leaves files behind."""
     source = directory / "source"
@@ -28,6 +23,11 @@ def build_wheel(directory: Path) -> Path:
         shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("setup.py", "setup.cfg", "pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
+    return pip_wheel(source, directory)
+
+
+def pip_wheel(source: Path, directory: Path) -> Path:
+    """Builds the wheel of a source tree into the directory, without the network."""
     subprocess.run([*PIP, "wheel", *OFFLINE, "--no-build-isolation", "--wheel-dir", directory, source], check=True)
     (wheel,) = directory.glob("*.whl")
     return wheel

@@ -1,7 +1,7 @@
-"""Trainings that a release has saved at a SIGTERM: ``tests/released/VERSION`` has them, with the wheel.
+"""Trainings that a release has saved at a SIGTERM: ``tests/released/VERSION`` has them.
 
-To store those of a new release, put its wheel there. If it has new kinds of training, add them to ``FIRST_RELEASE``,
-with a ``train.py`` beside the wheel. Then run this in ``tests``:
+To store those of a new release, pin its commit in ``released.py``. If it has new kinds of training, add them to
+``FIRST_RELEASE``, with a ``train.py`` in its folder. Then run this in ``tests``:
 
     python -m support.stored_trainings VERSION /srv/demo
 
@@ -18,7 +18,7 @@ import zipfile
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-from support.installations import released_wheel
+from support.released import RELEASED, released_wheel
 from support.standalone import Standalone, standalone, wait_for
 
 FIRST_RELEASE = {
@@ -35,7 +35,7 @@ def training(home: Path, kind: str, *variables: str) -> AbstractContextManager[S
     options = ("--nproc-per-node", "2", *["--auto-resume"] * kind.startswith("auto-resume"))
     if kind == "auto-resume-loop":
         options += ("--checkpoint-dir", str(home / kind))
-    script = released_wheel(FIRST_RELEASE[kind]).with_name("train.py")
+    script = RELEASED / FIRST_RELEASE[kind] / "train.py"
     prefix = ("env", "--chdir", str(home), *variables)
     home.mkdir(parents=True, exist_ok=True)
     return standalone(home, *options, script=Path(shutil.copy(script, home)), arguments=(kind,), prefix=prefix)
@@ -52,7 +52,7 @@ def weights(home: Path) -> list[float]:
 
 def store(version: str, kind: str, place: Path) -> None:
     """Stores what the release saves at a SIGTERM, and the weights that it computes without one."""
-    whole, stopped, stored = place / kind / "whole", place / kind, released_wheel(version).with_name("stored")
+    whole, stopped, stored = place / kind / "whole", place / kind, RELEASED / version / "stored"
     release = f"PYTHONPATH={place / 'release'}"
     with training(whole, kind, release) as run:
         assert run.finish(300.0) == 0, run.text() + run.logs()

@@ -13,7 +13,7 @@ import pytest
 
 import seamark
 from support.checkout import PROGRAMS, ROOT
-from support.installations import released_wheel
+from support.released import released_wheel
 
 PUBLIC = {
     "seamark": (

@@ -35,9 +35,9 @@ from seamark.protocol.messages import (
 from seamark.protocol.sockets import make_socket
 from seamarkd.common.json_records import with_all_fields
 from seamarkd.runtime.channel import Channel
-from support.checkout import PROGRAMS, ROOT
+from support.checkout import PROGRAMS
+from support.released import released_wheel
 
-WHEEL = ROOT / "tests" / "released" / "0.1.0" / "seamark-0.1.0-py3-none-any.whl"
 NEW = {
     *("SignalJob", "JobSignalled", "StopJob.grace", "NodeStatus.software", "MemberFaulted.holds"),
     *("LeaseShard.exact", "CompleteShard.exact", "CheckpointShard.samples", "ShardLease.samples"),
@@ -95,7 +95,7 @@ GONE = {"Welcome.ticket", "BeatAnswer.ticket", "BeatAnswer.datagrams"}
 def first() -> dict[str, dict[str, Any]]:
     """The messages of release 0.1.0."""
     program = PROGRAMS / "message_shapes.py"
-    env = {**os.environ, "PYTHONPATH": str(WHEEL)}
+    env = {**os.environ, "PYTHONPATH": str(released_wheel("0.1.0"))}
     done = subprocess.run([sys.executable, str(program)], env=env, capture_output=True, text=True, check=True)
     return dict(json.loads(done.stdout))
 

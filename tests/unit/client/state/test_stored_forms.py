@@ -3,7 +3,6 @@
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 import torch
@@ -12,8 +11,8 @@ from seamark._base.exceptions import RestartAbort
 from seamark._state.encoding import from_bytes, pack, to_bytes
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark.integrations.frozen import FrozenWeights
+from support.released import released_wheel
 
-WHEEL = Path(__file__).parents[3] / "released" / "0.3.0" / "seamark-0.3.0-py3-none-any.whl"
 TENSORS = [torch.arange(-6000.0, 3000).view(3, -1).T, torch.arange(7).bfloat16()[1:], torch.empty(0), torch.tensor(3)]
 WRITER = """
 import torch
@@ -33,7 +32,10 @@ def stored(tmp_path_factory: pytest.TempPathFactory) -> dict:
     directory = tmp_path_factory.mktemp("stored")
     torch.save((TENSORS, to_bytes(TENSORS)), directory / "new.pt")
     subprocess.run(
-        [sys.executable, "-c", WRITER], cwd=directory, env=os.environ | {"PYTHONPATH": str(WHEEL)}, check=True
+        [sys.executable, "-c", WRITER],
+        cwd=directory,
+        env=os.environ | {"PYTHONPATH": str(released_wheel("0.3.0"))},
+        check=True,
     )
     return torch.load(directory / "old.pt")
 

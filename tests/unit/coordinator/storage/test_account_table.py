@@ -19,7 +19,8 @@ from seamarkd.coordinator.storage.account_table import YEAR, page
 from seamarkd.coordinator.storage.reader import open_read_only
 from seamarkd.coordinator.storage.sqlite import Database
 from support.coordinator_stores import OpenStore, lead
-from support.first_release import FIRST_RELEASE, WHEEL
+from support.first_release import FIRST_RELEASE
+from support.released import released_wheel
 
 NOW = 1_790_000_000
 DAY = 86_400
@@ -72,7 +73,7 @@ def test_release_0_1_0_opens_the_file_and_keeps_the_accounts(tmp_path: Path) -> 
     path = tmp_path / "m.db"
     with Database(path) as database:
         database.save_accounts({key(NOW): b"1"}, NOW)
-    env = {**os.environ, "PYTHONPATH": str(WHEEL)}
+    env = {**os.environ, "PYTHONPATH": str(released_wheel("0.1.0"))}
     subprocess.run([sys.executable, "-c", FIRST_RELEASE, str(path)], env=env, cwd=tmp_path, check=True)
     with open_read_only(path) as reader:
         assert reader.accounts(*ALL) == [(key(NOW), b"1")]

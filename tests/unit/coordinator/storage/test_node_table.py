@@ -15,7 +15,8 @@ from seamarkd.coordinator.storage.reader import open_read_only
 from seamarkd.coordinator.storage.schema import SCHEMA_VERSION
 from seamarkd.coordinator.storage.sqlite import Database
 from seamarkd.errors import DatabaseFileError
-from support.first_release import FIRST_RELEASE, WHEEL
+from support.first_release import FIRST_RELEASE
+from support.released import released_wheel
 
 LOST = NodeRecord("lost", "sends no heartbeat", 1_000.0, 8, {20_000: 2})
 UP = NodeRecord("up", "", 2_000.0, 4)
@@ -61,7 +62,7 @@ def test_records_are_forgotten_if_the_first_release_has_used_the_file_since(tmp_
     path = tmp_path / "m.db"
     with Database(path) as database:
         database.save_nodes({"a": LOST})
-    env = {**os.environ, "PYTHONPATH": str(WHEEL)}
+    env = {**os.environ, "PYTHONPATH": str(released_wheel("0.1.0"))}
     subprocess.run([sys.executable, "-c", FIRST_RELEASE, str(path)], env=env, cwd=tmp_path, check=True)
     with closing(Database(path)) as database:
         assert database.nodes() == {}

@@ -16,11 +16,10 @@ from typing import Any
 import pytest
 from packaging.version import Version
 
-from support.installations import released_wheel
+from support.released import released_wheel
 from support.standalone import Run, descendants_of, wait_for
 from support.suite import Suite
 
-RELEASED = released_wheel("0.1.0").parent
 DAEMONS = ("lighthouse", "coordinator", "agent")
 
 
