@@ -37,16 +37,16 @@ for name; do
     trl)
         install trl peft torchao
         python -m pytest tests/unit/client/integrations/test_frozen_weights.py
-        python -m pytest tests/integration/test_auto_resume_trl.py
-        python -m pytest --long tests/integration/test_auto_resume_transformers.py -k peft
+        python -m pytest tests/integration/frameworks/test_auto_resume_trl.py
+        python -m pytest --long tests/integration/frameworks/test_auto_resume_transformers.py -k peft
         on_gpus 2 python -m pytest --long tests/gpu/test_auto_resume_on_gpus.py -k peft
         ;;
     deepspeed)
         install deepspeed==0.20.3 ninja peft
-        python -m pytest tests/integration/test_auto_resume_deepspeed.py
-        python -m pytest --long tests/integration/test_auto_resume_deepspeed.py
-        python -m pytest tests/integration/test_{deepspeed,launched_ranks,changed_frameworks}.py -k deepspeed
-        python -m pytest --long tests/integration/test_bad_steps.py -k "deepspeed or zero2"
+        python -m pytest tests/integration/frameworks/test_auto_resume_deepspeed.py
+        python -m pytest --long tests/integration/frameworks/test_auto_resume_deepspeed.py
+        python -m pytest tests/integration/*/test_{deepspeed,launched_ranks,changed_frameworks}.py -k deepspeed
+        python -m pytest --long tests/integration/snapshots/test_bad_steps.py -k "deepspeed or zero2"
         on_gpus 2 python -m pytest --long tests/gpu/test_deepspeed_on_gpus.py
         ;;
     torchtitan)
@@ -69,7 +69,7 @@ for name; do
         python -m pytest tests/unit/client/integrations/test_auto_resume_{trainer,lightning_trainer}.py
         # Also under torchrun, this Trainer can't load its own checkpoint to "cpu:0", the default device of several ranks.
         CUDA_VISIBLE_DEVICES='' ACCELERATE_TORCH_DEVICE=cpu \
-            python -m pytest tests/integration/test_auto_resume_transformers.py -k change_no_step
+            python -m pytest tests/integration/frameworks/test_auto_resume_transformers.py -k change_no_step
         ;;
     *)
         echo "test-frameworks.sh: no set is called $name: give trl, deepspeed, torchtitan, megatron or oldest" >&2

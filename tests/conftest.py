@@ -27,7 +27,15 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 # From Python 3.14 on, the workers of a DataLoader come from a fork server. Each of them would import these again.
 multiprocessing.set_forkserver_preload(["torch", "torchdata.stateful_dataloader", "transformers.trainer"])
 
-pytest_plugins = ("support.postgres_server", "support.coordinator_stores", "support.one_rank", "support.file_times")
+pytest_plugins = (
+    "support.postgres_server",
+    "support.coordinator_stores",
+    "support.one_rank",
+    "support.file_times",
+    "support.parallel_files",
+    "support.resumed_runs",
+    "support.tiers",
+)
 
 # scripts/test-gpu.sh runs these.
 collect_ignore = ["gpu"]
@@ -40,7 +48,7 @@ gc.disable()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--long", action="store_true", help="run only the slow tests, and the proofs at their long sizes")
+    parser.addoption("--long", action="store_true", help="run only the proofs, at their long sizes")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -90,11 +98,10 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """The files that mostly wait come first, and ``--long`` selects the slow tests and the proofs."""
-    items.sort(key=lambda item: not item.get_closest_marker("waits"))
+    """``--long`` selects the proofs."""
     if not proofs.is_long:
         return
-    long = {item for item in items if item.get_closest_marker("proof") or item.get_closest_marker("slow")}
+    long = {item for item in items if item.get_closest_marker("proof")}
     config.hook.pytest_deselected(items=[item for item in items if item not in long])
     items[:] = [item for item in items if item in long]
     for item in items:

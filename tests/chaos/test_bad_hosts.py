@@ -45,7 +45,6 @@ def quarantined(hosts: Hosts) -> dict[str, str]:
     return {node["node"]: node["quarantine"] for node in nodes if node["state"] == "quarantined"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "rank"), size([("live", 1)], [(kind, rank) for kind in ("live", "tracked", "plain") for rank in (0, 1)])
 )

@@ -13,7 +13,7 @@ from harness.hosts import Hosts
 from support.standalone import TORCH
 from support.training_hosts import hosts_of
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+pytestmark = pytest.mark.chaos
 
 SCRIPT = """
 import json, os, pathlib, time

@@ -21,12 +21,11 @@ import pytest
 from harness.network import Network, NoNamespaces
 from support.heads import HOSTS, Heads, Job, Watch, heads
 from support.machines import Machine, can_have_machines, wait
-from support.postgres_server import MISSING, programs
 from support.proofs import SEED, size
 from support.standalone import wait_for
 
 # A thread of the test routes the packets. Beside other tests it falls behind, so that leases end and nodes are lost.
-pytestmark = [pytest.mark.slow, pytest.mark.chaos, pytest.mark.proof, pytest.mark.alone]
+pytestmark = [pytest.mark.chaos, pytest.mark.proof, pytest.mark.alone]
 
 LOSSES = size(1, 50)
 MEDIAN = 3.0
@@ -134,8 +133,6 @@ def work(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Work]:
     """Jobs on a suite with two heads."""
     if why := can_have_machines():
         pytest.skip(why)
-    if programs() is None:
-        pytest.skip(MISSING)
     home = tmp_path_factory.mktemp("h")
     chance = random.Random(SEED)
     with running(home, chance) as suite, Watch(home / "nodes") as watch:

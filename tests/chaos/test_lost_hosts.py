@@ -86,7 +86,6 @@ def test_replace_moves_the_ranks_of_a_lost_host_and_takes_in_who_comes_back(home
         job.finish()
 
 
-@pytest.mark.slow
 def test_replace_waits_below_the_minimum_and_goes_on_in_process(home: Path) -> None:
     with hosts_of(home, 2) as hosts:
         job = Job(hosts, "wrapped", "--nnodes", "2")
@@ -100,7 +99,6 @@ def test_replace_waits_below_the_minimum_and_goes_on_in_process(home: Path) -> N
         job.finish()
 
 
-@pytest.mark.slow
 def test_any_failed_grows_shrinks_and_grows_again_by_restarts(home: Path) -> None:
     with hosts_of(home, 2, agents=1) as hosts:
         job = Job(hosts, "plain", "--nnodes", "1:2", "--restart-policy", "any-failed")
@@ -115,7 +113,6 @@ def test_any_failed_grows_shrinks_and_grows_again_by_restarts(home: Path) -> Non
         job.finish()
 
 
-@pytest.mark.slow
 def test_min_healthy_never_grows_and_uses_all_hosts_when_it_restarts(home: Path) -> None:
     with hosts_of(home, 2) as hosts:
         job = Job(hosts, "wrapped", "--nnodes", "1:2", "--restart-policy", "min-healthy")

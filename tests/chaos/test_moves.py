@@ -13,7 +13,7 @@ from harness.network import Network, NoNamespaces
 from support.proofs import size
 from support.standalone import wait_for
 from support.suite import suite
-from support.unchanged_scripts import EACH_STEP, WITH_FAULTS, WITH_TRANSFORMERS, check_same_training, train_plainly
+from support.unchanged_scripts import WITH_FAULTS, WITH_TRANSFORMERS, check_same_training, train_plainly
 
 pytestmark = [pytest.mark.chaos, pytest.mark.proof, pytest.mark.timeout(900)]
 
@@ -77,9 +77,7 @@ def test_an_auto_resumed_job_moves_to_spares_that_have_its_imports(tmp_path_fact
     (script := home / "slowly.py").write_text(SLOWLY)
     arguments = (str(WITH_FAULTS), str(home / "out"), "none", str(WITH_TRANSFORMERS))
     with suite(home / "s", agents=2, slots=1) as two:
-        run = two.run(
-            home, "--auto-resume", *EACH_STEP, "--env", "SEAMARK_STEP_TIMEOUT=none", script=script, arguments=arguments
-        )
+        run = two.run(home, "--auto-resume", "--env", "SEAMARK_STEP_TIMEOUT=none", script=script, arguments=arguments)
         with closing(run):
             wait_for("a step", (home / "out/rank_0.jsonl").exists, PATIENCE)
             (member,) = two.status()["coordinator"]["members"][run.name]

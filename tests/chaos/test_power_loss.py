@@ -197,7 +197,6 @@ class LiveJob:
         return sorted(found, key=lambda fault: fault["at"])
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(180 + 180 * REBOOTS)
 @pytest.mark.proof
 def test_reboots_of_the_head_lose_no_step_and_are_one_fault_each(tmp_path_factory: pytest.TempPathFactory) -> None:

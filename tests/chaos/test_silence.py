@@ -52,7 +52,6 @@ def test_a_lighthouse_without_a_network_kills_nobody(hosts: Hosts) -> None:
     assert hosts.listen(0.0) is None, hosts.losses
 
 
-@pytest.mark.slow
 @pytest.mark.alone
 def test_a_host_that_is_cut_off_is_told_and_found_again_when_it_is_back(hosts: Hosts) -> None:
     for cut in range(CUTS):

@@ -17,7 +17,7 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from support.checkout import PROGRAMS
 from support.standalone import standalone, torchrun
-from support.unchanged_scripts import EACH_STEP, WITH_FAULTS, check_same_training, train_plainly, train_with_faults
+from support.unchanged_scripts import WITH_FAULTS, check_same_training, record_report, train_plainly, train_with_faults
 from support.verifying import verifying
 
 VERSION = next((found.version for found in importlib.metadata.distributions(name="torchtitan")), "")
@@ -120,10 +120,9 @@ def test_tensor_parallelism_and_a_loader_with_a_worker_survive_two_faults_betwee
 def test_one_line_in_the_recipe_of_a_pipeline_replaces_the_flag(home: Path) -> None:
     """After a kill and a SIGTERM under Seamark, torchrun finishes the training."""
     arguments = (str(home / "out"), "update:3,term:6", *titan("pipeline_with_one_line"))
-    with standalone(
-        home, "--nproc-per-node", "2", *EACH_STEP, *PRELOAD, script=WITH_FAULTS, arguments=arguments
-    ) as run:
+    with standalone(home, "--nproc-per-node", "2", *PRELOAD, script=WITH_FAULTS, arguments=arguments) as run:
         assert run.finish(600.0) == 143, run.text() + run.logs()
+        record_report(run)
         assert run.text().count("note:") == 1, run.text()
     train_plainly(home / "out", titan("pipeline_with_one_line"))
     plain = train_plainly(home / "plain", titan("pipeline"))

@@ -12,7 +12,7 @@ from seamark._base.user_code import is_users_file
 from support.checkout import PROGRAMS
 from support.proofs import size
 from support.standalone import standalone, torchrun
-from support.unchanged_scripts import EACH_STEP, WITH_FAULTS, check_same_training, train_plainly
+from support.unchanged_scripts import WITH_FAULTS, check_same_training, record_report, train_plainly
 from support.verifying import verify
 
 pytestmark = [
@@ -22,7 +22,7 @@ pytestmark = [
 ]
 
 SCRIPTS = PROGRAMS / "megatron_core"
-FORMS = {"with_track.py": (), "own_loop.py": ("--auto-resume", *EACH_STEP)}
+FORMS = {"with_track.py": (), "own_loop.py": ("--auto-resume",)}
 PRELOAD = ("--preload", "numpy,torch,torch._dynamo,megatron.core.models.gpt.gpt_layer_specs")
 """Cheaper for two cores than a spare process for each rank that imports these."""
 NAMES = (
@@ -49,6 +49,7 @@ def train(home: Path, faults: str, form: str, kind: str, *, ranks: int, code: in
     arguments = (str(home / "out"), faults, str(SCRIPTS / form), *kind.split())
     with standalone(home, *options, script=WITH_FAULTS, arguments=arguments) as run:
         assert run.finish(600.0) == code, run.text() + run.logs()
+        record_report(run)
         return " ".join(run.text().split())
 
 

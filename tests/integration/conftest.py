@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
-import os
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -11,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from support.installations import build_wheel
+from support.reference_runs import computed_once
 from support.standalone import PACE, standalone
 
 
@@ -25,15 +25,7 @@ def directory() -> Iterator[Path]:
 @pytest.fixture(scope="session")
 def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> str:
     """The digest of a run on four ranks that nothing happened to; the processes of pytest-xdist share it."""
-    own = tmp_path_factory.getbasetemp()
-    with (own.parent if "PYTEST_XDIST_WORKER" in os.environ else own).joinpath("digest").open("a+") as shared:
-        fcntl.flock(shared, fcntl.LOCK_EX)
-        shared.seek(0)
-        digest = shared.read()
-        if not digest:
-            digest = _train(tmp_path_factory.mktemp("undisturbed"))
-            shared.write(digest)
-    return digest
+    return computed_once(tmp_path_factory, "undisturbed", _train)
 
 
 def _train(home: Path) -> str:
@@ -45,3 +37,9 @@ def _train(home: Path) -> str:
     assert len(began) == 1, "all ranks begin equal"
     assert digest not in began, "a digest tells what was learned"
     return digest
+
+
+@pytest.fixture(scope="session")
+def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The wheel of this checkout."""
+    return Path(computed_once(tmp_path_factory, "wheel", build_wheel))

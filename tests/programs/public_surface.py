@@ -1,15 +1,17 @@
 """``public_surface.py MODULE...``: prints what programs and scripts can rely on, one fact in each line.
 
-A later release keeps its promise if it prints all lines of an earlier one, and if no line "needs" is new for a function
-that the earlier one had.
+A later release keeps its promise if it prints all lines of an earlier one but the first, and if no line "needs" is
+new for a function that the earlier one had.
 """
 
 import importlib
 import inspect
 import sys
+from pathlib import Path
 
 import click
 
+import seamark
 from seamarkd.cli.main import cli
 
 
@@ -53,6 +55,7 @@ def print_command(name, command):
             print_command(f"{name} {child}", command.get_command(context, child))
 
 
+print("imported from", Path(seamark.__file__).parents[1])
 print_command("seamark", cli)
 for module in map(importlib.import_module, sys.argv[1:]):
     own = [name for name, thing in vars(module).items() if getattr(thing, "__module__", None) == module.__name__]

@@ -3,8 +3,8 @@
     with_faults.py OUT MOMENT:STEPS,... SCRIPT ARGUMENTS
     with_faults.py OUT backward:3,update:5,evaluation:6,save:9 -m MODULE ARGUMENTS
 
-Each fault comes once, at the first such moment after so many steps. ``term`` sends SIGTERM to the launcher. The hooks
-are torch's, so they work for any framework.
+Each fault comes once, at the first such moment after so many steps. ``term`` sends SIGTERM to the launcher, and at
+``pause`` the rank waits for a signal. The hooks are torch's, so they work for any framework.
 """
 
 from __future__ import annotations
@@ -65,9 +65,10 @@ def reach(moment, before=lambda: None):
         if is_victim and planned == moment and len(seen) >= int(steps) and steps_of_process:
             before()
             done.write_text(str(time.monotonic()))
-            if moment != "term":
+            if moment not in ("term", "pause"):
                 os.kill(PID, signal.SIGKILL)
-            preempt()
+            if moment == "term":
+                preempt()
             while not preemption.has_sigterm():
                 time.sleep(0.01)
         return
@@ -86,6 +87,7 @@ def preempt():
 def backward(*arguments, plain=torch.autograd.backward, **named):
     reach("backward")
     reach("term")
+    reach("pause")
     return plain(*arguments, **named)
 
 

@@ -17,6 +17,7 @@ import psutil
 import pytest
 
 from support.checkout import PROGRAMS
+from support.requirements import require
 from support.standalone import wait_for
 
 ADMIN = "admin"
@@ -157,8 +158,8 @@ class BootingHosts:
 @contextmanager
 def booting_hosts(home: Path, *names: str) -> Iterator[BootingHosts]:
     """Hosts that run until the end, and can be reached by ssh."""
-    if missing := [program for program in ("ssh", "ssh-keygen", "sshd") if shutil.which(program) is None]:
-        pytest.skip(f"needs OpenSSH: there is no {' and no '.join(missing)}")
+    missing = [program for program in ("ssh", "ssh-keygen", "sshd") if shutil.which(program) is None]
+    require(not missing, f"needs OpenSSH: there is no {' and no '.join(missing)}")
     trial = ["unshare", "--net", "--uts", "--pid", "--mount", "--fork", "ip", "link", "add", "type", "bridge"]
     if subprocess.run(trial, check=False).returncode:
         pytest.skip("this machine allows no hosts of its own")

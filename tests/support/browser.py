@@ -14,6 +14,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from support.requirements import require
+
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 QUIET = (
     "--headless",
@@ -150,7 +152,7 @@ class Browser:
 @contextmanager
 def browser(home: Path) -> Iterator[Browser]:
     """A browser with an empty profile, which ends with the block."""
-    assert CHROMIUM is not None
+    require(CHROMIUM, "Chromium is not installed")
     # The browser has the pipe as descriptors 3 and 4. bash moves them there, after all others are closed.
     command_out, command_in = os.pipe()
     answer_out, answer_in = os.pipe()

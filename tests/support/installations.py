@@ -10,7 +10,9 @@ import venv
 import zipfile
 from pathlib import Path
 
-from support.checkout import ROOT
+from seamarkd.revision import revision
+from support.checkout import PROGRAMS, ROOT
+from support.standalone import SEAMARK, standalone
 
 PIP = (sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check")
 OFFLINE = ("--no-index", "--no-deps")
@@ -23,6 +25,7 @@ def build_wheel(directory: Path) -> Path:
         shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("setup.py", "setup.cfg", "pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
+    (source / ".git").symlink_to(ROOT / ".git")  # The wheel records its commit.
     return pip_wheel(source, directory)
 
 
@@ -61,3 +64,15 @@ class Installation:
     def install(self, wheel: Path) -> None:
         command = [self.python, *PIP[1:], "install", *OFFLINE, "--force-reinstall", "--no-compile", str(wheel)]
         subprocess.run(command, check=True, capture_output=True)
+
+
+def check_job_of_wheel(wheel: Path, prefix: Path) -> None:
+    """Installs the wheel into an empty environment, and runs a job there in which a rank is killed."""
+    # This comes first: in a conda environment, pip would remove the Seamark that it finds among the borrowed packages.
+    subprocess.run([*PIP, "--python", prefix / "bin/python", "install", *OFFLINE, wheel], check=True)
+    packages = prefix / f"lib/python{sysconfig.get_python_version()}/site-packages"
+    (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
+    command = ("sh", "-c", f'shift {len(SEAMARK)}; exec "$0" "$@"', str(prefix / "bin/seamark"))
+    more = {"script": PROGRAMS / "from_wheel.py", "arguments": (revision(),), "prefix": command}
+    with standalone(prefix, "--nproc-per-node", "2", **more) as run:
+        assert run.finish() == 0, run.text() + run.logs()

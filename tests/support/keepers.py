@@ -173,3 +173,14 @@ async def keeper(directory: Path, **options: Any) -> AsyncIterator[Session]:
 
 def play(scenario: Coroutine[Any, Any, None]) -> None:
     asyncio.run(asyncio.wait_for(scenario, 2 * DEADLINE))
+
+
+@contextlib.asynccontextmanager
+async def connection(directory: Path, epoch: int) -> AsyncIterator[Session]:
+    session = Session(directory)
+    await session.connect(epoch)
+    try:
+        yield session
+    finally:
+        session.release()
+        session.client.close()

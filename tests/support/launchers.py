@@ -9,7 +9,7 @@ from pathlib import Path
 
 from support.checkout import PROGRAMS
 from support.standalone import standalone
-from support.unchanged_scripts import EACH_STEP, check_same_training
+from support.unchanged_scripts import check_same_training, record_report
 
 LAUNCHED = PROGRAMS / "launched"
 KILLS_AND_SIGTERM = "backward:2,update:7,term:10"
@@ -31,9 +31,10 @@ def run_plainly(out: Path, command: Sequence[str | Path]) -> Path:
 def run_with_faults(home: Path, faults: str, command: Sequence[str | Path], *options: str, code: int = 0) -> str:
     """The terminal's text. The command runs in ``home / "out"``."""
     more = {"script": command[0], "arguments": tuple(map(str, command[1:])), "prefix": with_hooks(home / "out", faults)}
-    with standalone(home, "--auto-resume", *EACH_STEP, *options, "--", **more) as run:
+    with standalone(home, "--auto-resume", *options, "--", **more) as run:
         assert run.finish(900) == code, run.text() + run.logs()
         assert len(list(run.out.glob("fault_*"))) == faults.count(":"), run.text() + run.logs()
+        record_report(run)
         return " ".join(run.text().split())
 
 
@@ -54,6 +55,6 @@ def check_kills_and_sigterm(
     assert not [false for false in ("found no training", "warning: the script is started") if false in terminal]
     assert "to start again, remove" in run_with_faults(home, KILLS_AND_SIGTERM, command)
     without = run_plainly(home / "plain", plain or command)
-    assert check_same_training(home / "out", without, most_repeated=updates(without))[-1] == 0
+    assert check_same_training(home / "out", without, updates=updates(without))[-1] == 0
     assert not list(home.rglob("_seamark*"))
     return terminal

@@ -10,9 +10,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import urlsplit
 
-import pytest
-
 from support.postgres_server import free_port, unprivileged
+from support.requirements import require
 from support.standalone import wait_for
 
 
@@ -20,8 +19,7 @@ from support.standalone import wait_for
 def pgbouncer(url: str, **settings: object) -> Iterator[str]:
     """The address of this database through a PgBouncer with these settings. Skips the test if there is none."""
     program = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
-    if program is None:
-        pytest.skip("PgBouncer is not installed: `apt install pgbouncer`")
+    require(program, "PgBouncer is not installed: `apt install pgbouncer`")
     server, port = urlsplit(url), free_port("127.0.0.1")
     with tempfile.TemporaryDirectory(prefix="seamark-pgbouncer-") as directory:
         home = Path(directory)

@@ -29,6 +29,8 @@ from urllib.parse import quote
 import psutil
 import pytest
 
+from support.requirements import require
+
 START_TIMEOUT = 60.0
 PORTS = range(20_000, 32_000)
 """Below the ports that the kernel gives to outgoing connections, so that a restarted server finds its port free."""
@@ -190,6 +192,7 @@ def postgres_server(
         prefix: runs the server through this command, such as ``ip netns exec NAME`` (needs root).
         fsync: whether commits wait for the disk. Only a power cut needs it; ``kill`` does not.
     """
+    require(programs(), MISSING)
     assert port or not prefix, "name a port: the free ports of another network namespace are not known"
     home = Path(tempfile.mkdtemp(prefix="seamark-postgres-"))
     server = None
@@ -206,8 +209,6 @@ def postgres_server(
 @pytest.fixture(scope="session")
 def postgres() -> Iterator[PostgresServer]:
     """One server for all tests that only read and write. Tests that stop theirs start their own."""
-    if programs() is None:
-        pytest.skip(MISSING)
     with postgres_server() as server:
         yield server
 

@@ -13,18 +13,16 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import pytest
-
+from support.requirements import require
 from support.suite import free_ports
 
 MISSING = "Prometheus is not installed: put `prometheus` and `promtool` on PATH (Debian's package prometheus has both)"
 
 
 def program(name: str) -> str:
-    """The path of ``prometheus`` or ``promtool``. Without it, the test is skipped."""
+    """The path of ``prometheus`` or ``promtool``."""
     found = shutil.which(name)
-    if found is None:
-        pytest.skip(MISSING)
+    require(found, MISSING)
     return found
 
 

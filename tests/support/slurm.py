@@ -15,6 +15,7 @@ from typing import IO
 
 import psutil
 
+from support.requirements import require
 from support.standalone import wait_for
 from support.suite import free_ports
 
@@ -247,6 +248,7 @@ class Cluster:
 @contextlib.contextmanager
 def cluster(home: Path, *, cgroups: bool = False) -> Iterator[Cluster]:
     """One that leaves nothing behind."""
+    require(not (problem := why_not()), f"no Slurm: {problem}")
     made = Cluster(home, cgroups=cgroups)
     try:
         made.up()

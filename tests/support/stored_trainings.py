@@ -18,6 +18,8 @@ import zipfile
 from contextlib import AbstractContextManager
 from pathlib import Path
 
+import pytest
+
 from support.released import RELEASED, released_wheel
 from support.standalone import Standalone, standalone, wait_for
 
@@ -48,6 +50,18 @@ def steps_made(home: Path) -> int:
 
 def weights(home: Path) -> list[float]:
     return json.loads((home / "weights.json").read_text())
+
+
+def check_stored_training(home: Path, version: str, kind: str) -> None:
+    """The stored training resumes at its step, and ends with the weights of an undisturbed one."""
+    stored = RELEASED / version / "stored"
+    expected = json.loads((stored / f"{kind}.json").read_text())
+    shutil.copytree(stored / kind, home / kind)
+    with training(home, kind) as run:
+        assert run.finish() == 0, run.text() + run.logs()
+    assert 0 < steps_made(home) == STEPS - expected["steps_made"], run.text()
+    # The last bits differ between processors and versions of torch.
+    assert weights(home) == pytest.approx(expected["final_weights"], abs=1e-5)
 
 
 def store(version: str, kind: str, place: Path) -> None:

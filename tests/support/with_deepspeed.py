@@ -35,7 +35,7 @@ def check_kills(home: Path, kind: str, plain: Path, *options: str) -> None:
     moments = zip(("backward", "update", "evaluation", "save"), steps, strict=True)
     faults = ",".join(f"{moment}:{step * each}" for moment, step in moments)
     terminal = train_with_faults(home, faults, [SCRIPT, *kind.split()], *options)
-    check_same_training(home / "out", plain, most_repeated=each)
+    check_same_training(home / "out", plain, updates=each, skipped=skipped_steps(plain))
     assert terminal.count("note:") - 1 == terminal.count("total_flos will differ") == ("zero3" in kind), terminal
     assert f" with ZeRO {kind[4]})" in terminal
     assert not (home / "out/trained/_seamark").exists()

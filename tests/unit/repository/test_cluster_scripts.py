@@ -189,7 +189,7 @@ def test_a_head_can_be_without_workers(cluster: Cluster, without: str) -> None:
 
 
 def test_keys_are_made_here_and_given_to_each_host_before_it_starts(cluster: Cluster) -> None:
-    """What the steps do is shown by tests/integration/test_hosts.py."""
+    """What the steps do is shown by tests/integration/hosts/test_hosts.py."""
     cluster.file.write_text("me@head address=10.0.0.1\nnode-b agents=2 keys=/etc/seamark/keys\n")
     done = cluster.run("up", "--dry-run", "--keys", "suite keys")
     assert done.returncode == 0, done.stderr

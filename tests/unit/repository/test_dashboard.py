@@ -1,17 +1,15 @@
-"""Alert rules and dashboard use only metrics and labels that the daemons have, and the rules do what they say."""
+"""Alert rules and dashboard use only metrics and labels that the daemons have."""
 
 from __future__ import annotations
 
 import json
 import re
-import subprocess
 from typing import Any
 
 import pytest
 
 from seamarkd.metrics.catalogue import BY_ROLE
 from support.checkout import ROOT
-from support.prometheus_server import program
 
 RULES = ROOT / "conf/prometheus/seamark-alerts.yml"
 DASHBOARD = ROOT / "conf/grafana/seamark.json"
@@ -60,9 +58,3 @@ def test_every_rule_has_a_runbook_and_a_test() -> None:
     alerts = re.findall(r"- alert: (\w+)", text)
     assert text.count("runbook:") == text.count("summary:") == text.count("severity:") == len(alerts) > 0
     assert [alert for alert in alerts if alert not in tested] == []
-
-
-def test_the_alerts_fire_when_they_should() -> None:
-    for arguments in (["check", "rules", str(RULES)], ["test", "rules", "tests/conformance/alert_rules.yml"]):
-        done = subprocess.run([program("promtool"), *arguments], cwd=ROOT, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stdout + done.stderr

@@ -5,10 +5,9 @@ from __future__ import annotations
 import psycopg
 import pytest
 
-from support.postgres_server import MISSING, postgres_server, programs
+from support.postgres_server import postgres_server
 
 
-@pytest.mark.skipif(programs() is None, reason=MISSING)
 def test_a_killed_server_starts_again_with_its_data() -> None:
     with postgres_server() as server:
         for url in (server.url, server.socket_url):

@@ -90,11 +90,11 @@ def surface(**variables: str) -> set[str]:
 
 
 def test_all_members_arguments_commands_and_flags_of_the_last_release_are_kept(tmp_path: Path) -> None:
-    with zipfile.ZipFile(released_wheel("0.3.0")) as wheel:
+    with zipfile.ZipFile(released_wheel("0.4.0")) as wheel:
         wheel.extractall(tmp_path)
     released, today = surface(PYTHONPATH=str(tmp_path)), surface()
     assert {"seamark.track takes save_every", "seamark.Tracked.epochs", "seamark run --auto-resume"} <= released
-    assert "seamark run --exit-barrier-timeout" in today - released, "both lists are of the same Seamark"
+    released.remove(f"imported from {tmp_path}")
     assert sorted(line for line in released - today if " needs " not in line) == []
     assert sorted(line for line in today - released if " needs " in line and line.split()[0] in released) == []
 

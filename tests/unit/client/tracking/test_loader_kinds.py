@@ -206,7 +206,6 @@ def test_batches_that_differ_only_long_after_the_fault_are_not_overlooked(memory
     check(case_of(0) | {"evaluation": None, "break_at": None, "loop": "epoch", "faults": [9]} | given, caplog)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("start", ["spawn", "forkserver"])
 def test_workers_that_are_not_forked_get_their_generators_too(memory, caplog, start: str) -> None:
     plain = {"data": Augmented, "wrapper": None, "evaluation": None, "order": "shuffle", "break_at": None}

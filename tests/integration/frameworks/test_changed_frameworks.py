@@ -1,0 +1,40 @@
+"""A framework's next release may have other private names. The training then runs as without ``--auto-resume``."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from support.checkout import PROGRAMS
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
+
+NOT_NEEDED = {
+    "no_name", "_eval_dataloaders", "_fs", "_hparams", "_hparams_initial", "_last_time_checked", "_last_val_time",
+    "_loggers", "_train_start_time", "_last_lr", "_take_model_step",
+}  # fmt: skip
+"""The first one changes nothing. Seamark leaves the others alone, needs them only for a log, or only in ``verify``."""
+
+
+@pytest.mark.parametrize(
+    ("framework", "least"),
+    [("transformers", 12), "lightning", 25, ("deepspeed", 6)],
+)
+def test_without_any_one_name_it_trains_the_same_with_one_note(framework: str, least: int) -> None:
+    pytest.importorskip(framework)
+    command = [sys.executable, PROGRAMS / "without_private_names.py", framework]
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
+    lines = done.stdout.splitlines()
+    plain, *others = (json.loads(line) for line in lines if line.startswith('{"name"'))
+    tried = [line.removeprefix("trying ") for line in lines if line.startswith("trying ")]
+    assert [found["name"] for found in others] == tried[1:], done.stderr
+    assert len(others) > least
+    assert [found["name"] for found in others if found["weights"] != plain["weights"]] == []
+    notes = {
+        found["name"]: [note.partition(",")[0].partition(" to ")[0] for note in found["notes"]] for found in others
+    }
+    alone = ["this training runs as without auto-resume"]
+    assert notes == {name: ["auto-resume is attached"] if name in NOT_NEEDED else alone for name in notes}

@@ -1,0 +1,61 @@
+"""A line that only looks like a hang gets more time, and one that never ends still ends the job."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from support.standalone import standalone
+from support.suite import suite
+
+pytestmark = pytest.mark.integration
+
+SCRIPT = """
+import sys, time
+import seamark, torch, torch.distributed as dist
+
+def upload():
+    time.sleep(float(sys.argv[1]))
+
+def train():
+    dist.init_process_group("gloo")
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for step in seamark.track(None, model=model, optimizer=optimizer).steps(10):
+        optimizer.zero_grad()
+        model(torch.ones(2)).sum().backward()
+        optimizer.step()
+        if step in (3, 6) and dist.get_rank() == 0:
+            upload()
+    dist.destroy_process_group()
+
+(seamark.Wrapper(idle_timeout=1.0)(train) if sys.argv[2] == "wrapped" else train)()
+"""
+OPTIONS = ("--env", "SEAMARK_IDLE_TIMEOUT=1", "--shutdown-timeout", "2")
+
+
+@pytest.mark.parametrize("way", ["tracked", "wrapped"])
+@pytest.mark.parametrize(("seconds", "code"), [(6, 0), (9999, 1)])
+def test_a_slow_upload_succeeds_and_an_endless_one_fails(tmp_path: Path, way: str, seconds: int, code: int) -> None:
+    script = tmp_path / "script.py"
+    script.write_text(SCRIPT)
+    with standalone(tmp_path, "--nproc-per-node", "2", *OPTIONS, script=script, arguments=(str(seconds), way)) as run:
+        assert run.finish(150.0) == code, run.text() + run.logs()
+        told = [line for line in run.text().splitlines() if "has hung twice" in line]
+        assert told, run.text()
+        assert all("script.py:6 in upload" in line and "seamark.section" in line for line in told), run.text()
+        assert code or len(run.incidents()) == 2, run.text()
+
+
+def test_the_ranks_of_other_nodes_wait_for_a_slow_upload(tmp_path: Path) -> None:
+    script = tmp_path / "script.py"
+    script.write_text(SCRIPT)
+    options = ("--nnodes", "3", "--nproc-per-node", "1", *OPTIONS)
+    with (
+        suite(tmp_path / "s", agents=3, slots=1) as cluster,
+        closing(cluster.run(tmp_path, *options, script=script, arguments=("6", "tracked"))) as run,
+    ):
+        assert run.finish(150.0) == 0, run.text() + run.logs()
+        assert len(run.incidents()) == 2, run.text()

@@ -1,0 +1,28 @@
+"""A training that an earlier release has saved goes on at its step, and ends as if it had never stopped."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from support.released import RELEASED
+from support.stored_trainings import check_stored_training
+from support.torch_versions import needs_fsdp2_on_cpus
+
+pytestmark = pytest.mark.integration
+
+
+def stored_trainings() -> Iterator[object]:
+    for path in sorted(RELEASED.glob("*/stored/*.json")):
+        version, kind = path.parents[1].name, path.stem
+        marks = [needs_fsdp2_on_cpus] * ("fsdp" in kind)
+        yield pytest.param(version, kind, marks=marks)
+
+
+@pytest.mark.parametrize(("version", "kind"), list(stored_trainings()))
+def test_a_stored_training_repeats_no_step_and_ends_with_the_same_weights(
+    tmp_path: Path, version: str, kind: str
+) -> None:
+    check_stored_training(tmp_path, version, kind)
