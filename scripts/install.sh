@@ -13,10 +13,11 @@ venv=.venv
 version=$(git rev-parse HEAD:setup.cfg 2>/dev/null || cksum <setup.cfg)
 wanted="seamark${extra:+[$extra]} $version"
 
+# The distribution's Python comes first: pyenv builds without optimisations, which costs a sixth of the speed.
 find_python() {
     local candidate
-    for candidate in ${PYTHON:-python3 python3.13 python3.12 python3.11}; do
-        if "$candidate" -c 'import sys, venv; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
+    for candidate in ${PYTHON:-/usr/bin/python3 python3 python3.13 python3.12 python3.11}; do
+        if "$candidate" -c 'import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
             echo "$candidate"
             return
         fi
@@ -34,7 +35,7 @@ if [[ -n ${PYTHON:-} ]] || ! "$venv/bin/python" -c 'import pip' 2>/dev/null; the
     echo "creating $venv with $python"
     "$python" -m venv "$venv"
 fi
-echo "installing Seamark and PyTorch into $venv (a minute or two, the first time)"
+echo "installing Seamark and PyTorch into $venv (a few minutes, the first time)"
 "$venv/bin/python" -m pip install --quiet --no-compile --disable-pip-version-check --editable ".${extra:+[$extra]}"
 # pip's own link to the checkout would load pathlib in each Python process, which takes as long as Python's whole start.
 for link in "$venv"/lib/python*/site-packages/__editable__.seamark-*.pth; do

@@ -1,0 +1,71 @@
+#!/usr/bin/env bash
+# Runs a command with programs that some tests need. It gets the missing ones from Debian's packages, or fails.
+#
+#   scripts/provision.sh postgresql -- scripts/test.sh tests/unit/coordinator
+#   scripts/provision.sh all -- scripts/test.sh tests/integration/monitoring
+#
+# Names: postgresql g++ chromium prometheus pgbouncer openssh bindfs slurm systemd, or all.
+# g++, chromium and systemd are installed on the system, which needs root. The others are only unpacked into a
+# temporary directory, because their packages would start servers.
+set -euo pipefail
+
+usage() { sed -n '2,9s/^# \?//p' "$0"; }
+
+names=()
+while [[ ${1:---} != -- ]]; do
+    case $1 in
+        -h | --help) usage && exit ;;
+        all) names+=(postgresql g++ chromium prometheus pgbouncer openssh bindfs slurm systemd) ;;
+        *) names+=("$1") ;;
+    esac
+    shift
+done
+(($# > 1)) || { usage >&2 && exit 64; }
+shift
+
+has() { command -v "$1" >/dev/null; }
+installed=()
+unpacked=()
+for name in "${names[@]}"; do
+    case $name in
+        g++ | chromium) has "$name" || installed+=("$name") ;;
+        systemd) has systemd-analyze || installed+=(systemd) ;;
+        postgresql) has initdb || compgen -G "/usr/lib/postgresql/*/bin/initdb" >/dev/null || unpacked+=(postgresql) ;;
+        prometheus | pgbouncer | bindfs) has "$name" || unpacked+=("$name") ;;
+        openssh) has sshd || unpacked+=(openssh-server) ;;
+        slurm) has slurmd || unpacked+=(slurmd slurmctld slurm-client munge) ;;
+        *) echo "provision.sh: unknown program $name; --help lists the names" >&2 && exit 64 ;;
+    esac
+done
+((${#installed[@]} + ${#unpacked[@]})) || exec "$@"
+if ! has apt-get || ((EUID && ${#installed[@]})); then
+    echo "provision.sh: can't get these without root and apt-get, so install them:" "${installed[@]}" "${unpacked[@]}" >&2
+    exit 69
+fi
+
+echo "== getting" "${installed[@]}" "${unpacked[@]}"
+apt_get() { DEBIAN_FRONTEND=noninteractive apt-get --yes --quiet=2 --no-install-recommends "$@"; }
+((EUID)) || apt_get update
+((${#installed[@]} == 0)) || apt_get install "${installed[@]}" >/dev/null
+((${#unpacked[@]})) || exec "$@"
+
+place=$(mktemp -d)
+trap 'rm -rf "$place"' EXIT
+chmod 0755 "$place" # PostgreSQL and PgBouncer do not run as root.
+mapfile -t dependencies < <(apt_get --simulate install "${unpacked[@]}" | awk '$1 == "Inst" { print $2 }')
+(cd "$place" && apt_get -o APT::Sandbox::User=root download "${unpacked[@]}" "${dependencies[@]}")
+for file in "$place"/*.deb; do
+    dpkg --extract "$file" "$place"
+done
+shopt -s nullglob
+# Slurm's daemons get their usual names only when their package is installed.
+for file in "$place"/usr/sbin/*-wlm; do
+    mv "$file" "${file%-wlm}"
+done
+for directory in "$place"/usr/{bin,sbin,lib/postgresql/*/bin}; do
+    PATH+=:$directory
+done
+for directory in "$place"{,/usr}/lib/*-linux-gnu{,/slurm-wlm}; do
+    export LD_LIBRARY_PATH=$directory${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}
+done
+"$@"
