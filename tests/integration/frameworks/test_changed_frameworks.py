@@ -21,7 +21,7 @@ NOT_NEEDED = {
 
 @pytest.mark.parametrize(
     ("framework", "least"),
-    [("transformers", 12), "lightning", 25, ("deepspeed", 6)],
+    [("transformers", 12), ("lightning", 25), ("deepspeed", 6)],
 )
 def test_without_any_one_name_it_trains_the_same_with_one_note(framework: str, least: int) -> None:
     pytest.importorskip(framework)
