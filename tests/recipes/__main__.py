@@ -1,0 +1,85 @@
+"""The command behind ``scripts/test-recipes.sh``."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import tempfile
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import click
+
+from recipes.choices import CHOICES, COMPATIBLE_PAIRS, PLAIN, covering_seeds, described, is_valid, pairs_in, recipe_of
+from recipes.runners import started
+from recipes.script import script_of
+from recipes.trial import Verdict, reduced, try_recipe
+from support.checkout import CACHE
+
+KEPT = CACHE / "recipes"
+
+
+@click.command()
+@click.argument("words", nargs=-1, metavar="[SEED]... [CHOICE=VALUE]...")
+@click.option("--cover", type=click.IntRange(1), help="Take so many seeds from SEED on, which cover the most pairs.")
+@click.option("--plain", is_flag=True, help="Make only the given choices. The seed then only places the failures.")
+@click.option("--reduce", "reduces", is_flag=True, help="Reduce each failing script to the choices that matter.")
+@click.option("--without-daemons", is_flag=True, help="Test only the client library, which is much faster.")
+@click.option("--show", is_flag=True, help="Only print the scripts.")
+@click.option("--jobs", type=click.IntRange(1, 32), default=3, show_default=True, help="Scripts that run at a time.")
+def main(words, cover, plain, reduces, without_daemons, show, jobs):
+    """Runs generated training scripts with --auto-resume and failures, and compares them with plain Python.
+
+    \b
+      scripts/test-recipes.sh 50000 --cover 200              all compatible pairs of choices
+      scripts/test-recipes.sh 17 --reduce --without-daemons  the choices that make a seed fail
+      scripts/test-recipes.sh 1 2 3 --plain scaler=overflows failure=kill
+
+    tests/recipes/choices.py lists the choices. The files of a failing seed stay in .cache/recipes.
+    """
+    seeds = [int(word) for word in words if word.isdecimal()] or [0]
+    given = dict(word.partition("=")[::2] for word in words if not word.isdecimal())
+    for name, value in given.items():
+        if value not in CHOICES.get(name, ()):
+            raise click.UsageError(f"{name}={value} is no choice: take one of {', '.join(CHOICES.get(name, CHOICES))}")
+    seeds = covering_seeds(seeds[0], cover) if cover else seeds
+    recipes = {seed: recipe for seed in seeds if is_valid(recipe := (PLAIN if plain else recipe_of(seed)) | given)}
+    if not recipes:
+        raise click.UsageError("these choices can't be combined: see the conflicts in tests/recipes/choices.py")
+    if show:
+        click.echo("\n".join(f"# {described(recipe)}\n{script_of(recipe)}" for recipe in recipes.values()))
+        return
+    covered = set().union(*map(pairs_in, recipes.values()))
+    click.echo(f"{len(recipes)} scripts cover {len(covered)} of {len(COMPATIBLE_PAIRS)} compatible pairs of choices")
+    with (
+        tempfile.TemporaryDirectory(prefix="seamark-") as place,
+        started(Path(place), has_daemons=not without_daemons) as runners,
+        ThreadPoolExecutor(jobs) as pool,
+    ):
+        verdicts = list(pool.map(lambda seed: check(runners, Path(place), recipes[seed], seed, reduces), recipes))
+    click.echo(", ".join(f"{kind}: {count}" for kind, count in Counter(each.kind for each in verdicts).most_common()))
+    sys.exit(any(verdict.is_failure for verdict in verdicts))
+
+
+def check(runners, place, recipe, seed, reduces):
+    """Tries one seed, prints its verdict, and keeps the files of its last failure."""
+
+    def attempt(recipe, kind=None):
+        try:
+            verdict = try_recipe(runners, place / str(seed), recipe, seed)
+        except AssertionError as error:
+            verdict = Verdict("no verdict", str(error).partition("\n")[0])
+        if verdict.is_failure and kind in (None, verdict.kind):
+            shutil.rmtree(KEPT / str(seed), ignore_errors=True)
+            shutil.copytree(place / str(seed), KEPT / str(seed))
+        return verdict
+
+    kind, detail = verdict = attempt(recipe)
+    if verdict.is_failure and reduces:
+        recipe = reduced(recipe, lambda plainer: attempt(plainer, kind).kind == kind)
+    click.echo(f"{seed}: {kind}" + f": {detail}" * bool(detail) + f"\n    {described(recipe)}" * verdict.is_failure)
+    return verdict
+
+
+main(prog_name="scripts/test-recipes.sh")

@@ -1,0 +1,141 @@
+"""The independent choices of a training script, and seeds that cover all pairs of them."""
+
+from __future__ import annotations
+
+import itertools
+import random
+
+Recipe = dict[str, str]
+
+OPTIMIZERS = "SGD Adadelta Adafactor Adagrad Adam AdamW Adamax ASGD LBFGS Muon NAdam RAdam RMSprop Rprop SparseAdam"
+SCHEDULERS = {
+    "LambdaLR": "lambda count: 0.95**count",
+    "MultiplicativeLR": "lambda count: 0.95",
+    "StepLR": "2, 0.9",
+    "MultiStepLR": "[2, 9], 0.5",
+    "ConstantLR": "0.5, 3",
+    "LinearLR": "0.2, total_iters=12",
+    "ExponentialLR": "0.95",
+    "PolynomialLR": "60, 2.0",
+    "CosineAnnealingLR": "30",
+    "CosineAnnealingWarmRestarts": "3, 2",
+    "CyclicLR": "0.001, 0.02, 3, cycle_momentum=False",
+    "OneCycleLR": "0.02, total_steps=60, cycle_momentum=False",
+    "ReduceLROnPlateau": "factor=0.8, patience=1, threshold=0.2",
+    "SequentialLR": "[lr.LinearLR(optimizer, 0.2, total_iters=2), lr.CosineAnnealingLR(optimizer, 30)], [2]",
+    "ChainedScheduler": "[lr.ConstantLR(optimizer, 0.5, 2), lr.ExponentialLR(optimizer, 0.95)]",
+}
+"""The arguments of each LR scheduler."""
+
+_VALUES = {
+    "loop": "for while next",
+    "structure": "module functions class",
+    "stages": "one in_turn in_a_loop new_optimizer",
+    "accumulation": "no in_epoch across_epochs",
+    "scaler": "no overflows",
+    "clipping": "no norm value",
+    "closure": "no yes",
+    "zero_grad": "last first in_place",
+    "skipped_batches": "no yes",
+    "optimizers": "one list by_index",
+    "optimizer": OPTIMIZERS,
+    "second_optimizer": OPTIMIZERS.replace("LBFGS", "").replace("SparseAdam", ""),
+    "scheduler": " ".join(["no", *SCHEDULERS]),
+    "scheduler_steps": "epoch update",
+    "batch_norm": "no yes",
+    "dropout": "no yes",
+    "weights": "plain tied frozen",
+    "average": "no ema ema_by_hand late_ema swa late_swa",
+    "objects": "no meter teacher",
+    "activation_checkpointing": "no yes",
+    "compile": "no yes",
+    "data": "shuffled generator weighted stream",
+    "workers": "no yes persistent",
+    "split": "no unseeded",
+    "evaluation": "no end start",
+    "early_stopping": "no yes",
+    "checkpoints": "no best rotated resumed",
+    "log": "no open reopened logging",
+    "parallelism": "no ddp fsdp2 accelerate",
+    "device": "cpu gpu",
+    "failure": "no kill exception sigterm",
+    "second_failure": "no kill exception sigterm",
+    "snapshots": "frequent rare",
+}
+CHOICES = {name: values.split() for name, values in _VALUES.items()}
+"""The first value of each choice is the plainest."""
+PLAIN = {name: values[0] for name, values in CHOICES.items()}
+
+_NO_CLOSURE = "scaler accumulation optimizers"
+_CONFLICTS = {
+    "closure": _NO_CLOSURE,
+    # L-BFGS needs a closure, and ranks with different losses would call it different numbers of times.
+    "optimizer=LBFGS": f"{_NO_CLOSURE} parallelism",
+    "optimizer=SparseAdam": "clipping compile parallelism device",
+    # A sharded model can't be copied with deepcopy, and its checkpoints here are whole.
+    "parallelism=fsdp2": "average=ema average=late_ema average=swa average=late_swa objects=teacher "
+    "checkpoints=resumed scaler compile clipping=value",
+    "parallelism=accelerate": "scaler",
+    "device=gpu": "compile",  # The simulated GPUs lack it.
+    "checkpoints=resumed": "stages",
+    "average=late_swa": "checkpoints=resumed",
+    "early_stopping": "evaluation=no",
+    "second_failure": "failure=no",
+}
+"""What torch itself can't combine, or what means nothing. A bare name stands for all its values but the plainest."""
+
+
+def _expanded(word: str) -> list[tuple[str, str]]:
+    name, _, value = word.partition("=")
+    return [(name, each) for each in ([value] if value else CHOICES[name][1:])]
+
+
+CONFLICTS = {
+    frozenset(pair)
+    for word, others in _CONFLICTS.items()
+    for other in others.split()
+    for pair in itertools.product(_expanded(word), _expanded(other))
+}
+
+
+def is_valid(recipe: Recipe) -> bool:
+    chosen = set(recipe.items())
+    return not any(conflict <= chosen for conflict in CONFLICTS)
+
+
+def recipe_of(seed: int) -> Recipe:
+    chance, recipe = random.Random(seed), {}
+    # The choices with the most conflicts come first, or some of their values would hardly ever be possible.
+    for name in dict.fromkeys(["optimizer", "parallelism", *chance.sample(list(CHOICES), len(CHOICES))]):
+        values = chance.sample(CHOICES[name], len(CHOICES[name]))
+        recipe[name] = next(value for value in values if is_valid(recipe | {name: value}))
+    return PLAIN | recipe
+
+
+def described(recipe: Recipe) -> str:
+    return " ".join(f"{name}={value}" for name, value in recipe.items() if value != PLAIN[name])
+
+
+def _pairs(chosen: list[tuple[str, str]]) -> set[frozenset]:
+    chosen = [each for each in chosen if each[0] != "second_optimizer"]
+    return {frozenset(pair) for pair in itertools.combinations(chosen, 2) if pair[0][0] != pair[1][0]}
+
+
+def pairs_in(recipe: Recipe) -> set[frozenset]:
+    """Both optimizers of a list count as a choice of ``optimizer``."""
+    return _pairs([*recipe.items(), *[("optimizer", recipe["second_optimizer"])] * (recipe["optimizers"] != "one")])
+
+
+COMPATIBLE_PAIRS = _pairs([(name, value) for name, values in CHOICES.items() for value in values]) - CONFLICTS
+
+
+def covering_seeds(first: int, count: int) -> list[int]:
+    """So many of the next ``25 * count`` seeds. Each one adds the most pairs of choices that are not covered yet."""
+    recipes = {seed: recipe_of(seed) for seed in range(first, first + 25 * count)}
+    bits = {pair: 1 << number for number, pair in enumerate(COMPATIBLE_PAIRS)}
+    masks = {seed: sum(map(bits.get, pairs_in(recipe))) for seed, recipe in recipes.items()}
+    seeds, covered = [], 0
+    for _ in range(count):
+        seeds.append(max(masks, key=lambda seed: (masks[seed] & ~covered).bit_count()))
+        covered |= masks.pop(seeds[-1])
+    return seeds

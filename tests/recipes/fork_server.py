@@ -1,0 +1,122 @@
+"""``fork_server.py SOCKET``: imports torch once, and forks the ranks of scripts with the variables of torchrun.
+
+An order is a line of JSON, and its answer is an exit code. With ``resumes``, the server stands in for the daemons:
+the ranks get the hooks and the host's memory, and all are restarted after a failure.
+"""
+
+import atexit
+import contextlib
+import gc
+import json
+import logging
+import os
+import runpy
+import signal
+import socket
+import socketserver
+import sys
+import time
+from pathlib import Path
+
+import accelerate  # noqa: F401
+import torch._dynamo
+import torch.distributed.fsdp  # noqa: F401
+
+PREEMPTED, ABORTED, RESTARTS = 143, 130, 3
+
+
+def fork(function, *arguments):
+    """Calls the function in a process group of its own, and ends there as Python would."""
+    if child := os.fork():
+        return child
+    code = 0
+    try:
+        os.setpgid(0, 0)
+        function(*arguments)
+    except SystemExit as end:
+        code = int(end.code or 0)
+    except BaseException as error:
+        sys.last_value, code = error, 1
+        sys.excepthook(type(error), error, error.__traceback__)
+    if code == 0:
+        atexit._run_exitfuncs()
+    sys.stdout.flush()
+    os._exit(code)
+
+
+def run_rank(rank, resumes):
+    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank))
+    sys.argv, around = ["../train.py"], contextlib.nullcontext()
+    if resumes:
+        from seamark.integrations import auto_resume
+        from seamark.integrations.own_loops import hooks
+
+        logging.getLogger("seamark").addHandler(handler := logging.StreamHandler())
+        handler.setFormatter(logging.Formatter("note: %(message)s"))
+        auto_resume.install()
+        around = hooks.running_script(sys.argv)
+    with around:
+        runpy.run_path(os.path.abspath(sys.argv[0]), run_name="__main__")
+
+
+def run_ranks(ranks, resumes, timeout):
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(free.getsockname()[1]))
+    os.environ.update(WORLD_SIZE=str(ranks), LOCAL_WORLD_SIZE=str(ranks))
+    children, codes = [fork(run_rank, rank, resumes) for rank in range(ranks)], []
+    request, is_stopped, end = Path("../records/sigterm"), False, time.monotonic() + timeout
+
+    def signal_all(send, number):
+        for child in children:
+            with contextlib.suppress(ProcessLookupError):
+                send(child, number)
+
+    while len(codes) < ranks and (is_stopped or not any(codes)) and time.monotonic() < end:
+        child, status = os.waitpid(-1, os.WNOHANG)
+        codes += [os.waitstatus_to_exitcode(status)] * bool(child)
+        if request.exists():
+            request.unlink()
+            signal_all(os.kill, signal.SIGTERM)
+            is_stopped, end = True, time.monotonic() + 15
+        time.sleep(0.01)
+    signal_all(os.killpg, signal.SIGKILL)
+    for _ in range(ranks - len(codes)):
+        os.wait()
+    code = next(filter(None, codes), 0 if len(codes) == ranks else ABORTED)
+    return PREEMPTED if is_stopped and code else code
+
+
+def run_job(ranks, timeout):
+    import seamark.tracking.tracked  # noqa: F401 - as a keeper does
+    from seamark._base.environment import AUTO_RESUME, MEMORY_FD
+    from seamark._base.system_calls import memfd_create
+    from seamark._storage.last_save import save_all
+    from seamark._worker.host_memory import MEMFD_NAME, host_memory
+
+    os.environ.update({AUTO_RESUME: str(os.getpid()), MEMORY_FD: str(memfd_create(MEMFD_NAME))})
+    for _ in range(1 + RESTARTS):
+        if (code := run_ranks(ranks, True, timeout)) in (0, PREEMPTED, ABORTED):
+            break
+    if code:
+        save_all(host_memory(), ranks_have_ended=True)
+    return code
+
+
+class Order(socketserver.StreamRequestHandler):
+    def handle(self):
+        directory, ranks, resumes, timeout = json.loads(self.rfile.readline())
+        os.chdir(directory)
+        sys.path[0] = os.path.abspath("../site-packages")
+        for number in (1, 2):
+            os.dup2(os.open("../terminal", os.O_WRONLY | os.O_APPEND | os.O_CREAT), number)
+        self.wfile.write(b"%d\n" % (run_job(ranks, timeout) if resumes else run_ranks(ranks, False, timeout)))
+
+
+class Server(socketserver.ForkingMixIn, socketserver.UnixStreamServer):
+    pass
+
+
+gc.freeze()
+with Server(sys.argv[1], Order) as server:
+    print("ready", flush=True)
+    server.serve_forever()

@@ -1,0 +1,90 @@
+"""The only part of a generated script that is not ordinary training code: it causes failures and records results.
+
+A trial puts it into a ``site-packages`` directory, so that Seamark does not take it for a part of the script. Its
+counts are in files, which outlive the process.
+"""
+
+import json
+import os
+import signal
+import sys
+import time
+import zlib
+from pathlib import Path
+
+import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+RECORDS, RANK = Path("../records").absolute(), int(os.environ.get("RANK", "0"))
+
+
+def _append(name, text):
+    """Returns the size of the file."""
+    file = os.open(RECORDS / f"{name}-{RANK}", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+    try:
+        os.write(file, text.encode())
+        return os.fstat(file).st_size
+    finally:
+        os.close(file)
+
+
+def visit(line):
+    _append("lines", f"{line}\n")
+
+
+def fail(number, kind, *, rank, visit):
+    """Causes a failure when a rank gets here for the given time, counted over all its processes."""
+    if rank != RANK or _append(f"visits-{number}", ".") != visit:
+        return
+    _append("failures", f"{number}\n")
+    if kind == "kill":
+        os.kill(os.getpid(), signal.SIGKILL)
+    if kind == "exception":
+        raise RuntimeError(f"the planned failure {number}")
+    from seamark import preemption
+
+    (RECORDS / "sigterm").touch()
+    while not preemption.has_sigterm():
+        time.sleep(0.01)
+
+
+class SlowToSnapshot(torch.nn.Module):
+    """Simulates a large state, so that with the default settings only the first steps of a process get snapshots."""
+
+    def get_extra_state(self):
+        if sys._getframe(1).f_globals["__name__"].startswith("seamark."):
+            time.sleep(0.3)
+
+    def set_extra_state(self, _):
+        pass
+
+
+def digests(value, path=""):
+    """By their paths, short texts for all values in a state."""
+    if hasattr(value, "state_dict"):
+        value = value.state_dict()
+    if isinstance(value, dict | list | tuple):
+        items = value.items() if isinstance(value, dict) else enumerate(value)
+        return {name: text for key, item in items for name, text in digests(item, f"{path}/{key}").items()}
+    if isinstance(value, torch.Tensor):
+        own = getattr(value, "_local_tensor", value).detach()
+        return {path: f"{own.dtype} {zlib.crc32(repr(own.tolist()).encode()):08x}"}
+    return {path: repr(value)}
+
+
+def finish(**results):
+    _append("results", json.dumps(digests(results)) + "\n")
+    counters = torch._dynamo.utils.counters
+    _append("compilations", f"{counters['stats']['unique_graphs']} graphs, {counters['graph_break'].total()} breaks\n")
+
+
+def begin():
+    """An unseeded reference gets the seed that the job had, and all processes count their updates."""
+    if (seed := RECORDS / f"given-seed-{RANK}").exists():
+        torch.manual_seed(int(seed.read_text()))
+    _append("seeds", f"{torch.initial_seed()}\n")
+    register_optimizer_step_post_hook(lambda *_: _append("updates", ".\n"))
+
+
+if __name__ == "probe":
+    begin()

@@ -1,0 +1,83 @@
+"""Starts generated scripts: under plain Python, and as jobs of one cluster that all trials share."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+
+from recipes.choices import Recipe
+from support.checkout import ROOT
+from support.standalone import Run, wait_for
+from support.suite import suite
+
+TIMEOUT = 240
+PREFIXES = {
+    "cpu": ("env", "CUDA_VISIBLE_DEVICES="),
+    "gpu": ("env", "CUDA_VISIBLE_DEVICES=0,1", str(ROOT / "tests/gpu/simulator/run"), "2"),
+}
+
+
+def ranks_of(recipe: Recipe) -> int:
+    return 1 if recipe["parallelism"] == "no" else 2
+
+
+class Runners:
+    """Each method runs ``home/train.py`` in ``home/work``, appends to ``home/terminal``, and returns the exit code."""
+
+    def __init__(self, home: Path, stack: ExitStack, *, has_daemons: bool) -> None:
+        self._home, self._stack = home, stack
+        self._lock, self._numbers = threading.Lock(), itertools.count()
+        self._variables = {"OMP_NUM_THREADS": "1", "TMPDIR": str(home)}
+        self._cluster = has_daemons and stack.enter_context(suite(home / "s", agents=1, slots=64, env=self._variables))
+
+    def run_plainly(self, home: Path, recipe: Recipe) -> int:
+        return self._fork(home, recipe, resumes=False)
+
+    def run_job(self, home: Path, recipe: Recipe) -> int:
+        if not self._cluster:
+            return self._fork(home, recipe, resumes=True)
+        path = os.pathsep.join(filter(None, (str(home / "site-packages"), os.environ.get("PYTHONPATH"))))
+        prefix = (*PREFIXES[recipe["device"]], "env", "--chdir", str(home / "work"), f"PYTHONPATH={path}")
+        options, request = ("--nproc-per-node", str(ranks_of(recipe)), "--auto-resume"), home / "records/sigterm"
+        more = {"name": f"job-{next(self._numbers)}", "script": home / "train.py", "prefix": prefix, "quiet": False}
+        with closing(Run(home, *options, env=self._cluster.env, **more)) as run:
+            try:
+                wait_for("the end of the job", lambda: run.process.poll() is not None or request.exists(), TIMEOUT)
+                run.process.terminate()
+                return run.finish(TIMEOUT)
+            finally:
+                request.unlink(missing_ok=True)
+                with (home / "terminal").open("a") as terminal:
+                    terminal.write(run.text())
+
+    def _fork(self, home: Path, recipe: Recipe, *, resumes: bool) -> int:
+        with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rw") as stream:
+            connection.connect(self._fork_server(recipe["device"]))
+            print(json.dumps([str(home / "work"), ranks_of(recipe), resumes, TIMEOUT / 4]), file=stream, flush=True)
+            return int(stream.readline())
+
+    def _fork_server(self, device: str) -> str:
+        address = self._home / f"{device}.socket"
+        with self._lock:
+            if not address.exists():
+                command = [*PREFIXES[device], sys.executable, Path(__file__).with_name("fork_server.py"), address]
+                # Otherwise an import that asks for GPUs starts the driver, which no forked process can use.
+                env = os.environ | self._variables | {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
+                server = self._stack.enter_context(subprocess.Popen(command, env=env, stdout=subprocess.PIPE))
+                self._stack.callback(server.terminate)
+                assert server.stdout.readline() == b"ready\n", "the fork server has not started"
+        return str(address)
+
+
+@contextmanager
+def started(home: Path, *, has_daemons: bool = True) -> Iterator[Runners]:
+    with ExitStack() as stack:
+        yield Runners(home, stack, has_daemons=has_daemons)

@@ -1,0 +1,42 @@
+"""Writes the training script of a recipe, from ``train.py.jinja``."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Mapping
+from pathlib import Path
+
+import jinja2
+
+from recipes.choices import SCHEDULERS, Recipe
+
+TEMPLATE = jinja2.Template(
+    Path(__file__).with_name("train.py.jinja").read_text(), line_statement_prefix="%", undefined=jinja2.StrictUndefined
+)
+WITHOUT_FAILURES = {"Net", "Stream", "Meter"}
+"""The code of these classes may be compiled, or run in a loader's worker."""
+
+
+def script_of(recipe: Recipe) -> str:
+    values = {name: value != "no" and value for name, value in recipe.items()}
+    text = TEMPLATE.render(values, scheduler_arguments=SCHEDULERS.get(recipe["scheduler"]))
+    text = text.replace("$", "self." if recipe["structure"] == "class" else "")
+    lines = "".join(f"{line}\n" for line in text.splitlines() if line.strip())
+    return re.sub(r"^(?=class |( {4})?def |# )", "\n", lines, flags=re.MULTILINE)
+
+
+def statements(script: str) -> dict[int, str]:
+    """By its number, each line before which a failure can come."""
+    tops = [top for top in ast.parse(script).body if getattr(top, "name", "") not in WITHOUT_FAILURES]
+    found = (node for top in tops for node in ast.walk(top) if isinstance(node, ast.stmt))
+    lines, left_out = script.splitlines(), ast.Import | ast.ImportFrom | ast.FunctionDef | ast.ClassDef
+    return {node.lineno: lines[node.lineno - 1].strip() for node in found if not isinstance(node, left_out)}
+
+
+def with_calls(script: str, calls: Mapping[int, str]) -> str:
+    """The script with a further statement before some of its lines."""
+    lines = script.splitlines(keepends=True)
+    for number in sorted(calls, reverse=True):
+        lines.insert(number - 1, f"{re.match(' *', lines[number - 1])[0]}{calls[number]}\n")
+    return "".join(lines)

@@ -1,0 +1,159 @@
+"""Runs a recipe with and without Seamark, names what differs, and reduces a failing recipe."""
+
+from __future__ import annotations
+
+import json
+import random
+import re
+import shutil
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+
+from recipes import probe
+from recipes.choices import PLAIN, Recipe, is_valid
+from recipes.runners import Runners, ranks_of
+from recipes.script import script_of, statements, with_calls
+
+PREEMPTED = 143
+PROGRESS = re.compile(
+    r"auto-resume is attached|the training continues from step \d+, which is saved in \S+$|an earlier run has left"
+    r"|step \d+: (continued|the state is saved)|a snapshot in each step would take more"
+)
+"""The notes that only say what Seamark does."""
+
+
+class Limit(NamedTuple):
+    """A limit that docs/train/own-loops.md documents. The result may differ only if the terminal has the warning."""
+
+    applies: Callable[[Recipe], bool]
+    warning: str
+
+
+LIMITS = {
+    "the start of an epoch runs again with later weights": Limit(
+        lambda recipe: recipe["evaluation"] == "start", "later weights"
+    ),
+}
+
+
+class Verdict(NamedTuple):
+    kind: str = "same"
+    detail: str = ""
+
+    @property
+    def is_failure(self) -> bool:
+        return self.kind not in ("same", "documented limit")
+
+
+def try_recipe(runners: Runners, home: Path, recipe: Recipe, seed: int) -> Verdict:
+    """The seed chooses the lines of the failures. The runs' files are in ``home/plain`` and ``home/job``."""
+    script, plain, job = script_of(recipe), home / "plain", home / "job"
+    _prepare(plain, with_calls(script, {line: f"probe.visit({line})" for line in statements(script)}))
+    if runners.run_plainly(plain, recipe):
+        return Verdict("the reference fails", _last_error(plain))
+    _prepare(job, with_calls(script, failures := _planned_failures(script, plain, recipe, seed)))
+    for _ in range(1 + list(recipe.values()).count("sigterm")):
+        if (code := runners.run_job(job, recipe)) != PREEMPTED:
+            break
+    if recipe["split"] == "unseeded":
+        _prepare(plain, script)
+        for rank in range(ranks_of(recipe)):
+            (plain / f"records/given-seed-{rank}").write_text(_records(job, f"seeds-{rank}")[-1])
+        assert runners.run_plainly(plain, recipe) == 0
+    elif not code:
+        # With another split, the script may take other branches.
+        assert len(_records(job, "failures-*")) == len(failures), "a planned failure has not happened"
+    if code:
+        return Verdict("the job fails", f"exit code {code}: {_last_error(job)}")
+    verdict = next(_differences(plain, job, recipe), Verdict())
+    for name, limit in LIMITS.items():
+        if verdict.is_failure and limit.applies(recipe) and any(limit.warning in note for note in _warnings(job)):
+            return Verdict("documented limit", f"{name} ({verdict.kind})")
+    return verdict
+
+
+def reduced(recipe: Recipe, fails: Callable[[Recipe], bool]) -> Recipe:
+    """The recipe with the plainest value for each choice that the failure does not need."""
+    for count in (8, 3, 1):
+        names = [name for name in reversed(recipe) if recipe[name] != PLAIN[name]]
+        for first in range(0, len(names), count):
+            plainer = recipe | {name: PLAIN[name] for name in names[first : first + count]}
+            if is_valid(plainer) and fails(plainer):
+                recipe = plainer
+    return recipe
+
+
+def _prepare(home: Path, script: str) -> None:
+    shutil.rmtree(home, ignore_errors=True)
+    for name in ("work", "records", "site-packages"):
+        (home / name).mkdir(parents=True)
+    shutil.copy(probe.__file__, home / "site-packages")
+    (home / "train.py").write_text(script)
+
+
+def _planned_failures(script: str, plain: Path, recipe: Recipe, seed: int) -> dict[int, str]:
+    """By line, the call that fails. Each line draws a lot by its text, so a plainer script mostly keeps the place."""
+    calls, texts = {}, statements(script.replace("self.", ""))
+    for number, kind in enumerate(kind for kind in (recipe["failure"], recipe["second_failure"]) if kind != "no"):
+        chance = random.Random(f"{seed} {number}")
+        share, rank = chance.random(), chance.randrange(2) % ranks_of(recipe)
+        visits = Counter(map(int, _records(plain, f"lines-{rank}")))
+        lots = {
+            line: random.Random(f"{seed} {number} {texts[line]}").expovariate(min(count, 8))
+            for line, count in visits.items()
+            if line not in calls
+        }
+        line = min(lots, key=lots.get)
+        calls[line] = f'probe.fail({number}, "{kind}", rank={rank}, visit={1 + int(share * visits[line])})'
+    return calls
+
+
+def _differences(plain: Path, job: Path, recipe: Recipe) -> Iterator[Verdict]:
+    for kind, read in (("other result", _results), ("other files", _files)):
+        wanted, found = read(plain), read(job)
+        if names := [name for name in wanted | found if wanted.get(name) != found.get(name)]:
+            yield Verdict(kind, f"{names[0]} and {len(names) - 1} more")
+    for warning in sorted(_warnings(job) - _warnings(plain)):
+        yield Verdict("warning", warning)
+    wanted, found = (_records(home, "compilations-0") for home in (plain, job))
+    if recipe["failure"] == "no" and wanted != found:
+        yield Verdict("more compilations", f"{found} instead of {wanted}")
+    # A job that starts from scratch after each failure has the right result too.
+    failures, starts = len(_records(job, "failures-*")), len(_records(job, "seeds-0"))
+    repeated = len(_records(job, "updates-0")) - len(_records(plain, "updates-0"))
+    if starts > 1 + failures:
+        yield Verdict("further restart", _last_error(job))
+    if recipe["snapshots"] == "frequent" and repeated > 3 * failures * (1 if recipe["optimizers"] == "one" else 2):
+        yield Verdict("lost progress", f"{repeated} updates were repeated")
+
+
+def _records(home: Path, pattern: str) -> list[str]:
+    return [line for path in sorted(home.glob(f"records/{pattern}")) for line in path.read_text().splitlines()]
+
+
+def _results(home: Path) -> dict[str, str]:
+    names = sorted(path.name for path in home.glob("records/results-*"))
+    return {name + key: text for name in names for key, text in json.loads(_records(home, name)[-1]).items()}
+
+
+def _files(home: Path) -> dict[str, str]:
+    def content(path: Path) -> object:
+        if path.is_dir():
+            return "a directory"
+        return torch.load(path, map_location="cpu") if path.suffix == ".pt" else path.read_bytes().split(b"\n")
+
+    return probe.digests({path.name: content(path) for path in sorted((home / "work").iterdir())})
+
+
+def _warnings(home: Path) -> set[str]:
+    found = re.findall(r"(?:\bnote|\bwarning|\wWarning): (.*)", (home / "terminal").read_text())
+    return {text for text in found if not PROGRESS.match(text)}
+
+
+def _last_error(home: Path) -> str:
+    lines = (home / "terminal").read_text().splitlines()
+    return next((line for line in reversed(lines) if re.search(r"\wError: (?!the planned)", line)), "".join(lines[-1:]))
