@@ -6,7 +6,8 @@ import fnmatch
 import functools
 import os
 import sys
-from types import FunctionType
+from collections.abc import Iterator
+from types import CodeType, FunctionType
 
 from seamark._base.environment import IGNORED_FILES, OWN_PACKAGES
 from seamark._base.source_files import STANDARD_LIBRARY
@@ -48,3 +49,11 @@ def is_users_class(kind: type) -> bool:
 
 def _listed(variable: str) -> list[str]:
     return [part.strip() for part in os.environ.get(variable, "").split(",") if part.strip()]
+
+
+def codes_in(code: CodeType) -> Iterator[CodeType]:
+    """A code object, and those of all functions that it defines."""
+    yield code
+    for inner in code.co_consts:
+        if isinstance(inner, CodeType):
+            yield from codes_in(inner)

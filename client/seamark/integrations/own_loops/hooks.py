@@ -14,13 +14,14 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from itertools import repeat as repeat
-from types import CodeType, FunctionType, TracebackType
+from types import CodeType, TracebackType
 from typing import TYPE_CHECKING, Any
 
 from seamark._base.after_import import AfterImport
 from seamark._base.environment import STARTUP_DIRECTORY, WORKER
-from seamark._base.patching import after_call, before_call, patch
+from seamark._base.patching import after_call, patch
 from seamark._base.user_code import SEAMARK, is_users_file
+from seamark.integrations.own_loops import original_code
 from seamark.integrations.own_loops.files import FILES
 from seamark.integrations.own_loops.index import INDEX
 from seamark.integrations.own_loops.rewriting import Site, rewritten
@@ -34,8 +35,6 @@ sites: dict[str, Site] = {}
 optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
 """All that the process has made."""
 
-_originals: dict[str, CodeType] = {}
-"""By file, the code as Python has compiled it."""
 _script: tuple[int, int] | None = None
 """The process and the thread that run the script, once it has imported torch."""
 _tracker: Tracker | None = None
@@ -48,6 +47,7 @@ def is_compiling() -> bool:
 
 def loop(site: str, iterable: Callable[[], Any]) -> Any:
     """What a ``for`` statement goes through."""
+    # In a function that the compiler has given up, it may still trace this one.
     if is_compiling():
         return iterable()
     if _is_script() and site in sites:
@@ -114,7 +114,7 @@ def install() -> None:
     AfterImport("torch", _watch_torch).install()
     AfterImport("multiprocessing.process", _watch_processes).install()
     AfterImport("safetensors.torch", _watch_safetensors).install()
-    AfterImport("numba.core.bytecode", _give_numba_the_original).install()
+    original_code.install()
 
 
 def with_hooks(code: CodeType, source: bytes, module: str) -> CodeType:
@@ -126,7 +126,7 @@ def with_hooks(code: CodeType, source: bytes, module: str) -> CodeType:
     except (SyntaxError, ValueError, RecursionError):  # the file has changed meanwhile, or is nested too deeply
         return code
     sites.update({site.name: site for site in found})
-    _originals[code.co_filename] = code
+    original_code.BY_FILE[code.co_filename] = code
     return new or code
 
 
@@ -211,25 +211,6 @@ def _watch_torch() -> None:
     after_call(torch.utils.data.DataLoader, "__init__", lambda _: _is_script() and tracker())
     after_each_default_group(_join_group)
     FILES.watch_saves(torch, "save", "f")
-
-
-def _give_numba_the_original() -> None:
-    """numba compiles the bytecode of a function, and not its source."""
-
-    def restore(function: object) -> None:
-        if type(function) is FunctionType and (module := _originals.get(function.__code__.co_filename)):
-            place = function.__code__.co_qualname, function.__code__.co_firstlineno
-            found = (code for code in _codes_in(module) if (code.co_qualname, code.co_firstlineno) == place)
-            function.__code__ = next(found, function.__code__)
-
-    before_call(sys.modules["numba.core.bytecode"], "get_code_object", restore)
-
-
-def _codes_in(code: CodeType) -> Iterator[CodeType]:
-    for inner in code.co_consts:
-        if isinstance(inner, CodeType):
-            yield inner
-            yield from _codes_in(inner)
 
 
 def _hide_own_frames() -> None:

@@ -1,12 +1,12 @@
 """Rewrites the loops of a source file. Their bodies and all line numbers stay, and nothing is written to the disk.
 
-====================  ==========================================================================================
+====================  ==================================================================================================
 the script has        it runs
-====================  ==========================================================================================
-``for x in E``        ``for x in (E if SITE in hooks.cold else hooks.loop(SITE, lambda: E))``
+====================  ==================================================================================================
+``for x in E``        ``for x in (E if hooks.is_compiling() or SITE in hooks.cold else hooks.loop(SITE, lambda: E))``
 ``while C``           such a loop without end, whose body begins with ``if not C: break``
 ``iter(x), next(x)``  ``hooks.call(iter, x)``, ``hooks.call(next, x)``
-====================  ==========================================================================================
+====================  ==================================================================================================
 
 A loop that is left alone is still correct, and gets no snapshots of its own.
 """
@@ -136,7 +136,10 @@ class _Rewriter(ast.NodeTransformer):
 def _through_hook(site: Site, iterable: ast.expr) -> ast.expr:
     name = ast.Constant(site.name)
     later = ast.Lambda(ast.arguments([], [], None, [], [], None, []), copy.deepcopy(iterable))
-    is_cold = ast.Compare(name, [ast.In()], [_hook("cold")])
+    # The compiler must not see the set: it would guard all of it, and compile again whenever a site turns cold.
+    is_cold = ast.BoolOp(
+        ast.Or(), [ast.Call(_hook("is_compiling"), [], []), ast.Compare(name, [ast.In()], [_hook("cold")])]
+    )
     choice: ast.expr = _at(ast.IfExp(is_cold, iterable, ast.Call(_hook("loop"), [name, later], [])), iterable)
     return choice
 

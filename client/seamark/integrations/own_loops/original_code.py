@@ -1,0 +1,55 @@
+"""Shows the script's functions without hooks to the libraries that read bytecode.
+
+numba compiles it. dill pickles it, and ``datasets`` names the cache of ``map`` by a hash of that pickle.
+"""
+
+from __future__ import annotations
+
+import sys
+from types import CodeType, FunctionType
+from typing import Any
+
+from seamark._base.after_import import AfterImport
+from seamark._base.patching import before_call, patch
+from seamark._base.user_code import codes_in
+from seamark.integrations.own_loops.rewriting import HOOKS
+
+BY_FILE: dict[str, CodeType] = {}
+"""The code of each rewritten file, as Python has compiled it."""
+
+
+def install() -> None:
+    """Patches these libraries when the script imports them."""
+    AfterImport("numba.core.bytecode", _patch_numba).install()
+    AfterImport("dill._dill", _patch_dill).install()
+
+
+def _remove_hooks(function: object) -> None:
+    if type(function) is FunctionType and (module := BY_FILE.get(function.__code__.co_filename)):
+        own = function.__code__
+        if any(HOOKS in code.co_names for code in codes_in(own)):
+            place = own.co_qualname, own.co_firstlineno, own.co_freevars
+            found = [c for c in codes_in(module) if (c.co_qualname, c.co_firstlineno, c.co_freevars) == place]
+            # Two lambdas in one line can't be told apart.
+            function.__code__ = found[0] if len(found) == 1 else own
+
+
+def _patch_numba() -> None:
+    before_call(sys.modules["numba.core.bytecode"], "get_code_object", _remove_hooks)
+
+
+def _patch_dill() -> None:
+    pickler = sys.modules["dill._dill"].Pickler
+    save = pickler.save
+
+    def save_without_hooks(self: Any, thing: Any, *more: Any, **named: Any) -> Any:
+        if type(thing) is not FunctionType:
+            return save(self, thing, *more, **named)
+        hooked = thing.__code__
+        _remove_hooks(thing)
+        try:
+            return save(self, thing, *more, **named)
+        finally:
+            thing.__code__ = hooked
+
+    patch(pickler, "save", save_without_hooks)
