@@ -342,7 +342,7 @@ class TrainingRun:
 
     def _take_snapshot(self, state: TrackedState) -> None:
         state.before_snapshot()
-        vote, accumulates, is_hidden = self._last_vote(), not state.gradients.has_updated, state.gradients.are_hidden
+        vote, accumulates, is_hidden = self._last_vote(), not state.gradients.has_updated, state.is_mid_step
         if vote.leaves and on_all_ranks(not is_hidden):
             self.check(state)
             self.stop(state)

@@ -47,6 +47,8 @@ class DdpState:
     def load_buckets(self, saved: list[list[list[int]]]) -> None:
         """Shows DDP gradients in the saved order, which changes its hooks' states. All ranks call this together."""
         parameters = list(self._state.all_parameters())
+        # A step that has run again on the way to the saved one has shown DDP an order already.
+        self.after_step()
         for ddp, buckets in zip(self._living(), saved, strict=False):
             if not buckets or buckets == self._present_buckets(ddp):
                 continue

@@ -107,9 +107,18 @@ class TrackedState(LoopState):
         of_parameters = [entry for found in plain for entry in found.values()]
         variables.baseline.leave_out_attribute((layer for model in models for layer in model.modules()), "training")
         variables.leave_to_state(weights, [*plain, *of_parameters, *tensors_in(of_parameters), *self.whole.values()])
+        # A GradScaler replaces its dict of stages at each update, and leaves the middle of a step in the old one.
+        variables.baseline.leave_out_contents(
+            each for each in self.whole.values() if isinstance(each, torch.amp.GradScaler)
+        )
 
     def after_step(self) -> None:
         self.gradients.after_step()
+
+    @property
+    def is_mid_step(self) -> bool:
+        """Whether the step in progress has state that no snapshot would have."""
+        return self.gradients.are_hidden or bool(self.state.scaler_stages())
 
     def before_snapshot(self) -> None:
         """All ranks call this together, after each step."""
@@ -148,6 +157,9 @@ class TrackedState(LoopState):
             self.variables.load(saved, lambda: self._load_objects(saved, where), is_other_rank=is_other_rank)
         else:
             self._load_objects(saved, where)
+        # Release 0.4.0 has saved the stages of an earlier step among the variables.
+        for stages in self.state.scaler_stages():
+            stages.clear()
 
     def _load_objects(self, saved: Mapping[str, Any], where: str) -> None:
         self.state.settings.reset_flags()

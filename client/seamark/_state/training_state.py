@@ -132,9 +132,13 @@ class TrainingState:
         for _, _, parameter in self._all_parameters():
             parameter.grad = None
         self.buffers.put_back()
-        for thing in self.objects.values():
-            if isinstance(thing, torch.amp.GradScaler) and thing.is_enabled():
-                scaler_stages(thing).clear()
+        for stages in self.scaler_stages():
+            stages.clear()
+
+    def scaler_stages(self) -> list[dict[int, Any]]:
+        """The stages of each GradScaler that is in the middle of a step: after ``unscale_``, and before ``update``."""
+        scalers = (thing for thing in self.objects.values() if isinstance(thing, torch.amp.GradScaler))
+        return list(filter(None, map(scaler_stages, scalers)))
 
     def back_up_parameters(self) -> None:
         """Copies the parameters into the host's memory, until all ranks have made a step with them.

@@ -44,7 +44,7 @@ def _pieces(value: Any, room: int) -> Iterator[bytes]:
         yield repr(value[:: _stride(len(value))]).encode()
     elif isinstance(value, int | float):
         yield repr(value).encode()
-    elif room > 0 and not isinstance(value, torch.nn.Module):
+    elif room > 0 and not isinstance(value, torch.nn.Module | torch.optim.Optimizer):
         contents = _contents(value)
         # Few enough that each has room for contents of its own.
         contents = contents[:: len(contents) // max(room // 8, 8) + 1]
@@ -56,7 +56,8 @@ def _contents(value: Any) -> Sequence[Any]:
     if isinstance(value, list | tuple):
         return value
     named = value if isinstance(value, Mapping) else getattr(value, "__dict__", {})
-    return [named[key] for key in sorted(named, key=str)]
+    # To format a tensor takes long, and waits for its GPU.
+    return [named[key] for key in sorted(named, key=lambda key: "" if isinstance(key, torch.Tensor) else str(key))]
 
 
 def _stride(size: int) -> int:

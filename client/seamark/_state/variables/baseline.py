@@ -290,8 +290,16 @@ class Baseline:
         )
         self._list_quiet_members()
 
+    def leave_out_contents(self, things: Iterable[Any]) -> None:
+        """From now on, no change counts in the objects that the walk has reached through these."""
+        inside = set(filter(None, map(self.node_of, things)))
+        for node in self.nodes.values():
+            if node.parent in inside:
+                inside.add(node)
+        self.leave_out({key for key, node in self.nodes.items() if node in inside})
+
     def leave_out_attribute(self, things: Iterable[Any], name: str) -> None:
-        """The same for one attribute of some objects."""
+        """From now on, no change counts in one attribute of these objects."""
         merged: dict[int, Collection[Any]] = {}
         for node in filter(None, map(self.node_of, things)):
             if (holder := node.holders.get(ATTRIBUTES)) and name not in holder.ignored:

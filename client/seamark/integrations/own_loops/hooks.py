@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from seamark._base.after_import import AfterImport
 from seamark._base.environment import STARTUP_DIRECTORY, WORKER
-from seamark._base.patching import after_call, patch
+from seamark._base.patching import after_call, before_call, patch
 from seamark._base.user_code import SEAMARK, is_users_file
 from seamark.integrations.own_loops import original_code
 from seamark.integrations.own_loops.files import FILES
@@ -198,14 +198,20 @@ def _watch_torch() -> None:
     from seamark._torch import hooks
     from seamark._torch.group import after_each_default_group
 
-    def before_update(optimizer: Any, *_: object) -> None:
+    def before_update(optimizer: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
         if _script == (os.getpid(), threading.get_ident()):
-            tracker().before_update(optimizer)
+            tracker().before_update(optimizer, has_closure=any(map(callable, (*arguments, *named.values()))))
+
+    def before_scaled_update(scaler: Any, optimizer: Any, *_: object, **__: object) -> None:
+        """A step that overflows changes the scale and the position in the data, so it counts too."""
+        if not is_compiling() and _is_script() and scaler.is_enabled() and optimizer in optimizers:
+            before_update(optimizer, (), {})
 
     _script = os.getpid(), threading.main_thread().ident or 0
     is_compiling, _is_under_compiler = torch.compiler.is_compiling, hooks.compiler_callback
     cold.clear()
     register_optimizer_step_pre_hook(hooks.never_compiled(before_update))
+    before_call(torch.amp.GradScaler, "step", before_scaled_update)
     after_call(torch.optim.Optimizer, "__init__", optimizers.add)
     # The tracker watches all loaders, also those that begin a pass before the first loop.
     after_call(torch.utils.data.DataLoader, "__init__", lambda _: _is_script() and tracker())

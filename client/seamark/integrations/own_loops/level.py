@@ -8,11 +8,14 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
+import torch
+
 from seamark._state.encoding import NotCopied, to_bytes
 from seamark._state.loaders.batches import Epoch
 from seamark._state.loop_position import packed_position, unpacked_position
 from seamark._state.schema import Position
 from seamark._torch.group import on_all_ranks, own_rank, world_size
+from seamark._torch.hooks import autograd_nodes
 from seamark.integrations.own_loops.rewriting import Site
 
 if TYPE_CHECKING:
@@ -97,6 +100,27 @@ class Level:
         self.saved: Saved | None = None
         self.planned: dict[tuple[str, int], list[Saved]] = {}
         """By site and number: the loop that the present turn has to come to, and those inside of it."""
+        self.stepped: dict[int, int] = {}
+        """While it counts as a part of one step: by the id of an optimizer, the turn in which that has stepped."""
+        self._yields_optimizers, self._nodes_at_entry = False, autograd_nodes()
+
+    def note_first_item(self, item: object) -> None:
+        """Finds out whether the loop goes through optimizers, also by ``zip``, ``enumerate`` or ``items``."""
+        if type(item) is tuple:
+            for part in item:
+                self.note_first_item(part)
+        self._yields_optimizers |= issubclass(type(item), torch.optim.Optimizer)
+
+    def is_part_of_step(self, optimizer: object, parent: Level | None) -> bool:
+        """Whether this loop, in which an optimizer is about to step, only applies the updates of a single step.
+
+        Such a loop goes through optimizers, or the forward pass came before it. And no optimizer steps in two turns.
+        """
+        follows_forward = parent is not None and parent._nodes_at_entry != self._nodes_at_entry == autograd_nodes()
+        if self.trains or self.items.has_data_loader or not (self._yields_optimizers or follows_forward):
+            return False
+        turn = max(self.counted, self.items.taken)
+        return self.stepped.setdefault(id(optimizer), turn) == turn
 
     def packed(self) -> dict[str, Any]:
         """As plain data. It is a stored format."""

@@ -64,6 +64,8 @@ class Tracker:
         self._executions, self._idle = Counter[str](), Counter[str]()
         """By site: those outside of a training, and those without an update."""
         self._training_sites: set[str] = set()
+        self._parts_of_steps: set[str] = set()
+        """The sites that only go through the optimizers of one step. They stay cold."""
         self._reached: set[tuple[str, int]] = set()
         self._given_up: Level | None = None
         self._has_updated = self._has_voted = False
@@ -172,6 +174,8 @@ class Tracker:
                         return
                 if (item := next(level.items, _END)) is _END:
                     break
+                if level.items.taken == 1:
+                    level.note_first_item(item)
                 self._at_top(level)
                 yield item
             self._at_end(level)
@@ -249,7 +253,10 @@ class Tracker:
         # An exception that is being handled may hold the inner loops for longer.
         del self._levels[self._levels.index(level) :]
         training, self._given_up = self._training, None if level is self._given_up else self._given_up
-        if not level.trains:
+        if not level.trains and len(level.stepped) > 1:
+            self._parts_of_steps.add(level.site.name)
+            self._cold.add(level.site.name)
+        elif not level.trains:
             self._count_idle(level.site)
         elif training and level is training.outermost:
             self._training, self._last_run = None, training.run or self._last_run
@@ -269,18 +276,23 @@ class Tracker:
 
     # --- the training --------------------------------------------------------------------------------------
 
-    def before_update(self, optimizer: Any) -> None:
-        """Call it before each step of any optimizer."""
+    def before_update(self, optimizer: Any, *, has_closure: bool = False) -> None:
+        """Call it before each step of any optimizer, also one that a GradScaler may skip."""
         if self._given_up or self._is_left_to_others():
             return
+        levels = self._levels
+        # With a closure, the forward pass is still to come.
+        parent = levels[-2] if len(levels) > 1 and not has_closure else None
+        if levels and levels[-1].is_part_of_step(optimizer, parent):
+            levels = levels[:-1]
         if self._training is None:
-            self._begin_training(optimizer)
+            self._begin_training(optimizer, levels)
         if (training := self._training) is None:
             return
         self._has_updated, self._has_voted = True, False
         if not training.start.has_weights_of(optimizer):
             return
-        own = self._levels[self._levels.index(training.outermost) :]
+        own = levels[levels.index(training.outermost) :]
         if not own[-1].trains:
             for level, inner in itertools.zip_longest(own, own[1:]):
                 if level is not training.outermost and not level.trains:
@@ -292,8 +304,8 @@ class Tracker:
             own[-1].to_warm |= self._cold_sites_around()
         training.before_update(optimizer, own[-1])
 
-    def _begin_training(self, optimizer: Any) -> None:
-        owner = next((level for level in self._levels if level.start and level.start.has_weights_of(optimizer)), None)
+    def _begin_training(self, optimizer: Any, levels: list[Level]) -> None:
+        owner = next((level for level in levels if level.start and level.start.has_weights_of(optimizer)), None)
         if owner is None:
             warmed = self._cold_sites_around()
             self._cold -= warmed
@@ -313,7 +325,7 @@ class Tracker:
     def _cold_sites_around(self) -> set[str]:
         """Those of the loops that the script is in."""
         places = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_stack(sys._getframe())]
-        cold = (self._sites[name] for name in self._cold if name in self._sites)
+        cold = (self._sites[name] for name in self._cold - self._parts_of_steps if name in self._sites)
         return {site.name for site in cold if any(file == site.file and line in site.lines for file, line in places)}
 
     def _open(self, training: OwnTraining) -> None:
