@@ -11,7 +11,7 @@ import torch
 from seamark._state.in_place import can_take
 from seamark._state.state_dicts import parameters_of
 from seamark._state.training_state import TrainingState
-from seamark._torch.tensors import local
+from seamark._torch.tensors import from_sparse_parts, has_memory, local, sparse_parts
 
 
 class Gradients:
@@ -64,24 +64,28 @@ class Gradients:
         """Whether FSDP or Megatron may hold gradients elsewhere, until a later step uses them."""
         return (self._state.is_sharded and not self.has_updated) or self._state.megatron.hide_gradients
 
-    def packed(self) -> dict[str, torch.Tensor]:
+    def packed(self) -> dict[str, Any]:
         """The value of ``Metadata.gradients``."""
         return {
-            name: local(parameter.grad)
+            name: sparse_parts(parameter.grad) if parameter.grad.is_sparse else local(parameter.grad)
             for name, parameter in self._parameters
             if parameter.grad is not None and not self._is_unused(name, parameter.grad)
         }
 
-    def load(self, packed: Mapping[str, torch.Tensor]) -> None:
+    def load(self, packed: Mapping[str, Any]) -> None:
         """Takes it over, into the gradients that exist."""
         for name, parameter in self._parameters:
             if name not in packed:
                 parameter.grad = None
+                continue
+            if not isinstance(packed[name], torch.Tensor):
+                parameter.grad = from_sparse_parts(packed[name], parameter)
                 continue
             if not can_take(parameter.grad, packed[name]):
                 parameter.grad = torch.empty_like(parameter)
             local(parameter.grad).copy_(packed[name])
 
     def _is_unused(self, name: str, gradient: torch.Tensor) -> bool:
-        # A sparse gradient can't be saved, so the script has no time to show that it deletes those.
-        return name in self._used and name not in self._reused and (name in self._deleted or gradient.is_sparse)
+        if not gradient.is_sparse and not has_memory(gradient):
+            return True
+        return name in self._used and name not in self._reused and name in self._deleted

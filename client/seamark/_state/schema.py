@@ -119,8 +119,8 @@ class Metadata(TypedDict, total=False):
     # --- of seamark.track and --auto-resume ---
     objects: str
     """JSON with the class of each object, and the whole shape of each parameter."""
-    gradients: dict[str, torch.Tensor]
-    """By the full names of parameters, the gradients that the next step adds to."""
+    gradients: dict[str, Any]
+    """By the full names of parameters, the gradients that the next step adds to. A sparse one is a tuple."""
     buckets: list[list[list[int]]]
     """For each DistributedDataParallel, the numbers of the parameters in its buckets."""
     gathering_hooks: list[bool]

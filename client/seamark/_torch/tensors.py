@@ -43,14 +43,27 @@ def is_sharded(value: object) -> bool:
 
 
 def has_memory(tensor: Any) -> bool:
-    """False for a parameter whose memory FSDP has freed, and for one that is not made yet."""
+    """False for a parameter that FSDP has freed or that is not made yet, and for an outdated output of a CUDA graph."""
     if torch.nn.parameter.is_lazy(tensor):
         return False
     own = getattr(tensor, "_local_tensor", tensor)
     try:
+        own.data_ptr()
         return bool(own.untyped_storage().nbytes() or not own.numel())
     except (RuntimeError, NotImplementedError):  # a sparse tensor, or one inside of torch.func
         return False
+
+
+def sparse_parts(tensor: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, bool]:
+    """The indices and values of a sparse tensor, and whether it is coalesced. To coalesce it would round its sums."""
+    return tensor._indices(), tensor._values(), tensor.is_coalesced()
+
+
+def from_sparse_parts(parts: Any, like: torch.Tensor) -> torch.Tensor:
+    """A sparse tensor with a copy of these parts, and the shape and device of ``like``."""
+    indices, values = (part.to(like.device, copy=True) for part in parts[:2])
+    with torch.sparse.check_sparse_tensor_invariants():
+        return torch.sparse_coo_tensor(indices, values, like.shape, is_coalesced=parts[2])
 
 
 def addresses_of(tensors: list[Any]) -> list[int]:
