@@ -227,6 +227,14 @@ def attributes_of(thing: object) -> dict[str, Any]:
     return found
 
 
+def find_loaded(module: str, name: str) -> Any:
+    """What an imported module has under a name. No module is imported for it, and no ``__getattr__`` runs."""
+    found: Any = sys.modules.get(module)
+    for part in name.split("."):
+        found = attributes_of(found).get(part)
+    return found
+
+
 def contents(thing: Any, part: str) -> dict[Any, Any]:
     """A copy of a part. The keys of a sequence are its indexes."""
     if part == SEQUENCE:

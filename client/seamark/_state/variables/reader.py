@@ -1,7 +1,7 @@
 """Gives the objects of a baseline the changes that a `VariableWriter` has found, perhaps in another process.
 
 The changes may be from a file, so they call no function of their choice: an object is only made of a class that the
-script has imported, and without its constructor. A function is never made, and never looked up by its name.
+script has imported, and without its constructor. ``functions`` says which functions they may name.
 
 An object that the script's code has made again is filled, so that it keeps what no snapshot has, such as its hooks. But
 a tensor is only written to if it is a part of the baseline or is trained: a batch may be a view of the data set.
@@ -12,11 +12,11 @@ from __future__ import annotations
 import array
 import dataclasses
 import enum
+import functools
 import random
-import sys
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Container, Mapping
-from types import SimpleNamespace
+from types import CellType, MethodType, SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -27,12 +27,13 @@ from seamark._base.user_code import is_users_class
 from seamark._state.in_place import can_take
 from seamark._state.random_numbers import set_state
 from seamark._state.state_dicts import from_builtin
-from seamark._state.variables import kinds
+from seamark._state.variables import functions, kinds
 from seamark._state.variables.baseline import MISSING, Baseline, Contents, Path
 from seamark._state.variables.kinds import ATOMS, ITEMS, SCALARS, SEQUENCE, Kind
 from seamark._state.variables.watches import LongWatch
 from seamark._state.variables.writer import FACTORIES, class_name
 from seamark._torch import gpu
+from seamark._torch.hooks import enable_step_hooks
 from seamark._torch.tensors import has_memory, is_sharded, local
 
 BIT_GENERATORS: dict[str, Any] = {kind.__name__: kind for kind in np.random.BitGenerator.__subclasses__()}
@@ -204,7 +205,10 @@ class VariableReader:
         if id(present) in self._filled or self._baseline.node_of(present):
             present = MISSING
         self._filled.add(id(present))
-        made = self._object(number, present) if node[0] == "object" else self._data(node, present, in_place=False)
+        if node[0] == "no_grad":
+            made = torch.no_grad()(self._value(node[1], functions.inside_no_grad(present) or MISSING))
+        else:
+            made = self._object(number, present) if node[0] == "object" else self._data(node, present, in_place=False)
         self._made[number] = made
         return made
 
@@ -215,6 +219,8 @@ class VariableReader:
     def _object(self, number: int, present: Any) -> Any:
         _, name, parts, detail = self._saved["nodes"][number]
         is_there = present is not MISSING and class_name(present) == tuple(name) and kinds.kind_of(present) is Kind.OPEN
+        if not is_there and (made := self._callable(tuple(name), parts, detail)) is not None:
+            return made
         kind = type(present) if is_there else self._class_named(*name)
         if issubclass(kind, tuple | frozenset):
             before = kinds.contents(present, SEQUENCE) if is_there else {}
@@ -234,6 +240,22 @@ class VariableReader:
             raise
         return thing
 
+    def _callable(self, name: tuple[str, ...], parts: Mapping[str, Any], detail: Any) -> Any:
+        """Makes a function, a method or a ``partial``. Returns None for other objects, and if that is not possible."""
+        keys, values = parts.get(kinds.SLOTS, ((), ()))
+        if not (name in (_METHOD, _PARTIAL) or (detail and "__closure__" in keys)):
+            return None
+        if (slots := self._try(None, self._contents, keys, values, {})) is MISSING:
+            return None
+        if name == _METHOD:
+            is_allowed = functions.is_restorable(slots["__func__"])
+            return MethodType(slots["__func__"], slots["__self__"]) if is_allowed else None
+        if name == _PARTIAL:
+            is_allowed = functions.is_restorable(slots["func"])
+            return functools.partial(slots["func"], *slots["args"], **slots["keywords"]) if is_allowed else None
+        is_complete = all(kinds.contents(cell, kinds.SLOTS) for cell in slots["__closure__"] or ())
+        return functions.restored(detail, slots) if is_complete else None
+
     def _fill(self, thing: Any, part: str, keys: list[Any] | None, values: list[Any]) -> None:
         present = kinds.contents(thing, part)
         if part in (ITEMS, SEQUENCE):
@@ -248,7 +270,9 @@ class VariableReader:
                     self.lost.append(self._path)
 
     def _class_named(self, module: str, name: str) -> type:
-        kind = _find(module, name)
+        if (module, name) == class_name(CellType()):
+            return CellType
+        kind = kinds.find_loaded(module, name)
         if kind is None:
             known = (thing if isinstance(thing, type) else type(thing) for _, thing in self._baseline.things(object))
             kind = next((each for each in known if (each.__module__, each.__qualname__) == (module, name)), None)
@@ -278,6 +302,8 @@ class VariableReader:
             defaultdict.__init__(thing, None if factory is MISSING else factory)
         if isinstance(thing, nn.Module):
             vars(thing).update(vars(nn.Module()))
+        elif isinstance(thing, torch.optim.Optimizer):
+            enable_step_hooks(thing)
         return thing
 
     def _data(self, node: tuple[Any, ...], present: Any, *, in_place: bool) -> Any:
@@ -340,7 +366,8 @@ class VariableReader:
         return present
 
 
-_CONSTRUCTED = (OrderedDict, defaultdict, deque, dict, list, set, SimpleNamespace)
+_CONSTRUCTED = (OrderedDict, defaultdict, deque, dict, list, set, SimpleNamespace, CellType)
+_METHOD, _PARTIAL = ("builtins", "method"), ("functools", "partial")
 
 
 def _kept(present: Any, *, is_loss: bool) -> Any:
@@ -353,14 +380,6 @@ def _device(*, on_gpu: bool) -> torch.device:
     return torch.device("cuda", gpu.own()) if on_gpu and torch.cuda.is_available() else torch.device("cpu")
 
 
-def _find(module: str, name: str) -> Any:
-    """What an imported module has under a name. No module is imported for it, and no ``__getattr__`` runs."""
-    found: Any = sys.modules.get(module)
-    for part in name.split("."):
-        found = kinds.attributes_of(found).get(part)
-    return found
-
-
 def _member(module: str, kind: str, name: str) -> Any:
-    found = _find(module, kind)
+    found = kinds.find_loaded(module, kind)
     return _kept(found.__members__.get(name, MISSING) if isinstance(found, enum.EnumType) else MISSING, is_loss=True)

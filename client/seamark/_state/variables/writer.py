@@ -9,8 +9,8 @@ new      number                        an entry of "nodes", which several values
 left     size                          stays as the new process has it. With None, nothing is lost by that
 =======  ============================  ======================================================================
 
-A *node* is a tuple that begins with "tensor", "alias", "array", "generator", "iterator" or "object"; the methods of
-`VariableWriter` show the rest. The result has these keys:
+A *node* is a tuple that begins with "tensor", "alias", "array", "generator", "iterator", "no_grad" or "object"; the
+methods of `VariableWriter` show the rest. The result has these keys:
 
 =======  =====================================================================================================
 changes  for each part of an old object or each scope: its path, the part, the keys, their values, and the
@@ -38,7 +38,7 @@ from torch import nn
 
 from seamark._base.user_code import is_users_class, is_users_function
 from seamark._state.random_numbers import is_generator, state_of
-from seamark._state.variables import kinds
+from seamark._state.variables import functions, kinds
 from seamark._state.variables.baseline import LONG, Baseline, Contents, Path
 from seamark._state.variables.kinds import ATOMS, ATTRIBUTES, ITEMS, SCALARS, SEQUENCE, Kind
 from seamark._state.variables.watches import LongWatch, Watch
@@ -162,11 +162,11 @@ class VariableWriter:
         ]
 
     def _is_lost_function(self, thing: Any) -> bool:
-        """Whether it is one like ``F.gelu``. A saved state may not name a function, so it can't be put back."""
+        """Whether it is one like ``F.gelu``, which a saved state may not name."""
         if type(thing) is types.BuiltinFunctionType:
             is_of_library = isinstance(thing.__self__, types.ModuleType | None)
         else:
-            is_function = type(thing) is types.FunctionType and not is_users_function(thing)
+            is_function = type(thing) is types.FunctionType and not functions.is_restorable(thing)
             is_of_library = is_function and "<locals>" not in thing.__code__.co_qualname
         return is_of_library and not self._baseline.node_of(thing)
 
@@ -206,7 +206,9 @@ class VariableWriter:
             return _atom(thing)
         if old := self._baseline.node_of(thing):
             return "old", old.path
-        if kind is Kind.OF_PROCESS or self._baseline.is_closed(thing) or _is_wrapper(thing):
+        inner = functions.inside_no_grad(thing)
+        is_of_process = (kind is Kind.OF_PROCESS or _is_wrapper(thing)) and not functions.is_restorable(inner or thing)
+        if is_of_process or self._baseline.is_closed(thing):
             # A data set has a smaller budget. What it reads is a part of its loader's position.
             if self._bytes == WHOLE.bytes and kinds.is_input(thing):
                 self.inputs.append(self._path)
@@ -219,6 +221,8 @@ class VariableWriter:
         self._nodes.append(None)
         if position:
             self._nodes[number] = "iterator", self.value(position[0]), position[1]
+        elif inner:
+            self._nodes[number] = "no_grad", self.value(inner)
         else:
             self._nodes[number] = self._node_of_data(thing) if kind is Kind.DATA else self._node_of_object(thing)
         return "new", number
@@ -250,6 +254,8 @@ class VariableWriter:
         if isinstance(thing, defaultdict):
             factory = thing.default_factory
             detail = factory.__name__ if factory in FACTORIES.values() else self.value(factory)  # type: ignore[union-attr]
+        elif type(thing) is types.FunctionType:
+            detail = functions.name_of(thing)
         return "object", class_name(thing), parts, detail
 
     def _node_of_data(self, thing: Any) -> tuple[Any, ...]:

@@ -204,7 +204,7 @@ def _watch_torch() -> None:
 
     def before_scaled_update(scaler: Any, optimizer: Any, *_: object, **__: object) -> None:
         """A step that overflows changes the scale and the position in the data, so it counts too."""
-        if not is_compiling() and _is_script() and scaler.is_enabled() and optimizer in optimizers:
+        if not is_compiling() and _is_script() and scaler.is_enabled() and hasattr(optimizer, "param_groups"):
             before_update(optimizer, (), {})
 
     _script = os.getpid(), threading.main_thread().ident or 0
