@@ -26,6 +26,7 @@ import msgspec
 import numpy as np
 import torch
 
+from seamark._torch import gpu
 from seamark._torch.modules import STATE_METADATA
 from seamark._torch.tensors import is_sharded
 
@@ -286,10 +287,10 @@ class NotCopied(Exception):
     """The state is too large, sharded, or has other objects than tensors and builtins."""
 
 
-def _tensor(dtype: str, shape: tuple[int, ...], on_gpu: bool, data: bytes) -> torch.Tensor:
+def _tensor(dtype: str, shape: tuple[int, ...], place: int, data: bytes) -> torch.Tensor:
     tensor = torch.empty(shape, dtype=DTYPES[dtype], device="cpu")
     memory_of(tensor)[:] = data
-    return tensor.cuda() if on_gpu and torch.cuda.is_available() else tensor
+    return tensor.to(gpu.device_at(place))
 
 
 def _same(value: object) -> object:
@@ -310,8 +311,8 @@ class _Writer(pickle.Pickler):
         if isinstance(value, torch.Tensor) and not is_sharded(value) and value.layout is torch.strided:
             self._room -= value.nbytes
             if self._room >= 0:
-                data = bytes(memory_of(value.detach()))
-                return _tensor, (str(value.dtype).removeprefix("torch."), tuple(value.shape), value.is_cuda, data)
+                data, place = bytes(memory_of(value.detach())), gpu.place_of(value.device)
+                return _tensor, (str(value.dtype).removeprefix("torch."), tuple(value.shape), place, data)
         if isinstance(value, np.generic):
             return _same, (value.item(),)
         for kind in (dict, list, tuple):

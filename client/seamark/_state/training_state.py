@@ -28,7 +28,7 @@ from seamark._state.state_dicts import (
 from seamark._state.stateful import Value, as_metric, as_value
 from seamark._torch import gpu
 from seamark._torch.modules import all_buffers, scaler_stages
-from seamark._torch.tensors import is_sharded, local, map_tensors, on_gpu, to_gpu, tree_leaves
+from seamark._torch.tensors import is_sharded, local, map_tensors, on_gpu, tensors_by_path, tree_leaves
 
 BUILD = "build() returned"
 
@@ -64,6 +64,7 @@ class TrainingState:
                 known = {id(parameter) for _, _, parameter in self._all_parameters()}
                 if others := [parameter for parameter in parameters_of(thing) if id(parameter) not in known]:
                     self.parameters[name + WITHOUT_MODEL] = {str(index): tensor for index, tensor in enumerate(others)}
+        gpu.note_model(self.all_parameters())
         self.shard = self._find_shard()
         """This rank's place among the ranks that share a model; empty if it has the whole one."""
         self.buffers = Buffers(dict(self.models()))
@@ -303,7 +304,7 @@ class TrainingState:
         existing = OptimizerTensors(keeping, self.all_parameters())
 
         def placed(name: str) -> Any:
-            devices = dict.fromkeys(paths[name], gpus[name]) if name in gpus else {}
+            devices = self._gpus_of(name, state[name], paths[name], gpus[name]) if name in gpus else {}
 
             def place(path: str, tensor: torch.Tensor) -> torch.Tensor:
                 device = devices.get(path, tensor.device)
@@ -329,7 +330,24 @@ class TrainingState:
     def on_devices(self, name: str, value: Any, state: Mapping[str, Any]) -> Any:
         """The value of an object in a packed state, with its tensors on the models' GPU if they were on one."""
         device = self._gpu_for(name)
-        return value if device is None else to_gpu(value, metadata(state).get("on_a_GPU", {}).get(name, []), device)
+        if device is None:
+            return value
+        devices = self._gpus_of(name, value, metadata(state).get("on_a_GPU", {}).get(name, []), device)
+        return map_tensors(lambda path, tensor: tensor.to(devices[path]) if path in devices else tensor, value)
+
+    def _gpus_of(self, name: str, saved: Any, paths: list[str], usual: torch.device) -> dict[str, torch.device]:
+        """The GPU for each of these tensors in an object's saved state. With a ``device_map``, a process has several.
+
+        An optimizer's tensor follows its parameter, and any other the tensor that it replaces.
+        """
+        thing, like = (self._stateful | self._in_modules).get(name), dict[str, torch.Tensor]()
+        if paths and thing is not None and len(gpu.devices()) > 1:
+            if isinstance(thing, torch.optim.Optimizer) and has_torch_format(saved):
+                for index, parameter in enumerate(parameters_of(thing)):
+                    like |= dict.fromkeys(tensors_by_path({"state": {index: saved["state"].get(index)}}), parameter)
+            else:
+                like = tensors_by_path(to_builtin(thing.state_dict()))
+        return {path: like[path].device if path in like and like[path].is_cuda else usual for path in paths}
 
     def _gpu_for(self, name: str) -> torch.device | None:
         """That of the models. If they are on none, as with offloading, only optimizers stay with them."""

@@ -7,12 +7,16 @@ import ctypes
 import queue
 import sys
 import threading
+from collections.abc import Iterable
 from types import FrameType
 from typing import Any
 
 _STARTING = frozenset({"_lazy_init", "is_available", "device_count"})
 """The functions of ``torch.cuda`` in which the driver starts."""
 _RELAXED = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
+
+
+_of_model: int | None = None
 
 
 def is_used() -> bool:
@@ -41,13 +45,40 @@ def devices() -> list[int]:
 
 
 def own() -> int | None:
-    """The GPU that has this process's tensors, if it works on any. Of several it is the current one, or the first."""
+    """The GPU that has this process's tensors, if it works on any. Of several it is that of the model."""
     found = devices()
+    if _of_model in found:
+        return _of_model
     if len(found) > 1:
         # A script that never calls set_device easily gets an empty context on GPU 0.
         cuda = sys.modules["torch"].cuda
         return min(found, key=lambda device: (not cuda.memory_reserved(device), device != cuda.current_device()))
     return found[0] if found else None
+
+
+def note_model(parameters: Iterable[Any]) -> None:
+    """From now on, `own` is the GPU of the first of these parameters that is on one."""
+    global _of_model
+    _of_model = next((parameter.device.index for parameter in parameters if parameter.is_cuda), None)
+
+
+def place_of(device: Any) -> int:
+    """A device as states store it: False for the CPU, True for `own`, and 2, 3 and so on for the GPUs after that.
+
+    After a failure, a rank may have GPUs with other numbers.
+    """
+    if device.type != "cuda" or device.index in (None, _of_model) or (first := own()) in (None, device.index):
+        return bool(device.type == "cuda")
+    return 1 + int((device.index - first) % sys.modules["torch"].cuda.device_count())
+
+
+def device_at(place: int) -> Any:
+    """The device of this process for a result of `place_of`."""
+    torch: Any = sys.modules["torch"]
+    if not place or not torch.cuda.is_available():
+        return torch.device("cpu")
+    first = torch.cuda.current_device() if (found := own()) is None else found
+    return torch.device("cuda", (first + place - 1) % torch.cuda.device_count())
 
 
 def synchronize() -> None:

@@ -103,6 +103,11 @@ def to_gpu(state: Any, paths: list[str], gpu: torch.device) -> Any:
     return map_tensors(lambda path, tensor: tensor.to(gpu) if path in wanted else tensor, state)
 
 
+def tensors_by_path(state: Any) -> dict[str, torch.Tensor]:
+    """The tensors in a builtin state, by the paths that `map_tensors` uses."""
+    return {keystr(path): leaf for path, leaf in tree_leaves_with_path(state) if isinstance(leaf, torch.Tensor)}
+
+
 def map_tensors(function: Callable[[str, torch.Tensor], torch.Tensor], state: Any) -> Any:
     """The same state with what a function returns for each tensor and its path."""
     return tree_map_with_path(

@@ -68,7 +68,7 @@ ATOMS: dict[str, tuple[type, Callable[[Any], Any], Callable[[Any], Any]]] = {
     "size": (torch.Size, list, torch.Size),
     "dtype": (torch.dtype, str, lambda plain: {str(each): each for each in _dtypes()}[plain]),
     # After a fault, a rank may have a GPU with another number.
-    "device": (torch.device, lambda atom: atom.type, lambda plain: torch.device(plain, _own_index(plain))),
+    "device": (torch.device, lambda atom: gpu.place_of(atom) or atom.type, lambda plain: _device(plain)),
     "numpy": (np.generic, lambda atom: (atom.dtype.str, atom.tobytes()), lambda plain: _numpy_scalar(*plain)),
     "numpy dtype": (np.dtype, lambda atom: atom.str, np.dtype),
 }
@@ -300,8 +300,10 @@ def _dtypes() -> list[torch.dtype]:
     return [value for value in vars(torch).values() if type(value) is torch.dtype]
 
 
-def _own_index(device_type: str) -> int | None:
-    return gpu.own() if device_type == "cuda" else None
+def _device(plain: int | str) -> torch.device:
+    """Release 0.4.0 has stored each GPU as "cuda"."""
+    place = True if plain == "cuda" else plain
+    return torch.device(place) if isinstance(place, str) else gpu.device_at(place)
 
 
 def _numpy_scalar(dtype: str, data: bytes) -> Any:

@@ -37,9 +37,9 @@ from seamark._torch.hooks import enable_step_hooks
 from seamark._torch.tensors import has_memory, is_sharded, local
 
 BIT_GENERATORS: dict[str, Any] = {kind.__name__: kind for kind in np.random.BitGenerator.__subclasses__()}
-GENERATORS: dict[str, Callable[[Any, bool], Any]] = {
+GENERATORS: dict[str, Callable[[Any, int], Any]] = {
     "random": lambda _, __: random.Random(0),
-    "torch._C": lambda _, on_gpu: torch.Generator(_device(on_gpu=on_gpu)),
+    "torch._C": lambda _, place: torch.Generator(gpu.device_at(place)),
     "numpy.random.mtrand": lambda _, __: np.random.RandomState(0),
     "numpy.random._generator": lambda state, _: np.random.Generator(BIT_GENERATORS[state["bit_generator"]](0)),
 }
@@ -313,9 +313,9 @@ class VariableReader:
         if word == "tensor":
             return self._tensor(present, *details, in_place=in_place)
         if word == "generator":
-            name, state, on_gpu = details
+            name, state, place = details
             if present is MISSING or class_name(present) != tuple(name):
-                present = _kept(GENERATORS[name[0]](state, on_gpu) if name[0] in GENERATORS else MISSING, is_loss=True)
+                present = _kept(GENERATORS[name[0]](state, place) if name[0] in GENERATORS else MISSING, is_loss=True)
             set_state(present, state)
             return present
         number, kind, dtype, shape = details
@@ -333,7 +333,7 @@ class VariableReader:
         return present if in_place or np.array_equal(present, values) else values.copy()
 
     def _tensor(self, present: Any, *details: Any, in_place: bool) -> Any:
-        number, kind, on_gpu, is_trained, gradient, strides, sharded_as = details
+        number, kind, place, is_trained, gradient, strides, sharded_as = details
         values, is_tensor = self._saved["tensors"][number], isinstance(present, torch.Tensor)
         if is_tensor and not has_memory(present):
             return present
@@ -349,7 +349,7 @@ class VariableReader:
             # The script has resized it.
             present.data = values.to(present.device, copy=True)
         elif not (can_take(present, values) and torch.equal(local(present), values.to(local(present).device))):
-            made = torch.empty(values.shape, dtype=values.dtype, device=_device(on_gpu=on_gpu))
+            made = torch.empty(values.shape, dtype=values.dtype, device=gpu.device_at(place))
             if strides:
                 # The layout decides the order in which kernels add, and so the last bits.
                 order = sorted(range(made.dim()), key=lambda dimension: -strides[dimension])
@@ -374,10 +374,6 @@ def _kept(present: Any, *, is_loss: bool) -> Any:
     if present is MISSING:
         raise _Missing(is_loss=is_loss)
     return present
-
-
-def _device(*, on_gpu: bool) -> torch.device:
-    return torch.device("cuda", gpu.own()) if on_gpu and torch.cuda.is_available() else torch.device("cpu")
 
 
 def _member(module: str, kind: str, name: str) -> Any:

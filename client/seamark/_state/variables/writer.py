@@ -42,6 +42,7 @@ from seamark._state.variables import functions, kinds
 from seamark._state.variables.baseline import LONG, Baseline, Contents, Path
 from seamark._state.variables.kinds import ATOMS, ATTRIBUTES, ITEMS, SCALARS, SEQUENCE, Kind
 from seamark._state.variables.watches import LongWatch, Watch
+from seamark._torch import gpu
 from seamark._torch.modules import INTERNALS, has_reducer
 from seamark._torch.tensors import has_memory, is_sharded, local
 
@@ -262,8 +263,8 @@ class VariableWriter:
         if isinstance(thing, torch.Tensor):
             return self._node_of_tensor(thing)
         if is_generator(type(thing)):
-            on_gpu = isinstance(thing, torch.Generator) and thing.device.type == "cuda"
-            return "generator", class_name(thing), state_of(thing), on_gpu
+            place = isinstance(thing, torch.Generator) and gpu.place_of(thing.device)
+            return "generator", class_name(thing), state_of(thing), place
         kind = thing.typecode if isinstance(thing, array.array) else type(thing).__name__
         # A view would keep a bytearray from growing.
         values = np.asarray(thing) if isinstance(thing, np.ndarray) else np.frombuffer(bytes(thing), np.uint8)
@@ -284,7 +285,7 @@ class VariableWriter:
         strides = None if own.is_contiguous() else own.stride()
         kind = "parameter" if isinstance(tensor, nn.Parameter) else "tensor"
         sharded_as = (old.path if old else ()) if is_sharded(tensor) else None
-        return "tensor", self._number_of(own), kind, own.is_cuda, is_trained, gradient, strides, sharded_as
+        return "tensor", self._number_of(own), kind, gpu.place_of(own.device), is_trained, gradient, strides, sharded_as
 
     def _number_of(self, tensor: torch.Tensor, *, is_counted: bool = True) -> int:
         self._use(0, tensor.nbytes * is_counted)
