@@ -11,9 +11,7 @@ import functools
 import importlib
 import logging
 import os
-import random
 import sys
-import zlib
 
 from seamark._base.after_import import AfterImport
 from seamark._base.environment import AUTO_RESUME
@@ -21,6 +19,7 @@ from seamark._worker import launched
 from seamark.integrations.attaching import attaching
 from seamark.integrations.found_trainings import tell_that_nothing_is_found
 from seamark.integrations.own_loops import hooks
+from seamark.integrations.seeding import seed_as_at_first
 
 FRAMEWORKS = {
     "transformers.trainer": "seamark.integrations.transformers_loop",
@@ -57,17 +56,6 @@ def attach(module: str) -> None:
     # The script may only import the framework, and train in a loop of its own.
     with attaching(is_trainer=False):
         importlib.import_module(module).attach()
-
-
-def seed_as_at_first(rank: object) -> None:
-    """Gives each process of this rank the same random seed.
-
-    So after a fault, a script that sets no seed splits its data and makes its frozen layers as it did before.
-    """
-    seed = zlib.crc32(f"{os.environ[AUTO_RESUME]} {rank}".encode(errors="replace"))
-    random.seed(seed)
-    AfterImport("numpy.random", lambda: sys.modules["numpy.random"].seed(seed)).install()
-    AfterImport("torch", lambda: sys.modules["torch"].default_generator.manual_seed(seed)).install()
 
 
 def _at_exit(pid: int) -> None:

@@ -18,6 +18,7 @@ from seamark._base.patching import before_call, replaced
 from seamark._worker import launched
 from seamark.integrations import auto_resume
 from seamark.integrations.own_loops import hooks
+from seamark.integrations.seeding import seed_as_at_first
 
 RUN_AS_MAIN = "_run_module_as_main"
 """Python itself calls this function of ``runpy``, for ``-m`` and for a script that is a directory or an archive."""
@@ -53,7 +54,7 @@ def _begin_spawned(data: dict[str, Any]) -> None:
 def _seed(name: str) -> None:
     """Each process gets another seed, as without Seamark, and the same one after a fault."""
     kind = (name, *map(os.environ.get, ("RANK", "LOCAL_RANK", "NODE_RANK")), os.path.basename(sys.argv[0]))
-    auto_resume.seed_as_at_first((*kind, launched.count_start(kind)))
+    seed_as_at_first((*kind, launched.count_start(kind)))
 
 
 def _around_main(script: str | None) -> None:

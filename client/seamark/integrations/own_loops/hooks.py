@@ -25,6 +25,7 @@ from seamark.integrations.own_loops import original_code
 from seamark.integrations.own_loops.files import FILES
 from seamark.integrations.own_loops.index import INDEX
 from seamark.integrations.own_loops.rewriting import Site, rewritten
+from seamark.integrations.seeding import adopt_seed
 
 if TYPE_CHECKING:
     from seamark.integrations.own_loops.tracker import Tracker
@@ -133,6 +134,7 @@ def with_hooks(code: CodeType, source: bytes, module: str) -> CodeType:
 def begin_script(command: Sequence[str]) -> None:
     """Call it before a script. The Python programs that it starts get the hooks too, since they may be ranks."""
     INDEX.open(command)
+    adopt_seed(INDEX.first_seed())
     FILES.watch(INDEX)
     startup, paths = os.path.dirname(SEAMARK) + STARTUP_DIRECTORY, os.environ.get("PYTHONPATH", "")
     if WORKER in os.environ and startup not in paths.split(os.pathsep):

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from seamark._base import files
-from seamark._base.environment import CHECKPOINT_DIR, LOOPS_DIRECTORY
+from seamark._base.environment import AUTO_RESUME, CHECKPOINT_DIR, LOOPS_DIRECTORY
 from seamark._worker import launched
 from seamark._worker.host_memory import Area
 from seamark._worker.notices import report_found
@@ -34,12 +34,14 @@ class IndexEntry(msgspec.Struct):
         logs: the text files that were opened with "w", and written to during a training.
         directories: those that the script has made before its first training.
         removed: the last files and directories that it has removed since.
+        seed: the text from which the first job has derived the seeds of its ranks.
     """
 
     trainings: list[tuple[str, int]] = []
     logs: list[str] = []
     directories: list[str] = []
     removed: list[str] = []
+    seed: str = ""
 
 
 class Index:
@@ -79,6 +81,14 @@ class Index:
             self.directory = self._name + ending * is_launched
             self.earlier, self.own = (self._read(), self._read()) if number else (IndexEntry(), IndexEntry())
 
+    def first_seed(self) -> str:
+        """The seed of the job that has begun the saved training; empty if there is none."""
+        # Most ranks have no file of their own. The directory of the ranks below a launcher ends with their number.
+        for directory in () if self.earlier.seed else (self._name, f"{self._name}-1"):
+            with contextlib.suppress(OSError, msgspec.DecodeError, UnicodeError):
+                return msgspec.json.decode(Path(directory, "rank-0.json").read_bytes(), type=IndexEntry).seed
+        return self.earlier.seed
+
     def directory_of(self, number: int) -> str:
         """That of a training, counted from 0."""
         return os.path.join(self.directory, f"loop-{number + 1}")
@@ -103,6 +113,7 @@ class Index:
 
     def write(self) -> None:
         """Keeps `own`. If the disk or the memory is full, the saves and the snapshots report it."""
+        self.own.seed = os.environ.get(AUTO_RESUME, "")
         data = msgspec.json.encode(self.own)
         with contextlib.suppress(OSError):
             if area := self._area():

@@ -115,7 +115,7 @@ def reseed() -> None:
     if "numpy.random" in sys.modules:
         sys.modules["numpy.random"].seed()
     if "torch" in sys.modules:
-        # torch.seed() would also seed the GPUs' generators, which have a constant seed until the script sets one.
+        # The GPUs' generators need nothing: each gets a random seed when CUDA starts, which is after the fork.
         sys.modules["torch"].default_generator.seed()
     if "multiprocessing" in sys.modules:
         sys.modules["multiprocessing"].current_process().authkey = os.urandom(32)
