@@ -22,6 +22,7 @@ from seamark._torch.background import Background
 from seamark._torch.group import own_rank, totals, world_size
 from seamark._torch.hooks import before_each_update
 from seamark._worker.call import Call
+from seamark._worker.hook_errors import contained
 from seamark._worker.notices import print_line, tell_user
 
 
@@ -155,9 +156,12 @@ class Snapshots:
     def _begin_copy(self, step: int, state: LoopState | None, own: Vote) -> tuple[StateCheck | None, dict[str, int]]:
         """Returns the check of the state, and the numbers that the checked tensors have in the copy."""
         memory, guard, trained, numbers = self._memory, self._guard, None, {}
+        packed = None
         if state and memory.has_room:
-            planned, trained, stable = self._plan.capture(state.state)
-            packed = Packed(state.for_snapshot(planned))
+            with contained():
+                planned, trained, stable = self._plan.capture(state.state)
+                packed = Packed(state.for_snapshot(planned))
+        if packed is not None and trained is not None:
             numbers = packed.numbers_of(trained[0] | trained[1]) if guard.is_on else {}
             # The search for a bad step can't do without this very snapshot.
             is_needed = guard.needs(step)

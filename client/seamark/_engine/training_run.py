@@ -42,6 +42,7 @@ from seamark._storage.memory.memory_storage import MemoryStorage
 from seamark._storage.memory.retention import Vote
 from seamark._torch.group import gather, on_all_ranks, own_rank, world_size
 from seamark._worker.call import Call
+from seamark._worker.hook_errors import contained, has_failed
 from seamark._worker.notices import abort_job, report_save, report_training, tell_user
 from seamark._worker.preemption import EXIT_CODE, end_at_sigterm, preempted
 from seamark._worker.running_calls import watched
@@ -206,7 +207,8 @@ class TrainingRun:
             self.is_in_step = False
             self.step += 1
             StepGuard.after_step()
-            state.after_step()
+            with contained():
+                state.after_step()
 
     def check(self, state: LoopState) -> None:
         """Goes back or ends the job if the state is bad. Call it before the state is saved or handed to the script."""
@@ -332,6 +334,8 @@ class TrainingRun:
         The disk gets the state later if another training needs that memory, or the job does not succeed.
         """
         assert self._disk is not None
+        if not on_all_ranks(not has_failed()):
+            return
         self._disk.cancel()
         self._secure(state)
         snapshot = self._memory.view(self.step)
@@ -343,11 +347,14 @@ class TrainingRun:
     def _take_snapshot(self, state: TrackedState) -> None:
         state.before_snapshot()
         vote, accumulates, is_hidden = self._last_vote(), not state.gradients.has_updated, state.is_mid_step
-        if vote.leaves and on_all_ranks(not is_hidden):
+        is_hidden |= has_failed()
+        if vote.leaves and not on_all_ranks(not has_failed()):
+            self._exit_at_sigterm(self.step, "the last snapshot is from before an internal error")
+        elif vote.leaves and on_all_ranks(not is_hidden):
             self.check(state)
             self.stop(state)
             return
-        if vote.disk_is_due and not self._memory.has_room and on_all_ranks(not accumulates):
+        if vote.disk_is_due and not self._memory.has_room and on_all_ranks(not (accumulates or is_hidden)):
             self.check(state)
             self._save_now(state.for_snapshot)
         self.snapshots.take(self.step, None if is_hidden else state, self._own_vote()._replace(accumulates=accumulates))

@@ -23,6 +23,7 @@ from seamark._state.layout import SMALL
 from seamark._state.loaders.process_loaders import expect_workers, running_workers, watch_loaders
 from seamark._state.loop_state import LoopState
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
+from seamark._state.restore_check import is_restored
 from seamark._state.schema import BUFFERS, PackedState, entries, metadata
 from seamark._state.state_dicts import copied, from_builtin, to_builtin, unprepared
 from seamark._state.stateful import Value, as_value
@@ -107,10 +108,13 @@ class TrackedState(LoopState):
         of_parameters = [entry for found in plain for entry in found.values()]
         variables.baseline.leave_out_attribute((layer for model in models for layer in model.modules()), "training")
         variables.leave_to_state(weights, [*plain, *of_parameters, *tensors_in(of_parameters), *self.whole.values()])
-        # A GradScaler replaces its dict of stages at each update, and leaves the middle of a step in the old one.
-        variables.baseline.leave_out_contents(
-            each for each in self.whole.values() if isinstance(each, torch.amp.GradScaler)
-        )
+        self._leave_out_scalers()
+
+    def _leave_out_scalers(self) -> None:
+        """A GradScaler replaces its dict of stages at each update, and leaves the middle of a step in the old one."""
+        if self.variables:
+            scalers = (thing for thing in self.whole.values() if isinstance(thing, torch.amp.GradScaler))
+            self.variables.baseline.leave_out_contents(scalers)
 
     def after_step(self) -> None:
         self.gradients.after_step()
@@ -160,6 +164,14 @@ class TrackedState(LoopState):
         # Release 0.4.0 has saved the stages of an earlier step among the variables.
         for stages in self.state.scaler_stages():
             stages.clear()
+        self._leave_out_scalers()
+
+    def not_restored(self, saved: Mapping[str, Any]) -> list[str]:
+        """Right after `load`, captures the state again, and returns the names of the objects that differ."""
+        now, state = self.packed(), self.state
+        names = [*state.parameters, *(name + BUFFERS for name, _ in state.models()), *state.names_of_states()]
+        differing = [name for name in names if name in saved and not is_restored(saved[name], now[name])]
+        return differing + (self.variables.not_restored(saved) if self.variables else [])
 
     def _load_objects(self, saved: Mapping[str, Any], where: str) -> None:
         self.state.settings.reset_flags()

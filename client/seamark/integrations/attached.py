@@ -57,6 +57,7 @@ from seamark._state.variables.scopes import Scopes
 from seamark._state.variables.variables import Variables
 from seamark._torch.group import gather, own_rank
 from seamark._worker import launched
+from seamark._worker.hook_errors import contained
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import current_call, why_no_rank
 from seamark._worker.state_settings import StateSettings
@@ -256,13 +257,16 @@ class AttachedTraining:
             found_trainings.leave_alone(str(reason))
             self.__exit__(None, None, None)
             return
-        with explained():
+        with contained(RuntimeError) as errors, explained():
             self.run.before_step(self._state)
+        if errors:
+            self.__exit__(None, None, None)
 
     def after_step(self) -> None:
         """Call it when the optimizer has made its step."""
         if self._state:
-            self.run.after_step(self._state)
+            with contained(RuntimeError):
+                self.run.after_step(self._state)
 
     def ping(self) -> None:
         """Shows progress outside of a step, as in a long evaluation."""
@@ -271,7 +275,7 @@ class AttachedTraining:
     def check(self) -> None:
         """Call it before the framework writes a checkpoint, which must not have the state of a bad step."""
         if self._state:
-            with explained():
+            with contained(RuntimeError), explained():
                 self.run.check(self._state)
 
     def saving(self) -> AbstractContextManager[None]:
@@ -281,7 +285,7 @@ class AttachedTraining:
     def end(self) -> None:
         """Keeps the final state, so that a fault in the rest of the script does not repeat the training."""
         if self._state and self.directory:
-            with explained():
+            with contained(RuntimeError), explained():
                 if not self.has_ended:
                     self.run.agree_on_end(self._state)
                     self.has_ended, self._position.epoch = True, None

@@ -13,9 +13,8 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 
 from seamark._base.shortening import shortened
+from seamark._worker.hook_errors import LONGEST_ERROR
 from seamark.integrations.found_trainings import leave_alone
-
-LONGEST_ERROR = 200
 
 
 class Unsupported(Exception):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 
+from seamark._worker.hook_errors import has_failed
 from seamark._worker.notices import tell_user
 
 NOTHING = (
@@ -35,5 +36,5 @@ def leave_alone(reason: str, *, is_trainer: bool = True) -> None:
 def tell_that_nothing_is_found() -> None:
     """Does so once, unless the script uses ``track`` or ``call.live``."""
     trainings = sys.modules.get("seamark._engine.trainings")
-    if not _found and not (trainings and trainings.has_trainings()):
+    if not _found and not has_failed() and not (trainings and trainings.has_trainings()):
         tell_user(NOTHING)

@@ -15,7 +15,8 @@ from seamark._state.schema import Position, metadata
 from seamark._state.settings import name_continuation
 from seamark._state.tracked_state import TrackedState
 from seamark._torch.group import on_all_ranks, own_rank, world_size
-from seamark._worker.notices import tell_user
+from seamark._worker.hook_errors import contained
+from seamark._worker.notices import some, tell_user
 
 log = logging.getLogger("seamark.track")
 
@@ -97,7 +98,9 @@ class PendingState:
         for batches, position in zip(loaders, saved, strict=False):
             batches.go_to(unpacked_position(position, batches.loader, repeats=0, call="state.data()"), on_all_ranks)
         self._objects.load(self._state, self._where)
-        _, ranks, generators = self.saved.get("generators", (0, world_size(), None))
+        rank, ranks, generators = self.saved.get("generators", (0, world_size(), None))
+        if (rank, ranks) == (own_rank(), world_size()):
+            self._check()
         # A further rank keeps those that the script has seeded, or it would draw the same numbers as another.
         if generators and own_rank() < ranks:
             put_back_random_numbers(generators)
@@ -106,3 +109,13 @@ class PendingState:
                 f"the state of {ranks} ranks is divided among {world_size()} now, so from step {self._step} on the "
                 "result differs from that of an undisturbed run"
             )
+
+    def _check(self) -> None:
+        with contained():
+            if names := tuple(self._objects.not_restored(self._state)):
+                tell_user(
+                    f"after the restore of step {self._step}, these differ from the snapshot: {some(names, ', ')}. The "
+                    "result may differ from that of an undisturbed run. Create them before the loop, and let "
+                    "load_state_dict() restore all that state_dict() returns",
+                    names,
+                )

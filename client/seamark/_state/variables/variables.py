@@ -12,6 +12,7 @@ from typing import Any, Protocol
 import torch
 
 from seamark._base.exceptions import RestartAbort
+from seamark._state.restore_check import VariableComparison
 from seamark._state.schema import LARGE_VARIABLES, PackedState, entries, metadata
 from seamark._state.state_dicts import parameters_of
 from seamark._state.variables import kinds
@@ -53,6 +54,7 @@ class Variables:
         self._left: dict[Path, tuple[str, object]] = {}
         self._named: set[str] = set()
         self._named_inputs: set[str] = set()
+        self._lost: list[str] = []
 
     def leave_to_state(self, weights: Iterable[torch.Tensor], others: Iterable[object]) -> None:
         """Call it before the first update, with the tensors and containers that the rest of a snapshot has."""
@@ -211,7 +213,7 @@ class Variables:
         shared = {number: parts[place] for number, place in saved.get("shared", {}).items() if place in parts}
         second = VariableReader(self.baseline, saved, iterators | shared)
         second.apply(keeps_locals=is_other_rank)
-        names = list(dict.fromkeys(map(shown, [*second.lost, *lost])))
+        self._lost = names = list(dict.fromkeys(map(shown, [*second.lost, *lost])))
         if second.has_lost_weights and names:
             raise RestartAbort(
                 f"the training can't go on, because the weights in {some(names, ', ')} can't be restored: the script "
@@ -222,6 +224,15 @@ class Variables:
                 f"the training goes on, but without what the loop had put into {some(names, ', ')}. {CURE}",
                 tuple(names),
             )
+
+    def not_restored(self, state: Mapping[str, Any]) -> list[str]:
+        """Right after `load`, the names of those that differ from the snapshot, unless `load` has named them."""
+        if (saved := _of_snapshot(state)) is None:
+            return []
+        paths = VariableComparison(saved, self._write(WHOLE, tuple, looks=False).result()).differences()
+        # The items of a set have no order by which they could be compared.
+        ordered = (path for path in paths if not ((node := self.baseline.resolve(path)) and type(node.get()) is set))
+        return [name for name in dict.fromkeys(map(shown, ordered)) if name not in self._lost]
 
     def preview(self, state: Mapping[str, Any]) -> None:
         """Takes over those of a snapshot, but no positions, and says nothing."""

@@ -1,7 +1,13 @@
-"""``--auto-resume`` for a script with a loop of its own, of which no line changes.
+"""``--auto-resume`` for a script with a custom loop.
 
-``rewriting`` gives the loops in the user's files a call of ``hooks``, which imports no torch. ``tracker`` follows the
-loops that run, each as a ``level``, until an optimizer steps in them. Then ``training`` takes snapshots, and leads a
-new process back through these loops. ``index`` tells that process which loops to stop at, ``iterators`` follows
-``next()``, ``files`` keeps the script's logs, and ``replay_check`` compares a repeated step with its first time.
+rewriting       gives the loops in the user's files a call of ``hooks``, which imports no torch
+original_code   hides these calls from libraries that read bytecode
+tracker         follows the loops that run, each as a ``level``, until an optimizer steps in them
+meeting         finds out whether all ranks train in that loop
+training        takes the snapshots, and leads a new process back through the loops
+index           tells that process which loops to stop at
+iterators       follows ``next()``
+files           keeps the script's logs and checkpoints
+replay_check    compares a repeated step with its first time
+unseen_updates  warns of a loop that trains without an optimizer's hooks
 """

@@ -21,6 +21,7 @@ from seamark._base.after_import import AfterImport
 from seamark._base.environment import STARTUP_DIRECTORY, WORKER
 from seamark._base.patching import after_call, before_call, patch
 from seamark._base.user_code import SEAMARK, is_users_file
+from seamark._worker.hook_errors import contained
 from seamark.integrations.own_loops import original_code
 from seamark.integrations.own_loops.files import FILES
 from seamark.integrations.own_loops.index import INDEX
@@ -122,13 +123,13 @@ def with_hooks(code: CodeType, source: bytes, module: str) -> CodeType:
     """The rewritten code of one of the user's files."""
     if not is_users_file(code.co_filename):
         return code
-    try:
+    # The file may have changed meanwhile, or be nested too deeply.
+    with contained(), contextlib.suppress(SyntaxError, ValueError, RecursionError):
         new, found = rewritten(source, code.co_filename, module)
-    except (SyntaxError, ValueError, RecursionError):  # the file has changed meanwhile, or is nested too deeply
-        return code
-    sites.update({site.name: site for site in found})
-    original_code.BY_FILE[code.co_filename] = code
-    return new or code
+        sites.update({site.name: site for site in found})
+        original_code.BY_FILE[code.co_filename] = code
+        return new or code
+    return code
 
 
 def begin_script(command: Sequence[str]) -> None:
@@ -202,7 +203,8 @@ def _watch_torch() -> None:
 
     def before_update(optimizer: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
         if _script == (os.getpid(), threading.get_ident()):
-            tracker().before_update(optimizer, has_closure=any(map(callable, (*arguments, *named.values()))))
+            with contained():
+                tracker().before_update(optimizer, has_closure=any(map(callable, (*arguments, *named.values()))))
 
     def before_scaled_update(scaler: Any, optimizer: Any, *_: object, **__: object) -> None:
         """A step that overflows changes the scale and the position in the data, so it counts too."""

@@ -102,6 +102,8 @@ class Level:
         """By site and number: the loop that the present turn has to come to, and those inside of it."""
         self.stepped: dict[int, int] = {}
         """While it counts as a part of one step: by the id of an optimizer, the turn in which that has stepped."""
+        self.weights: set[int] = set()
+        """Digests for ``unseen_updates``, since the last update."""
         self._yields_optimizers, self._nodes_at_entry = False, autograd_nodes()
 
     def note_first_item(self, item: object) -> None:

@@ -6,6 +6,7 @@ training, and a loop over folds that makes a new model in each turn has several.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import os
@@ -25,10 +26,12 @@ from seamark._state.encoding import from_bytes
 from seamark._state.loaders.passes import taking_passes
 from seamark._state.loaders.process_loaders import watch_loaders
 from seamark._torch import gpu
+from seamark._worker.hook_errors import contained
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import is_in_wrapped_function
 from seamark.integrations import found_trainings
 from seamark.integrations.attaching import Unsupported, reason_of
+from seamark.integrations.own_loops import unseen_updates
 from seamark.integrations.own_loops.index import INDEX
 from seamark.integrations.own_loops.iterators import Iterators
 from seamark.integrations.own_loops.level import Level, Saved
@@ -102,8 +105,10 @@ class Tracker:
         self._executions[site.name] += 1
         self._count_in_parent(level)
         if is_candidate:
-            level.start = Start(self._optimizers)
             INDEX.agree()
+            # A saved training must not begin again as if there were none.
+            with contained(*[Exception] * ((site.name, level.number) in INDEX.earlier.trainings)):
+                level.start = Start(self._optimizers)
         return level
 
     def _inner_level(self, site: Site, iterable: Callable[[], Any]) -> Level | None:
@@ -176,6 +181,8 @@ class Tracker:
                     break
                 if level.items.taken == 1:
                     level.note_first_item(item)
+                elif level.items.taken in unseen_updates.TURNS:
+                    self._look_for_unseen_updates(level)
                 self._at_top(level)
                 yield item
             self._at_end(level)
@@ -189,6 +196,8 @@ class Tracker:
         for level.counted, item in turns:
             if executions:
                 executions.clear()
+            if level.counted in unseen_updates.TURNS:
+                self._look_for_unseen_updates(level)
             yield item
             if level.trains:
                 return False
@@ -196,6 +205,11 @@ class Tracker:
                 following.append(_Taking(items))
                 break
         return True
+
+    def _look_for_unseen_updates(self, level: Level) -> None:
+        if self._training is None and not self._given_up and not self._is_left_to_others():
+            with contained():
+                unseen_updates.examine(level.site, self._optimizers, level.weights)
 
     def _at_top(self, level: Level) -> None:
         training = self._training
@@ -205,9 +219,21 @@ class Tracker:
         self._cold -= level.to_warm
         if training is None or not level.trains or training.pending:
             return
+        # A ValueError at the start names an invalid setting.
+        with self._with_other_ranks(*[ValueError] * (training.run is None)):
+            self._snapshot(training, level)
+
+    @contextlib.contextmanager
+    def _with_other_ranks(self, *passing: type[Exception]) -> Iterator[None]:
+        """Around code with collectives. After an error in it, the training continues without any of them."""
         try:
-            with explained():
-                self._snapshot(training, level)
+            with contained(Unsupported, RuntimeError, *passing) as errors, explained():
+                try:
+                    yield
+                except UnevenLoop:
+                    raise Unsupported(UNEVEN) from None
+            if errors:
+                self._give_up("")
         except Unsupported as reason:
             self._give_up(str(reason))
 
@@ -218,34 +244,30 @@ class Tracker:
             level.top = training.moment()
         if self._has_updated:
             self._has_updated = self._has_voted = False
-            try:
-                training.snapshot()
-            except UnevenLoop:
-                raise Unsupported(UNEVEN) from None
+            training.snapshot()
             done = training.run.step - training.run.first_step if training.run else 0
             # A generator for the evaluation may begin much later than the training.
             if done > 1 and done.bit_count() == 1 and training.state.variables:
                 own = [id(vars(each.source).get("value")) for each in self._levels]
                 cure = "a position is kept from the script's first next(it) on, or if a loop's head makes the iterator"
-                training.state.variables.name_iterators(own, cure, but_unused=True)
+                with contained():
+                    training.state.variables.name_iterators(own, cure, but_unused=True)
         if level is not training.outermost and not level.has_inner and training.state.variables:
-            level.variables = training.state.variables.small(looks=False)
+            with contained():
+                level.variables = training.state.variables.small(looks=False)
 
     def _at_end(self, level: Level) -> None:
         training = self._training
         self._refuse_if_not_passed(level)
         if training and training.run and level.trains and not training.pending:
-            try:
+            with self._with_other_ranks():
                 if self._has_updated and not self._has_voted:
                     self._has_voted = True
                     training.vote_on_end()
                 if level is training.outermost:
                     # The script may destroy the process group next, which the vote still uses.
                     training.run.wait_for_vote()
-                    with explained():
-                        training.run.check(training.state)
-            except UnevenLoop:
-                self._give_up(UNEVEN)
+                    training.run.check(training.state)
 
     def _leave(self, level: Level) -> None:
         if level not in self._levels:
@@ -268,9 +290,11 @@ class Tracker:
                     "differs from that of an undisturbed run. The code at the begin of the interrupted turn runs again "
                     "with the later weights: if it decides by them when to stop, move that to the end of the turn"
                 )
-            training.close()
+            with contained():
+                training.close()
         elif training and not training.pending and self._levels:
-            self._levels[-1].ended.append(level.packed_at_end())
+            with contained():
+                self._levels[-1].ended.append(level.packed_at_end())
         level.items.close()
         level.start = None
 
@@ -280,7 +304,12 @@ class Tracker:
         """Call it before each step of any optimizer, also one that a GradScaler may skip."""
         if self._given_up or self._is_left_to_others():
             return
+        if gpu.is_capturing():
+            unseen_updates.tell_of_capture()
+            return
         levels = self._levels
+        for level in levels:
+            level.weights.clear()
         # With a closure, the forward pass is still to come.
         parent = levels[-2] if len(levels) > 1 and not has_closure else None
         if levels and levels[-1].is_part_of_step(optimizer, parent):
@@ -353,8 +382,10 @@ class Tracker:
         self._given_up = training.outermost
         for level in self._levels:
             level.trains = False
-        training.close()
-        found_trainings.leave_alone(reason, is_trainer=False)
+        with contained():
+            training.close()
+        if reason:
+            found_trainings.leave_alone(reason, is_trainer=False)
 
     # --- the way back --------------------------------------------------------------------------------------
 

@@ -11,11 +11,9 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable, Collection, Iterator, Sequence
-from datetime import timedelta
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import nn
 
 from seamark._base.exceptions import RestartAbort
@@ -30,8 +28,9 @@ from seamark._state.variables.baseline import Baseline, shown
 from seamark._state.variables.kinds import attributes_of
 from seamark._state.variables.scopes import Scopes
 from seamark._state.variables.variables import Variables
-from seamark._torch.group import default_store, gather, own_rank, world_size
+from seamark._torch.group import gather, own_rank
 from seamark._torch.modules import all_buffers
+from seamark._worker.hook_errors import contained
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import current_call, why_no_rank
 from seamark._worker.state_settings import StateSettings
@@ -40,11 +39,10 @@ from seamark.integrations.own_loops.files import FILES
 from seamark.integrations.own_loops.index import INDEX
 from seamark.integrations.own_loops.iterators import Iterators
 from seamark.integrations.own_loops.level import Level, Saved
+from seamark.integrations.own_loops.meeting import Meeting
 from seamark.integrations.own_loops.replay_check import ReplayCheck
 from seamark.tracking.pending_state import PendingState
 
-MEETING = timedelta(seconds=30)
-"""How long a rank waits for the others at its second step. If they don't come, it trains without them."""
 UNKNOWN_MODULES = {"FullyShardedDataParallel": "FSDP1", "DeepSpeedEngine": "DeepSpeed without a Trainer"}
 
 
@@ -144,6 +142,7 @@ class OwnTraining:
         self._replay_check: ReplayCheck | None = None
         self._number = 0
         self._has_new_loop = self._is_of_earlier_run = False
+        self._meeting = Meeting(f"{outermost.site.name}/{outermost.number}") if optimizer is not None else None
 
     def levels(self) -> Iterator[Level]:
         """Those that train, from the outside in."""
@@ -154,14 +153,7 @@ class OwnTraining:
 
     def have_all_ranks_come(self) -> bool:
         """Only rank 0 may train a probe, and then no collective must wait for the others."""
-        if world_size() == 1:
-            return True
-        store, key = default_store(), f"seamark/loop/{self.outermost.site.name}/{self.outermost.number}"
-        if store.add(f"{key}/ranks", 1) == world_size():
-            store.compare_set(key, "", "all")
-        with contextlib.suppress(dist.DistStoreError, RuntimeError):
-            store.wait([key], MEETING)
-        return bool(store.compare_set(key, "", "some") == b"all")
+        return self._meeting is None or self._meeting.attend()
 
     def open(self, *, is_at_begin: bool) -> list[Saved]:
         """Looks for a saved state. Returns its loops, if there is one."""
@@ -218,10 +210,14 @@ class OwnTraining:
         if self._has_new_loop:
             # The code before it may have put the model into DistributedDataParallel.
             self._has_new_loop = False
-            self.state.begin_loop()
+            with contained():
+                self.state.begin_loop()
         if self.run.step == self.run.first_step + 1:
             # Only now has the optimizer a state.
-            for problem in filter(None, gather(unsavable(self.state.for_snapshot()))):
+            own = ""
+            with contained():
+                own = unsavable(self.state.for_snapshot())
+            for problem in filter(None, gather(own)):
                 raise Unsupported(f"a part of its state can't be saved ({problem})")
         self.run.before_step(self.state)
 
@@ -232,11 +228,13 @@ class OwnTraining:
             self.run.after_step(self.state)
         self.run.vote_on_end()
 
-    def moment(self) -> bytes:
+    def moment(self) -> bytes | None:
         """The small state, for ``Level.entry`` and ``Level.top``."""
-        return to_bytes(self.state.moment())
+        with contained():
+            return to_bytes(self.state.moment())
+        return None
 
-    def before_inner_loop(self, head: Callable[[], Any]) -> bytes:
+    def before_inner_loop(self, head: Callable[[], Any]) -> bytes | None:
         """The same before the head of a loop that may train."""
         self._has_new_loop = True
         with self.start.scopes.before_head(head.__code__):
@@ -244,6 +242,8 @@ class OwnTraining:
 
     def close(self) -> None:
         """Call it when the outermost loop is left, in whatever way. It waits for no other rank."""
+        if self._meeting and not self.run:
+            self._meeting.cancel()
         self._running.close()
         FILES.end_training()
         if self.run:

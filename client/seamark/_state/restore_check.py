@@ -1,0 +1,91 @@
+"""Compares a state that is captured right after a restore with the snapshot that was restored.
+
+It finds an object whose ``load_state_dict`` drops or changes something, and a variable that has not got its value. Of a
+large tensor it compares a sample. It can't find what no snapshot has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+
+from seamark._state.loaders.batch_digest import digest_of_batch
+from seamark._state.variables.baseline import MISSING, Path
+from seamark._state.variables.kinds import ATTRIBUTES, SCALARS, SLOTS
+
+
+def is_restored(saved: Any, now: Any) -> bool:
+    """Whether a builtin state has all values of a saved one. It may have further keys, as after an upgrade."""
+    if isinstance(saved, torch.Tensor) and isinstance(now, torch.Tensor):
+        # A training may continue in another precision.
+        return saved.shape == now.shape and (saved.dtype != now.dtype or digest_of_batch(saved) == digest_of_batch(now))
+    if isinstance(saved, Mapping) and isinstance(now, Mapping):
+        return all(is_restored(value, now.get(key)) for key, value in saved.items())
+    if isinstance(saved, list | tuple) and isinstance(now, list | tuple):
+        return len(saved) == len(now) and all(map(is_restored, saved, now))
+    return type(saved) in SCALARS and type(now) in SCALARS and (saved == now or repr(saved) == repr(now))
+
+
+class VariableComparison:
+    """Compares two results of ``VariableWriter``, whose nodes have different numbers."""
+
+    def __init__(self, saved: Mapping[str, Any], now: Mapping[str, Any]) -> None:
+        self._saved, self._now = saved, now
+        self._compared: set[tuple[int, int]] = set()
+
+    def differences(self) -> Iterator[Path]:
+        """The paths of the variables, attributes and items that have other values now."""
+        present = dict(_changes(self._now))
+        for path, values in _changes(self._saved):
+            if path in present and not self._same_values(values, present[path]):
+                yield path
+        present = dict(self._now["data"])
+        yield from (
+            path for path, node in self._saved["data"] if not self._same_node(node, present.get(path, ("left",)))
+        )
+
+    def _same_values(self, saved: list[Any], now: list[Any]) -> bool:
+        return len(saved) == len(now) and all(map(self._same_value, saved, now))
+
+    def _same_value(self, saved: Any, now: Any) -> bool:
+        first, second = _node(saved, self._saved), _node(now, self._now)
+        if first is not saved and second is not now:
+            if (saved[1], now[1]) in self._compared:
+                return True
+            self._compared.add((saved[1], now[1]))
+        return self._same_node(first, second)
+
+    def _same_node(self, saved: Any, now: Any) -> bool:
+        words = {node[0] if type(node) is tuple else None for node in (saved, now)}
+        # What a snapshot leaves out is named elsewhere, and an iterator compares its batches.
+        if words & {"left", "iterator"} or words in ({"old"}, {"alias"}):
+            return True
+        if words in ({"tensor"}, {"array"}, {"order"}):
+            return is_restored(self._saved["tensors"][saved[1]], self._now["tensors"][now[1]])
+        if words == {"no_grad"}:
+            return self._same_value(saved[1], now[1])
+        if words != {"object"}:
+            return is_restored(saved, now)
+        if saved[1] != now[1] or saved[1][1] in ("set", "frozenset"):
+            return bool(saved[1] == now[1])
+        return all(self._same_part(part, found, now[2].get(part, ([], []))) for part, found in saved[2].items())
+
+    def _same_part(self, part: str, saved: Any, now: Any) -> bool:
+        if part not in (ATTRIBUTES, SLOTS):
+            return self._same_values(saved[1], now[1])
+        present = dict(zip(*now, strict=True))
+        return all(self._same_value(value, present.get(key, MISSING)) for key, value in zip(*saved, strict=True))
+
+
+def _node(value: Any, written: Mapping[str, Any]) -> Any:
+    return written["nodes"][value[1]] if type(value) is tuple and value[0] == "new" else value
+
+
+def _changes(written: Mapping[str, Any]) -> Iterator[tuple[Path, list[Any]]]:
+    for path, part, keys, values, removed in written["changes"]:
+        if removed is None:
+            yield path, values
+        else:
+            yield from (((*path, part, key), [value]) for key, value in zip(keys, values, strict=True))

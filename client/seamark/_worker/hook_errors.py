@@ -1,0 +1,77 @@
+"""Keeps an error in the hooks of ``--auto-resume`` from ending a healthy run.
+
+After the first one, the process takes no further snapshot, because that could be incomplete. It still takes part in the
+ranks' votes, so the others don't wait for it. This module imports no torch.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sys
+import textwrap
+import traceback
+from collections.abc import Iterator
+from contextlib import AbstractContextManager
+from typing import cast
+
+from seamark._base.environment import AUTO_RESUME
+from seamark._base.shortening import NOTE_IN_LOG, shortened
+from seamark._worker.notices import tell_user
+
+LONGEST_ERROR = 200
+
+_has_failed = False
+
+
+def has_failed() -> bool:
+    """Whether a hook has had an error in this process."""
+    return _has_failed
+
+
+def contained(*passing: type[Exception]) -> AbstractContextManager[list[Exception], bool]:
+    """With ``--auto-resume``, an error ends only this block, and is in the list afterwards.
+
+    Args:
+        passing: the errors that are failures of the job. A block with a collective names RuntimeError, by which torch
+            reports a dead peer.
+    """
+    # With this type, mypy knows that the code after the block can be reached.
+    return cast("AbstractContextManager[list[Exception], bool]", _contained(passing))
+
+
+@contextlib.contextmanager
+def _contained(passing: tuple[type[Exception], ...]) -> Iterator[list[Exception]]:
+    global _has_failed
+    errors: list[Exception] = []
+    try:
+        yield errors
+    except Exception as error:
+        if AUTO_RESUME not in os.environ or isinstance(error, passing) or _is_of_script(error):
+            raise
+        errors.append(error)
+        if not _has_failed:
+            _has_failed = True
+            _report(error)
+
+
+def _is_of_script(error: Exception) -> bool:
+    """The script's signal handlers and GPU kernels raise their errors wherever the main thread happens to be."""
+    handlers = map(signal.getsignal, signal.valid_signals())
+    codes = {getattr(getattr(handler, "func", handler), "__code__", None) for handler in handlers}
+    return "CUDA error" in str(error) or any(
+        frame.f_code in codes for frame, _ in traceback.walk_tb(error.__traceback__)
+    )
+
+
+def _report(error: Exception) -> None:
+    with contextlib.suppress(OSError, ValueError):
+        # With this prefix, ``seamark run`` keeps the lines off the terminal.
+        sys.stderr.write(textwrap.indent("".join(traceback.format_exception(error)), NOTE_IN_LOG))
+    summary = shortened(" ".join(f"{type(error).__name__}: {error}".split()), LONGEST_ERROR)
+    tell_user(
+        f"auto-resume has had an internal error ({summary}). The training continues without further snapshots: after "
+        "a failure it resumes from the last one, or from the start if there is none. Please report the traceback, "
+        "which seamark logs shows"
+    )
