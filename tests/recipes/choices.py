@@ -72,9 +72,10 @@ _CONFLICTS = {
     # L-BFGS needs a closure, and ranks with different losses would call it different numbers of times.
     "optimizer=LBFGS": f"{_NO_CLOSURE} parallelism",
     "optimizer=SparseAdam": "clipping compile parallelism device",
-    # A sharded model can't be copied with deepcopy, and its checkpoints here are whole.
+    # A sharded model can't be copied with deepcopy, its checkpoints here are whole, and DTensor lacks some operators.
     "parallelism=fsdp2": "average=ema average=late_ema average=swa average=late_swa objects=teacher "
-    "checkpoints=resumed scaler compile clipping=value",
+    "checkpoints=resumed scaler compile clipping=value optimizer=Adafactor second_optimizer=Adafactor "
+    "optimizer=Rprop second_optimizer=Rprop",
     "parallelism=accelerate": "scaler",
     "device=gpu": "compile",  # The simulated GPUs lack it.
     "checkpoints=resumed": "stages",

@@ -36,6 +36,7 @@ class Gradients:
         """By parameter, the gradient that an update of the last step has used."""
         self._deleted: set[str] = set()
         self._reused: set[str] = set()
+        self._keeps_all = False
         self.has_updated = True
         """Whether an optimizer has made a step in the last one, or there is no optimizer."""
 
@@ -58,6 +59,10 @@ class Gradients:
             for parameter in updated
             if parameter.grad is not None and id(parameter) in self._names
         }
+
+    def keep_all(self) -> None:
+        """Call it if the loop has iterations without an update. It may then skip its ``zero_grad()`` now and then."""
+        self._keeps_all = True
 
     @property
     def are_hidden(self) -> bool:
@@ -88,4 +93,4 @@ class Gradients:
     def _is_unused(self, name: str, gradient: torch.Tensor) -> bool:
         if not gradient.is_sparse and not has_memory(gradient):
             return True
-        return name in self._used and name not in self._reused and name in self._deleted
+        return not self._keeps_all and name in self._used and name not in self._reused and name in self._deleted

@@ -18,12 +18,16 @@ after_backward = torch.autograd.Variable._execution_engine.queue_callback
 """Has a function called at the end of the running backward pass."""
 backward_pass_id = torch._C._current_graph_task_id
 """Returns the number of the backward pass that this thread runs, or -1."""
-enable_step_hooks: Callable[[Any], None] = torch.optim.Optimizer._patch_step_function
-"""Lets the class of an optimizer call hooks. The constructor does that for its first object."""
 autograd_nodes: Callable[[], int] = torch._C._autograd._get_sequence_nr
 """Returns how many nodes of autograd this thread has made. Each forward pass with gradients adds some."""
 compiler_callback: Callable[[], Any] = getattr(torch._C._dynamo.eval_frame, "get_eval_frame_callback", lambda: None)
 """Returns something true inside of a function of ``torch.compile``, also in the parts that are not traced."""
+
+
+def enable_step_hooks(optimizer: Any) -> None:
+    """Lets an optimizer that was made without its constructor call hooks. Accelerate's wrapper has none."""
+    if "_optimizer_step_pre_hooks" in vars(optimizer):
+        optimizer._patch_step_function()
 
 
 def before_each_update(optimizer: Any, function: Callable[[Any], object]) -> Any:

@@ -305,6 +305,11 @@ class Baseline:
             if (holder := node.holders.get(ATTRIBUTES)) and name not in holder.ignored:
                 holder.ignored = merged.setdefault(id(holder.ignored), {*holder.ignored, name})
 
+    def forget(self, number: int) -> None:
+        """From now on, the object with this id counts as one that the loop has made."""
+        self.nodes.pop(number).get = lambda: None
+        self._has_freed.append(number)
+
     def keep_an_eye_on(self, holder: Contents) -> None:
         """Has it compared by itself from now on."""
         if holder in self._quiet:

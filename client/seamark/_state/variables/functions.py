@@ -26,7 +26,7 @@ LIBRARIES = ("torch.optim.lr_scheduler", "torch.optim.swa_utils", "transformers.
 CodeName = tuple[str, str, int]
 """A module, a qualified name, and a checksum that tells lambdas apart. It is a stored format."""
 
-_NO_GRAD = torch.no_grad()(lambda: None).__code__
+_FILE_OF_NO_GRAD = torch.no_grad()(lambda: None).__code__.co_filename
 
 
 def is_restorable(thing: object) -> bool:
@@ -40,7 +40,7 @@ def is_restorable(thing: object) -> bool:
 
 def inside_no_grad(thing: Any) -> FunctionType | None:
     """The restorable function that this one wraps by ``@torch.no_grad()``, if there is one."""
-    if type(thing) is not FunctionType or thing.__code__ is not _NO_GRAD:
+    if type(thing) is not FunctionType or thing.__code__.co_filename != _FILE_OF_NO_GRAD:
         return None
     contexts = (getattr(cell.cell_contents, "__self__", None) for cell in thing.__closure__ or ())
     inner = vars(thing).get("__wrapped__")

@@ -238,6 +238,8 @@ class VariableReader:
         except _Missing:
             del self._made[number]
             raise
+        if not is_there and issubclass(kind, torch.optim.Optimizer):
+            enable_step_hooks(thing)
         return thing
 
     def _callable(self, name: tuple[str, ...], parts: Mapping[str, Any], detail: Any) -> Any:
@@ -302,8 +304,6 @@ class VariableReader:
             defaultdict.__init__(thing, None if factory is MISSING else factory)
         if isinstance(thing, nn.Module):
             vars(thing).update(vars(nn.Module()))
-        elif isinstance(thing, torch.optim.Optimizer):
-            enable_step_hooks(thing)
         return thing
 
     def _data(self, node: tuple[Any, ...], present: Any, *, in_place: bool) -> Any:

@@ -124,6 +124,10 @@ class Variables:
         baseline = self.baseline
         addresses = functools.cache(lambda: {(local(each).data_ptr(), each.numel()) for each in kept()})
         positions = self.iterators.positions() if self.iterators and room is WHOLE else {}
+        for number in positions.keys() & baseline.nodes.keys():
+            # A loader with persistent workers returns the same iterator for each pass.
+            if positions[number][0] is not None:
+                baseline.forget(number)
 
         def is_kept(tensor: torch.Tensor) -> bool:
             return bool(tensor.numel()) and (local(tensor).data_ptr(), tensor.numel()) in addresses()

@@ -252,6 +252,8 @@ class Tracker:
                 cure = "a position is kept from the script's first next(it) on, or if a loop's head makes the iterator"
                 with contained():
                     training.state.variables.name_iterators(own, cure, but_unused=True)
+        elif level.items.taken > 1 and not level.has_inner:
+            training.state.gradients.keep_all()
         if level is not training.outermost and not level.has_inner and training.state.variables:
             with contained():
                 level.variables = training.state.variables.small(looks=False)
