@@ -37,6 +37,8 @@ SECURITY_KEYS = "SEAMARK_SECURITY_KEYS"
 JOB_SECRET = "SEAMARK_JOB_SECRET"
 """Random text by which the ranks of a job know each other (``seamark._torch.membership``). ``seamark run`` sets it,
 unless the user has. Empty: they accept everyone."""
+REFUSE_RELAYS = "SEAMARK_REFUSE_RELAYS"
+"""The user sets it to 1 so that NAT, a proxy or a stranger between two ranks is an error, and not only a warning."""
 VIRTUAL_LOCAL_RANK = "SEAMARK_VIRTUAL_LOCAL_RANK"
 """Set by ``seamark run --virtual-local-rank``: the agent gives each worker LOCAL_RANK 0."""
 SEPARATE_STDERR = "SEAMARK_SEPARATE_STDERR"

@@ -2,13 +2,15 @@
 
 Gloo takes each address that it finds in the store, and each process that connects at the right moment. A proof of the
 secret alone would not do, because such a process could pass on the proofs of two ranks and stay between them. So each
-rank also signs its connections, and each connection must be signed at both of its ends.
+rank also signs its connections, and each connection should be signed at both of its ends. NAT looks like such a
+process, so by default that only gives a warning.
 
 Gloo never replaces a connection, so one check is enough, and what follows costs nothing more. It is not encrypted.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import hmac
 import logging
@@ -17,15 +19,17 @@ import os
 import secrets
 import socket
 import struct
+import sys
 from collections.abc import Iterable, Sequence
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from seamark._base.environment import JOB_SECRET
+from seamark._base.environment import JOB_SECRET, REFUSE_RELAYS
 from seamark._torch.gloo_sockets import GlooLoop
 
+RELAYED = "a connection of a rank does not end at another rank"
 DIGEST_BYTES = 32
 UNSEEN = b"\xff" * DIGEST_BYTES
 """In place of a digest if the kernel or Gloo's transport does not show the connections, as in some sandboxes."""
@@ -68,16 +72,19 @@ class Proofs:
                     f"the process in the place of rank {rank} does not have this job's secret. If you set {JOB_SECRET} "
                     "yourself, give all ranks the same. Otherwise close the job's ports to strangers"
                 )
-        # A connection between two ranks is in the digests of both, where it cancels out.
-        if UNSEEN not in digests and _xor(digests):
-            return (
-                "a connection of a rank does not end at another rank. Close the job's ports to strangers. If your "
-                f"network has a proxy or NAT between the hosts, switch this check off with {JOB_SECRET}= (empty)"
-            )
+        if is_relayed(received) and os.environ.get(REFUSE_RELAYS, "") not in ("", "0"):
+            return f"{RELAYED}, and {REFUSE_RELAYS} is set. Close the job's ports to strangers, or unset it behind NAT"
         return ""
 
     def _sign(self, *values: object) -> bytes:
         return hmac.digest(self._key, repr(values).encode(), "sha256")
+
+
+def is_relayed(received: Sequence[bytes]) -> bool:
+    """Whether the ranks' proofs show a connection whose two ends see different addresses."""
+    digests = [proof[:DIGEST_BYTES] for proof in received]
+    # A connection between two ranks is in the digests of both, where it cancels out.
+    return UNSEEN not in digests and _xor(digests) != 0
 
 
 def job_secret() -> bytes:
@@ -99,10 +106,23 @@ def check_members(group: Any, loops: Sequence[GlooLoop]) -> None:
     challenges[group.rank()] = challenge
     proofs, connections = Proofs(job_secret(), challenges, group.rank()), _in_use(loops)
     are_seen = len(connections) >= interfaces * (size - 1)
-    if refusal := proofs.refusal(_swap(proofs.to_send(connections if are_seen else None), group)):
+    received = _swap(proofs.to_send(connections if are_seen else None), group)
+    if refusal := proofs.refusal(received):
         raise StrangerError(f"Seamark exchanges no state with the other ranks: {refusal} (docs/operate/security.md)")
     if not are_seen:
         _warn_of_unseen_connections()
+    elif is_relayed(received) and group.rank() == 0:
+        _warn_of_relay()
+
+
+@functools.cache
+def _warn_of_relay() -> None:
+    # The script's logging may write to a file, and this has to reach the terminal.
+    with contextlib.suppress(OSError, ValueError):
+        sys.stderr.write(
+            f"seamark: warning: the ranks have proved the job's secret, but {RELAYED}. That is normal behind NAT or a "
+            f"proxy, which can read and change the states that pass it. To refuse that, set {REFUSE_RELAYS}=1\n"
+        )
 
 
 @functools.cache

@@ -122,12 +122,18 @@ def test_a_process_in_the_place_of_a_rank_gets_no_state_and_plants_none(stranger
     assert not [text for text in outcomes[1] if "the state of" in text]
 
 
-def test_a_process_that_passes_on_the_proofs_of_two_ranks_sees_no_state(stranger: Stranger) -> None:
+def test_a_process_that_passes_on_the_proofs_of_two_ranks_can_be_refused(stranger: Stranger) -> None:
     stranger.stand_between_ranks()
-    outcomes = stranger.run("secret", "secret")
+    outcomes = stranger.run("secret", "secret", SEAMARK_REFUSE_RELAYS="1")
     assert ["does not end at another rank" in text for text in outcomes[0] + outcomes[1]] == [True] * 8
     assert stranger.seen
     assert b"the state of" not in stranger.seen
+
+
+def test_ranks_behind_a_proxy_get_their_copies_and_one_warning(stranger: Stranger, capfd) -> None:
+    stranger.stand_between_ranks()
+    assert stranger.run("secret", "secret") == ARRIVED
+    assert capfd.readouterr().err.count("That is normal behind NAT") == 1
 
 
 def test_ranks_without_a_secret_get_their_copies_and_so_does_a_stranger(stranger: Stranger) -> None:

@@ -47,8 +47,10 @@ def test_a_proof_counts_only_for_its_secret_its_check_and_its_two_ranks(forged: 
 
 
 @pytest.mark.parametrize("pair", list(itertools.combinations(RANKS, 2)))
-def test_all_ranks_refuse_a_process_between_two_of_them(pair: tuple[int, int]) -> None:
+def test_all_ranks_refuse_a_process_between_two_of_them_only_on_request(pair: tuple[int, int], monkeypatch) -> None:
     sent = [sent_by(rank, relayed=pair if rank in pair else ()) for rank in RANKS]
+    assert not any(refusal(rank, sent) for rank in RANKS)
+    monkeypatch.setenv("SEAMARK_REFUSE_RELAYS", "1")
     assert all("does not end at another rank" in refusal(rank, sent) for rank in RANKS)
 
 
