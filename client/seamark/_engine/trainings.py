@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from seamark._base.urls import url_problem
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
 from seamark._storage.disk.directory import Directory
 from seamark._storage.memory.index import own_host
@@ -124,7 +125,7 @@ class OpenTraining:
         memory: its part of this host's memory; None if there is none.
 
     Raises:
-        WrongDirectory: the ranks name different directories, or another running job uses this one.
+        WrongDirectory: the ranks name a URL or different directories, or another running job uses this one.
     """
 
     def __init__(self, place: CallSite, directory: str, *, after_restart: bool, call: str) -> None:
@@ -132,6 +133,8 @@ class OpenTraining:
         own = max(_process.known, self._read(), Known(job=new_job_label()))
         told = gather((own, directory, directory and os.path.abspath(directory), own_host()))
         lists, names, absolute, self._hosts = zip(*told, strict=True)
+        for problem in filter(None, map(url_problem, names)):
+            raise WrongDirectory(problem)
         known: Known = max(lists)
         given, paths = (list(dict.fromkeys(filter(None, found))) or [""] for found in (names, absolute))
         training = identify(known.trainings, place, paths)

@@ -14,6 +14,7 @@ from typing import Literal
 
 from seamark._base.files import fsync as fsync
 from seamark._base.files import move as move
+from seamark._base.urls import refuse_url
 from seamark.checkpointing.marks import CheckpointError
 
 PAUSE = 0.01
@@ -59,6 +60,7 @@ def steps(names: list[str], suffix: str) -> set[int]:
 
 def make_directory(folder: Path) -> None:
     """Create a directory and its missing parents, each on disk before anything is created in it."""
+    refuse_url(folder)
     if folder.is_dir():
         return
     make_directory(folder.parent)

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from seamark._base.urls import refuse_url
 from seamark._worker.notices import report_found, tell_user
 from seamark.checkpointing.digests import digest_of
 from seamark.checkpointing.files import marker_of, names_in, path_of, step_of, steps
@@ -182,6 +183,7 @@ def _scan(folder: Path) -> Iterator[Checkpoint | CheckpointError]:
     Files that a writer removes meanwhile are skipped, and those that it adds are checked, too. Otherwise a reader that
     is slower than the writer could end with nothing.
     """
+    refuse_url(folder)
     judged: set[int] = set()
     while fresh := _marked(folder) - judged:
         judged |= fresh

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Literal, Protocol
 
 from seamark._base.environment import INCARNATION
+from seamark._base.urls import refuse_url
 from seamark._worker import fence
 from seamark._worker.fence import InvalidStateError
 from seamark._worker.notices import report_save
@@ -114,6 +115,7 @@ def save_behind(
     """Do what `save` promises, unless the guard refuses. None is for a state that can't be wrong."""
     if step < 0 or keep < 1:
         raise ValueError(f"step must be 0 or more and keep 1 or more, not step={step} and keep={keep}")
+    refuse_url(directory)
     folder = Path(directory)
     path = path_of(folder, step)
     page = _page()

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from seamark._base.urls import refuse_url
 from seamark._worker import fence
 from seamark.sharded import opening
 from seamark.sharded.inputs import Inputs
@@ -193,6 +194,7 @@ def batches(
     if isinstance(batch_size, bool) or not isinstance(batch_size, int) or batch_size < 1:
         raise ValueError(f"batch_size must be a whole number of 1 or more, not {batch_size!r}")
     shards = opening.shards(name, size=size, shard_size=shard_size or batch_size, inputs=inputs)
+    refuse_url(out)
     directory = Path(out).absolute()
     claim(directory, shards.spec)
     check_earlier_results(directory, shards)

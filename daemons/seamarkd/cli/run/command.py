@@ -22,7 +22,7 @@ from seamark._base.environment import AUTO_RESUME, COMMAND, JOB_SECRET, LEAVE_SL
 from seamark.protocol.messages import CpuBinding, FailurePattern, GpuBinding, JobSpec, Policy, Resume
 from seamark.runtime_config import RuntimeConfig
 from seamarkd.agent.keeper.imports.preload import PRELOAD
-from seamarkd.cli.options import config_option
+from seamarkd.cli.options import LocalPath, config_option
 from seamarkd.cli.run.follower import Follower
 from seamarkd.cli.run.launchers import is_program, named_after, refuse_options_for_ranks
 from seamarkd.cli.run.nonblocking_output import make_stderr_nonblocking
@@ -148,15 +148,15 @@ class NodeRange(click.ParamType[tuple[int, int]]):
 @click.option(
     "--books",
     "copies",
-    type=click.Path(path_type=Path),
+    type=LocalPath(path_type=Path),
     metavar="DIR",
     help="Copy the records of the job's shards to DIR. On shared storage, the next run of this name can then continue "
     "on any host. Without --name, the job has the script's name.",
 )
-@click.option("--checkpoint-dir", type=click.Path(path_type=Path), help="The script gets it as SEAMARK_CHECKPOINT_DIR.")
+@click.option("--checkpoint-dir", type=LocalPath(path_type=Path), help="The script gets it as SEAMARK_CHECKPOINT_DIR.")
 @click.option(
     "--log-dir",
-    type=click.Path(path_type=Path),
+    type=LocalPath(path_type=Path),
     envvar=pet("--log-dir"),
     help="The directory for the log files of the ranks.",
 )

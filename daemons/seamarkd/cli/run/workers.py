@@ -17,13 +17,16 @@ import click
 
 from seamark._base.environment import (
     AUTO_RESUME,
+    CHECKPOINT_DIR,
     CHOSEN_THREADS,
     COMMAND,
     MIRROR_INTERFACE,
     SEPARATE_STDERR,
+    TRAINER_DIR,
     VIRTUAL_LOCAL_RANK,
     WORKER,
 )
+from seamark._base.urls import url_problem
 from seamark._worker.state_settings import StateSettings
 from seamark.protocol.messages import CoordinatorStatus, StatusRequest
 from seamarkd.config.slots import Gpus, find_gpus, visible_devices
@@ -144,6 +147,9 @@ def worker_environment(
             what = "name" if equals else "="
             raise click.UsageError(f"--env number {number} has no {what}: write NAME=VALUE")
         env[name] = value
+    for name in (CHECKPOINT_DIR, TRAINER_DIR):
+        if reason := url_problem(env.get(name, "")):
+            raise click.UsageError(f"{name}: {reason}")
     try:
         # The job's hosts may have other network interfaces than this one.
         StateSettings.read(env | {MIRROR_INTERFACE: ""})

@@ -1,0 +1,29 @@
+"""A URL in the place of a directory is refused, and no local folder is made for it."""
+
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from seamark import checkpoints
+from seamark._base.urls import url_problem
+from seamarkd.cli.main import cli
+
+
+@pytest.mark.parametrize("option", ["--checkpoint-dir", "--log-dir", "--books", "--env=SEAMARK_CHECKPOINT_DIR"])
+def test_the_command_refuses_it(option, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    done = CliRunner().invoke(cli, ["run", "--standalone", f"{option}=gs://bucket/run", __file__])
+    assert done.exit_code != 0
+    assert "gs://... is a URL" in done.output
+    assert not list(tmp_path.iterdir())
+
+
+def test_it_is_not_read_as_a_directory_without_checkpoints():
+    with pytest.raises(ValueError, match="is a URL"):
+        checkpoints.latest(Path("s3://bucket/run"))
+
+
+@pytest.mark.parametrize("directory", ["", "runs/12:30/out", "/data/s3:/bucket", "lr:0.1/out"])
+def test_a_colon_elsewhere_is_a_part_of_a_name(directory):
+    assert url_problem(directory) == ""
