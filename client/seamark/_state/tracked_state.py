@@ -171,6 +171,10 @@ class TrackedState(LoopState):
         now, state = self.packed(), self.state
         names = [*state.parameters, *(name + BUFFERS for name, _ in state.models()), *state.names_of_states()]
         differing = [name for name in names if name in saved and not is_restored(saved[name], now[name])]
+        if differing:
+            # The state of a timer changes by itself.
+            again = self.packed()
+            differing = [name for name in differing if is_restored(now[name], again[name])]
         return differing + (self.variables.not_restored(saved) if self.variables else [])
 
     def _load_objects(self, saved: Mapping[str, Any], where: str) -> None:

@@ -60,3 +60,22 @@ def test_a_note_is_printed_once_and_why_has_its_whole_list(tmp_path: Path) -> No
         assert (run.text().count("these are lost"), "name11" in run.text()) == (1, False)
         assert "these are lost" in run.logs()
         assert "name11" in run.why()["notes"][0]
+
+
+def with_line_after_update(home: Path, line: str) -> list:
+    text = SCRIPT.read_text().replace("            total += loss", f"            {line}\n            total += loss")
+    (home / "train.py").write_text(f"import seamark, time\n{text}")
+    return [home / "train.py", "ddp"]
+
+
+def test_a_long_evaluation_of_rank_0_after_the_first_step_costs_no_protection(tmp_path: Path) -> None:
+    slow = "if rank == 0 and not os.path.exists('slept'): os.mkdir('slept'); time.sleep(33)"
+    assert "is attached" in train_with_faults(tmp_path, "backward:8", with_line_after_update(tmp_path, slow))
+    assert check_same_training(tmp_path / "out", train_plainly(tmp_path / "plain", [SCRIPT, "ddp"]))[0] < 8
+
+
+def test_a_bug_in_the_snapshot_of_one_rank_holds_up_no_other(tmp_path: Path) -> None:
+    bug = "if rank == epoch == 1: seamark._state.variables.variables.Variables.packed = None"
+    terminal = train_with_faults(tmp_path, "none", with_line_after_update(tmp_path, bug))
+    assert (terminal.count("has had an internal error"), terminal.count("note:")) == (1, 2), terminal
+    assert check_same_training(tmp_path / "out", train_plainly(tmp_path / "plain", [SCRIPT, "ddp"])) == []

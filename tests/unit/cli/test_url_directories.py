@@ -1,21 +1,21 @@
 """A URL in the place of a directory is refused, and no local folder is made for it."""
 
+import subprocess
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
 from seamark import checkpoints
 from seamark._base.urls import url_problem
-from seamarkd.cli.main import cli
+from support.standalone import SEAMARK
 
 
 @pytest.mark.parametrize("option", ["--checkpoint-dir", "--log-dir", "--books", "--env=SEAMARK_CHECKPOINT_DIR"])
-def test_the_command_refuses_it(option, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    done = CliRunner().invoke(cli, ["run", "--standalone", f"{option}=gs://bucket/run", __file__])
-    assert done.exit_code != 0
-    assert "gs://... is a URL" in done.output
+def test_the_command_refuses_it(option, tmp_path):
+    command = [*SEAMARK, "run", "--standalone", f"{option}=gs://bucket/run", __file__]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 64
+    assert "gs://... is a URL" in done.stderr
     assert not list(tmp_path.iterdir())
 
 

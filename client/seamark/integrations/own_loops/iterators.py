@@ -76,7 +76,7 @@ class _Followed:
         return self.iterator and self.iterator.get()
 
 
-class Iterators:
+class ScriptIterators:
     """Those of this process. It is the ``Iterators`` of the variables."""
 
     def __init__(self) -> None:

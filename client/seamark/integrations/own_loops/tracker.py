@@ -33,7 +33,7 @@ from seamark.integrations import found_trainings
 from seamark.integrations.attaching import Unsupported, reason_of
 from seamark.integrations.own_loops import unseen_updates
 from seamark.integrations.own_loops.index import INDEX
-from seamark.integrations.own_loops.iterators import Iterators
+from seamark.integrations.own_loops.iterators import ScriptIterators
 from seamark.integrations.own_loops.level import Level, Saved
 from seamark.integrations.own_loops.rewriting import Site
 from seamark.integrations.own_loops.training import OwnTraining, Start
@@ -60,7 +60,7 @@ class Tracker:
     def __init__(self, cold: set[str], sites: Mapping[str, Site], optimizers: Collection[Any]) -> None:
         watch_loaders()
         self._cold, self._sites, self._optimizers = cold, sites, optimizers
-        self.iterators = Iterators()
+        self.iterators = ScriptIterators()
         self._levels: list[Level] = []
         self._training: OwnTraining | None = None
         self._last_run: TrainingRun | None = None

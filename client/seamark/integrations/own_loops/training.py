@@ -37,7 +37,7 @@ from seamark._worker.state_settings import StateSettings
 from seamark.integrations.attaching import Unsupported, refuse
 from seamark.integrations.own_loops.files import FILES
 from seamark.integrations.own_loops.index import INDEX
-from seamark.integrations.own_loops.iterators import Iterators
+from seamark.integrations.own_loops.iterators import ScriptIterators
 from seamark.integrations.own_loops.level import Level, Saved
 from seamark.integrations.own_loops.meeting import Meeting
 from seamark.integrations.own_loops.replay_check import ReplayCheck
@@ -65,7 +65,7 @@ class Start:
         """Whether an optimizer trains something that was there."""
         return any(self.baseline.node_of(weight) for group in optimizer.param_groups for weight in group["params"])
 
-    def state(self, optimizer: Any, position: Any, iterators: Iterators) -> TrackedState:
+    def state(self, optimizer: Any, position: Any, iterators: ScriptIterators) -> TrackedState:
         """That of the training. Raises `Unsupported` if it can't have snapshots."""
         kinds = {kind.__name__ for module in self._named(nn.Module).values() for kind in type(module).__mro__}
         for kind in kinds & UNKNOWN_MODULES.keys():
@@ -131,7 +131,7 @@ class OwnTraining:
         Unsupported: it can't have snapshots.
     """
 
-    def __init__(self, levels: Sequence[Level], outermost: Level, optimizer: Any, iterators: Iterators) -> None:
+    def __init__(self, levels: Sequence[Level], outermost: Level, optimizer: Any, iterators: ScriptIterators) -> None:
         assert outermost.start is not None
         self.outermost, self.start, self._levels = outermost, outermost.start, levels
         refuse(why_no_rank())

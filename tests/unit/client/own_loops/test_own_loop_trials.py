@@ -351,3 +351,50 @@ def test_an_installed_package_is_only_rewritten_on_request(trial, tmp_path, scri
     assert trial(tmp_path / "out", script, variables=variables) == 0
     assert ("attached to the loop at __init__.py:7" in read(tmp_path / "out")) == is_found
     assert ("has found no training" in read(tmp_path / "out")) != is_found
+
+
+def test_a_restore_names_an_object_that_has_not_taken_its_state(trial, tmp_path: Path, script: Path) -> None:
+    forgetful = "optimizer.register_load_state_dict_post_hook(lambda loaded: loaded.state.clear())\ntotal = 0.0"
+    script.write_text(SCRIPT.replace("total = 0.0", forgetful))
+    assert [trial(tmp_path, script, kill_at=13), trial(tmp_path, script)] == [KILLED, 0]
+    assert "these differ from the snapshot: optimizer." in read(tmp_path)
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        "_state.variables.variables.Variables.packed",
+        "_state.tracked_state.TrackedState.moment",
+        "_engine.pacing.Pacing.count",
+        "integrations.own_loops.replay_check.ReplayCheck.before_update",
+    ],
+)
+def test_a_bug_in_a_hook_gives_one_warning_and_the_plain_result(trial, tmp_path, script, function) -> None:
+    assert trial(plain := tmp_path / "plain", script, resumes=False) == 0
+    bug = f"    if epoch == 1 and not os.path.exists('mended'): seamark.{function} = None\n    for step"
+    script.write_text("import os, seamark\n" + SCRIPT.replace("    for step", bug))
+    assert trial(out := tmp_path / "out", script) == 0, read(out)
+    assert read(out).count("has had an internal error") == read(out).count("Traceback") == 1
+    killed = tmp_path / "killed"
+    assert trial(killed, script, kill_at=21) == KILLED
+    (killed / "mended").touch()
+    assert trial(killed, script) == 0
+    assert "continued from the memory" in read(killed)
+    assert read(out, "result") == read(killed, "result") == read(plain, "result")
+
+
+def test_a_loop_that_updates_without_the_optimizer_is_named(trial, tmp_path: Path, script: Path) -> None:
+    script.write_text(SCRIPT + "for replay in range(70):\n    model[0].weight.data.mul_(0.99)\n")
+    assert trial(tmp_path, script) == 0
+    assert "the loop at train.py:10 changes the weights without" in read(tmp_path)
+
+
+def test_outdated_outputs_of_a_cuda_graph_are_not_read(trial, tmp_path: Path, script: Path) -> None:
+    """The script sets torch's own mark, because no graph runs on a CPU."""
+    expire = """\
+        model.last = model[0].bias.grad = torch.ones_like(model[0].bias)
+        torch._C._set_storage_data_ptr_access_error_msg(model.last.untyped_storage()._cdata, "overwritten")
+"""
+    text = SCRIPT.replace("        total +=", "        model.zero_grad()\n        total +=")
+    script.write_text(text.replace("finish(model,", expire + "finish(model,"))
+    assert (trial(tmp_path, script), notes(tmp_path)) == (0, [])

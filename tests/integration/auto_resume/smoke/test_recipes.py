@@ -1,0 +1,46 @@
+"""Generated scripts end as under plain Python: a few fixed seeds, and a small recipe for each known fault."""
+
+import pytest
+
+from recipes.choices import PLAIN, recipe_of
+from recipes.runners import started
+from recipes.trial import Verdict, try_recipe
+
+pytestmark = pytest.mark.timeout(600)
+
+SMALL = [
+    "scaler=overflows accumulation=in_epoch",
+    "scaler=overflows optimizers=list",
+    "optimizers=by_index",
+    "average=late_swa",
+    "average=late_ema",
+    "stages=new_optimizer scheduler=LambdaLR",
+    "optimizer=SparseAdam accumulation=across_epochs zero_grad=in_place",
+    "loop=next workers=persistent",
+    "split=unseeded failure=sigterm",
+    "compile=yes evaluation=end scheduler=StepLR failure=no",
+]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with started(tmp_path_factory.mktemp("c")) as runners:
+        yield runners
+
+
+@pytest.fixture(scope="module")
+def without_daemons(tmp_path_factory):
+    with started(tmp_path_factory.mktemp("f"), has_daemons=False) as runners:
+        yield runners
+
+
+@pytest.mark.parametrize("seed", [103, 139])
+def test_a_fixed_seed(cluster, tmp_path, seed):
+    assert try_recipe(cluster, tmp_path, recipe_of(seed) | {"device": "cpu"}, seed) == Verdict()
+
+
+@pytest.mark.parametrize("choices", SMALL)
+def test_a_small_recipe(without_daemons, tmp_path, choices):
+    recipe = PLAIN | {"failure": "kill"} | dict(word.split("=") for word in choices.split())
+    # This seed puts the failure into the third epoch.
+    assert try_recipe(without_daemons, tmp_path, recipe, 3) == Verdict()
