@@ -203,6 +203,12 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         self._is_on, self._saved, self._began = True, training.saved, time.time()
         if self._saved is not None:
             self._earlier_seconds = self._saved.get("seconds", 0.0)
+            if (ranks := self._saved.get("ranks", args.world_size)) != args.world_size and not training.has_ended:
+                tell_user(
+                    f"the world size has changed from {ranks} to {args.world_size}. The Trainer keeps its step count "
+                    f"and stops at step {state.max_steps} at the latest, as after resume_from_checkpoint. So it may "
+                    "train on fewer or more samples than planned. To avoid that, keep the global batch size the same"
+                )
             if trainer.is_deepspeed_enabled and trainer.deepspeed.zero_optimization_stage() == 3:
                 tell_user("total_flos will differ: with ZeRO 3, it counts the weights that happen to be gathered")
             # The script has had these already.
@@ -307,7 +313,13 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
     def _beside(self) -> dict[str, Any]:
         history = self._history.packed(self._trainer.state.log_history)
         seconds = self._earlier_seconds + time.time() - self._began
-        return {"epoch": self._epoch, "skipped": self._skipped, "history": history, "seconds": seconds}
+        return {
+            "epoch": self._epoch,
+            "skipped": self._skipped,
+            "history": history,
+            "seconds": seconds,
+            "ranks": self._trainer.args.world_size,
+        }
 
     def _objects(self) -> dict[str, Any]:
         trainer = self._trainer
