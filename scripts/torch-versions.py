@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parents[1]
-ON_CPUS = ("test.sh", "provision.sh postgresql -- scripts/test.sh --tier 2")
 EXAMPLES = """\
 examples:
   scripts/torch-versions.py                          all pairs
@@ -36,13 +35,13 @@ class Pair(NamedTuple):
     python: str
     """A version, or the path of the program."""
     torch: str
-    scripts: tuple[str, ...] = (*ON_CPUS, "test-gpu.sh")
+    scripts: tuple[str, ...] = ("test.sh", "test-gpu.sh")
 
 
 PAIRS = (
     Pair("3.15", "2.16"),
     Pair("3.11", "2.14", ("test-gpu.sh",)),  # It has ProcessGroupNCCL, which the newest torch lacks.
-    Pair("3.11", "2.6", ON_CPUS),  # The simulated GPUs need a torch for CUDA 13.
+    Pair("3.11", "2.6", ("test.sh",)),  # The simulated GPUs need a torch for CUDA 13.
 )
 
 
@@ -54,7 +53,7 @@ def main() -> int:
     parser.add_argument("--python", action="append", default=[], metavar="PATH", help="use this environment's versions")
     parser.add_argument("--gpus", action="store_true", help="with named versions, also run the tests on GPUs")
     options = parser.parse_args()
-    scripts = (*ON_CPUS, "test-gpu.sh") if options.gpus else ON_CPUS
+    scripts = ("test.sh", "test-gpu.sh") if options.gpus else ("test.sh",)
     pairs = [Pair(sys.executable, version, scripts) for version in options.versions]
     for python in options.python:
         if not os.access(python, os.X_OK):
@@ -89,8 +88,11 @@ def failed_steps(pair: Pair) -> list[str]:
         if not (is_cloned and succeeds(scripts / "install.sh", "dev", **variables)):
             return ["the installation"]
         # With CI=true, test-gpu.sh fails if it has no GPUs to test.
-        in_clone = ("env", "--chdir", scripts.parent)
-        return [line for line in pair.scripts if not succeeds(*in_clone, *f"scripts/{line}".split(), CI="true")]
+        commands = {
+            "test.sh": (scripts / "provision.sh", "postgresql", "--", scripts / "test.sh", "--tier=1", "--tier=2"),
+            "test-gpu.sh": (scripts / "test-gpu.sh",),
+        }
+        return [name for name in pair.scripts if not succeeds(*commands[name], CI="true")]
 
 
 def find_python(wanted: str, place: Path) -> str | None:
