@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import threading
 import time
@@ -36,10 +37,13 @@ def sleeper() -> Iterator[int]:
 
 def test_a_sleeping_thread_counts_as_idle_until_it_answers_a_signal(clock: list[float], sleeper: int) -> None:
     block = NativeBlock(sleeper)
-    while block.lasted(0) == 0.0:
+
+    def is_idle_for_ten_checks() -> bool:
         clock[0] += 0.1
-    clock[0] += 1.0
-    assert block.lasted(0) >= 1.0
+        return block.lasted(0) >= 1.0
+
+    # A thread that is still starting looks asleep while it waits for the GIL, and then runs once more.
+    wait_for("the thread to count as idle", is_idle_for_ten_checks)
     assert block.lasted(1) == 0.0, "it answered a signal"
     clock[0] += 1.0
     block.restart()
@@ -64,10 +68,12 @@ def test_a_sleeping_thread_does_not_count_as_idle_while_another_thread_computes(
 
     worker = threading.Thread(target=work)
     worker.start()
+    worked = functools.partial(time.clock_gettime, time.pthread_getcpuclockid(worker.ident))
     try:
         block = NativeBlock(sleeper)
         for _ in range(5):
-            time.sleep(0.05)
+            until = worked() + 0.05
+            wait_for("the worker to compute", lambda until=until: worked() > until)
             clock[0] += 1.0
             assert block.lasted(0) == 0.0
     finally:
