@@ -35,7 +35,7 @@ if [[ -n ${PYTHON:-} ]] || ! "$venv/bin/python" -c 'import pip' 2>/dev/null; the
     echo "creating $venv with $python"
     "$python" -m venv "$venv"
 fi
-echo "installing Seamark and PyTorch into $venv (a few minutes, the first time)"
+echo "installing Seamark and PyTorch${extra:+, with the extra $extra,} into $venv (a few minutes, the first time)"
 "$venv/bin/python" -m pip install --quiet --no-compile --disable-pip-version-check --editable ".${extra:+[$extra]}"
 # pip's own link to the checkout would load pathlib in each Python process, which takes as long as Python's whole start.
 for link in "$venv"/lib/python*/site-packages/__editable__.seamark-*.pth; do

@@ -20,7 +20,7 @@ while [[ ${1:---} != -- ]]; do
     esac
     shift
 done
-(($# > 1)) || { usage >&2 && exit 64; }
+(($# > 1)) || { echo "provision.sh: give -- and a command after the names; see --help" >&2 && exit 64; }
 shift
 
 has() { command -v "$1" >/dev/null; }

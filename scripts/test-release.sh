@@ -18,6 +18,10 @@ case $* in
     -h | --help) sed -n '2,8s/^# \?//p' scripts/test-release.sh && exit ;;
     *) echo "test-release.sh: unknown argument $*; see --help" >&2 && exit 64 ;;
 esac
+if ((EUID)); then
+    echo "test-release.sh: run it as root, or the tests with several hosts and users would be skipped" >&2
+    exit 77
+fi
 [[ ! -s $record ]] || echo "== continuing: $(sort -u "$record" | wc -l) tests are finished"
 
 scripts/install.sh dev

@@ -23,6 +23,8 @@ USAGE
 }
 
 repeat=1
+tiers=
+is_area=no
 runner=(pytest --numprocesses auto --dist loadfile --no-loadscope-reorder)
 arguments=()
 while (($#)); do
@@ -39,7 +41,10 @@ while (($#)); do
             shift
             ;;
         --ignore | --deselect) arguments+=("$1" "${2?$1 needs a path}") && shift ;;
-        tests/gpu* | ./tests/gpu* | "$PWD"/tests/gpu*) runner=(scripts/test-gpu.sh) && arguments+=("$1") ;;
+        tests/gpu* | ./tests/gpu* | "$PWD"/tests/gpu*) runner=(scripts/test-gpu.sh) && arguments+=("$1") && is_area=yes ;;
+        --long | tests* | ./tests* | "$PWD"/tests*) arguments+=("$1") && is_area=yes ;;
+        --tier) arguments+=("$1" "${2?$1 needs 1, 2 or 3}") && tiers+=$2 && shift ;;
+        --tier=*) arguments+=("$1") && tiers+=${1#*=} ;;
         *) arguments+=("$1") ;;
     esac
     shift
@@ -61,5 +66,10 @@ for ((round = 1; round <= repeat; round++)); do
     esac
     ((repeat == 1)) || echo "round $round of $repeat: $failed failed so far"
 done
-((${#arguments[@]} || repeat > 1)) || report_time "tier 1" 10
+if [[ $is_area == no ]] && ((repeat == 1)); then
+    case ${tiers:-1} in
+        1) report_time "tier 1" 10 ;;
+        2) report_time "tier 2, without the tests on GPUs," 12 ;;
+    esac
+fi
 exit $((failed > 0))
