@@ -100,8 +100,8 @@ def test_a_node_introduces_itself_again_when_its_health_changes() -> None:
 # --- Seamark's own checks
 
 
-def test_the_disk_and_shared_memory_checks_pass_on_this_host() -> None:
-    assert check_disk([Path("/"), Path("/tmp")]) == ""
+def test_the_disk_and_shared_memory_checks_pass_on_this_host(tmp_path: Path) -> None:
+    assert check_disk([tmp_path, Path("/tmp")]) == ""
     assert check_shm() == "" or psutil.disk_usage("/dev/shm").free < LEAST_SHM
 
 

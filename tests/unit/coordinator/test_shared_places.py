@@ -92,7 +92,8 @@ def test_a_job_name_stays_with_its_first_user_after_a_restart() -> None:
         assert "another user has a job named a" in answer.reason
 
 
-def test_a_guest_can_command_only_their_own_jobs() -> None:
+def test_a_guest_can_command_only_their_own_jobs(monkeypatch) -> None:
+    monkeypatch.setattr("os.geteuid", lambda: 1000)  # The user who runs the tests may have the number of Alice.
     core, guests = suite("", ALICE, BOB), Guests(100)
     submit(core, "a", ALICE)
     submit(core, "own", "")

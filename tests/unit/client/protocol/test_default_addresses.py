@@ -24,11 +24,12 @@ OF_0_1_0 = {"SUPERVISOR_ENABLED": "1", "SEAMARK_RUN": "/run/seamark", "SEAMARK_S
 HEAD = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n"
 
 
-def test_a_daemon_keeps_the_default_address_of_the_release_that_started_it() -> None:
+def test_a_daemon_keeps_the_default_address_of_the_release_that_started_it(tmp_path: Path) -> None:
+    places = {"paths.run": str(tmp_path), "paths.state": str(tmp_path)}
     assert default_addresses(Path("/run/seamark"), OF_0_1_0) == TCP_OF_0_1_0
-    assert load(None, OF_0_1_0, {}).coordinator.address == "tcp://127.0.0.1:29712"
-    later = load(None, OF_0_1_0 | {"SEAMARK_SOCKETS": "private"}, {})
-    assert later.coordinator.address == "ipc:///run/seamark/suite/coordinator"
+    assert load(None, OF_0_1_0, places).coordinator.address == "tcp://127.0.0.1:29712"
+    later = load(None, OF_0_1_0 | {"SEAMARK_SOCKETS": "private"}, places)
+    assert later.coordinator.address == f"ipc://{tmp_path}/suite/coordinator"
 
 
 def test_an_agent_finds_its_records_again_once_its_suite_is_on_sockets() -> None:
