@@ -35,7 +35,11 @@ def sleeper() -> Iterator[int]:
     thread.join()
 
 
-def test_a_sleeping_thread_counts_as_idle_until_it_answers_a_signal(clock: list[float], sleeper: int) -> None:
+def test_a_sleeping_thread_counts_as_idle_until_it_answers_a_signal(
+    clock: list[float], sleeper: int, monkeypatch
+) -> None:
+    # Threads and child processes of earlier tests may still work. Another test covers the work of other threads.
+    monkeypatch.setattr(native_block, "thread_times", lambda *_: ({}, False))
     block = NativeBlock(sleeper)
 
     def is_idle_for_ten_checks() -> bool:
