@@ -79,12 +79,11 @@ def finish(**results):
 
 
 def begin():
-    """An unseeded reference gets the seed that the job had, and all processes count their updates."""
+    """An unseeded reference gets the seed that the job had, and all processes count their updates.
+
+    The script has to call it: a standby process may import this module, and never become a rank.
+    """
     if (seed := RECORDS / f"given-seed-{RANK}").exists():
         torch.manual_seed(int(seed.read_text()))
     _append("seeds", f"{torch.initial_seed()}\n")
     register_optimizer_step_post_hook(lambda *_: _append("updates", ".\n"))
-
-
-if __name__ == "probe":
-    begin()

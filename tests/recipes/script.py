@@ -31,7 +31,8 @@ def statements(script: str) -> dict[int, str]:
     tops = [top for top in ast.parse(script).body if getattr(top, "name", "") not in WITHOUT_FAILURES]
     found = (node for top in tops for node in ast.walk(top) if isinstance(node, ast.stmt))
     lines, left_out = script.splitlines(), ast.Import | ast.ImportFrom | ast.FunctionDef | ast.ClassDef
-    return {node.lineno: lines[node.lineno - 1].strip() for node in found if not isinstance(node, left_out)}
+    texts = {node.lineno: lines[node.lineno - 1].strip() for node in found if not isinstance(node, left_out)}
+    return {number: text for number, text in texts.items() if text != "probe.begin()"}
 
 
 def with_calls(script: str, calls: Mapping[int, str]) -> str:
