@@ -37,6 +37,9 @@ LIMITS = {
     "the start of an epoch runs again with later weights": Limit(
         lambda recipe: recipe["evaluation"] == "start", "later weights"
     ),
+    "the script loads its own checkpoint, and there is no snapshot yet": Limit(
+        lambda recipe: recipe["checkpoints"] == "resumed", "before the first snapshot"
+    ),
 }
 
 

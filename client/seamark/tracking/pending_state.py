@@ -73,6 +73,11 @@ class PendingState:
         if self._objects.variables:
             self._objects.variables.go_back(small, self._state)
 
+    def go_back_to_start(self) -> None:
+        """Prepares the first iteration of the outermost loop, for which no moment is saved."""
+        if self._objects.variables and self.saved["generators"][:2] == (own_rank(), world_size()):
+            self._objects.variables.go_back_to_start(self._state)
+
     def preview_variables(self) -> None:
         """Gives the variables their saved values, without any agreement with other ranks."""
         if self._objects.variables:

@@ -28,6 +28,15 @@ def generators_in(thing: object) -> dict[str, Any]:
     return {path: value for path, _, _, value in _attributes_in(thing) if is_generator(type(value))}
 
 
+def epoch_counters_in(dataset: object) -> dict[str, tuple[dict[str, Any], str]]:
+    """By their paths, the integers with "epoch" in their name, each as the dict that has it and its key.
+
+    Other numbers may describe what only this process has, such as the shard that is open.
+    """
+    found = _attributes_in(dataset)
+    return {path: (owner, name) for path, owner, name, value in found if type(value) is int and "epoch" in str(name)}
+
+
 def counters_of(loader: object) -> dict[str, Any]:
     """The states of its generators, and the numbers that have changed. The others may be settings of this process."""
     numbers, first = _numbers_in(loader)

@@ -8,9 +8,9 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from torch.utils.data import get_worker_info
+from torch.utils.data import IterableDataset, get_worker_info
 
-from seamark._state.loaders.counters import generators_in
+from seamark._state.loaders.counters import epoch_counters_in, generators_in
 from seamark._state.random_numbers import global_generators, set_state, state_of
 from seamark._torch import data_loader
 
@@ -34,6 +34,24 @@ class Generators:
         """Takes over the states of generators that began in the same way."""
         for name, generator in self._generators.items():
             set_state(generator, states.get(name, self._first[name]))
+
+
+class WorkerState(Generators):
+    """A worker's generators, and the epochs that its own copy of a stream has counted, as a WebDataset does."""
+
+    def __init__(self, dataset: object) -> None:
+        super().__init__(global_generators() | generators_in(dataset))
+        self._counters = epoch_counters_in(dataset) if isinstance(dataset, IterableDataset) else {}
+
+    def states(self) -> States:
+        now = {path: owner.get(name) for path, (owner, name) in self._counters.items()}
+        return super().states() | {path: value for path, value in now.items() if type(value) is int}
+
+    def put_back(self, states: States) -> None:
+        super().put_back(states)
+        for path in self._counters.keys() & states.keys():
+            owner, name = self._counters[path]
+            owner[name] = states[path]
 
 
 class LoadedBatch(NamedTuple):
@@ -130,7 +148,7 @@ class _Message:
 def _take_message(states: States | None) -> None:
     global _own
     if _own is None:
-        _own = Generators(global_generators() | generators_in(get_worker_info().dataset))
+        _own = WorkerState(get_worker_info().dataset)
         data_loader.wrap_answers(_answer, lambda _: LoadedBatch(None, WorkerReport(0.0, has_ended=True)))
     if states is not None:
         _own.put_back(states)

@@ -142,6 +142,7 @@ class Baseline:
         self.nodes: dict[int, Node] = {}
         self.roots: dict[str, Contents] = {}
         self.watches = Watches()
+        self._by_attributes: dict[int, Node] = {}
         self.left_out: list[Path] = []
         self._waiting: deque[Node] = deque()
         self._quiet: list[Contents] = []
@@ -165,6 +166,13 @@ class Baseline:
         """None if it is a new object."""
         node = self.nodes.get(id(thing))
         return node if node is not None and node.get() is thing else None
+
+    def twin_of(self, thing: object) -> Node | None:
+        """An object that has the very same dict of attributes, as all instances of Accelerate's states do."""
+        node = self._by_attributes.get(id(attributes := kinds.attributes_of(thing)))
+        return (
+            node if node and type(node.get()) is type(thing) and kinds.attributes_of(node.get()) is attributes else None
+        )
 
     def things(self, kind: Any) -> Iterator[tuple[Node, Any]]:
         """The objects of a class, the nearest first."""
@@ -260,6 +268,8 @@ class Baseline:
             if kinds.can_change(kind, part):
                 (self._quiet if kinds.is_followed(thing, part) else self._busy).append(holder)
         if not issubclass(kind, type):
+            if attributes := kinds.attributes_of(thing):
+                self._by_attributes.setdefault(id(attributes), node)
             self._reach_classes(kind)
 
     def _reach_classes(self, kind: type) -> None:

@@ -55,6 +55,8 @@ class Variables:
         self._named: set[str] = set()
         self._named_inputs: set[str] = set()
         self._lost: list[str] = []
+        self._initial: dict[tuple[Path, str], dict[Any, Any]] = {}
+        """By path and part, the numbers with which the first process has begun the loop."""
 
     def leave_to_state(self, weights: Iterable[torch.Tensor], others: Iterable[object]) -> None:
         """Call it before the first update, with the tensors and containers that the rest of a snapshot has."""
@@ -96,6 +98,7 @@ class Variables:
         for number, tensor in sorted(saved["tensors"].items(), key=lambda entry: entry[1].nbytes):
             if (room := room - tensor.nbytes) < 0:
                 large[number] = saved["tensors"].pop(number)
+        saved["initial"] = list(self._initial_numbers(saved["changes"]))
         return entries(variables=saved) | ({LARGE_VARIABLES: large} if large else {})
 
     def small(self, *, looks: bool = True) -> dict[str, Any]:
@@ -145,6 +148,14 @@ class Variables:
             if kinds.kind_of(baseline.nodes[number].get()) is Kind.ITERATOR:
                 writer.add_iterator(baseline.nodes[number].path, positions[number][1])
         return writer
+
+    def _initial_numbers(self, changes: Iterable[tuple[Any, ...]]) -> Iterator[tuple[Any, ...]]:
+        """For the changed variables and attributes that were numbers when the loop began, the changes back to these."""
+        for path, part, keys, _, removed in changes:
+            if removed is not None and (node := self.baseline.resolve(path)) and (holder := node.holders.get(part)):
+                first = holder.first | self._initial.get((path, part), {})
+                if numbers := {key: first[key] for key in keys if type(first.get(key)) in (int, float)}:
+                    yield path, part, list(numbers), list(numbers.values()), []
 
     def _parts_of_optimizers(self) -> Iterator[tuple[Path, Any]]:
         """A ``state_dict()`` that the script keeps has these very objects, and so changes with each later step."""
@@ -242,6 +253,12 @@ class Variables:
         """Takes over those of a snapshot, but no positions, and says nothing."""
         if saved := _of_snapshot(state):
             VariableReader(self.baseline, saved, {}).apply()
+
+    def go_back_to_start(self, state: Mapping[str, Any]) -> None:
+        """Sets the counters as in the first iteration. The script may have read later ones from its own checkpoint."""
+        initial = (_of_snapshot(state) or {}).get("initial", [])
+        self._initial = {(path, part): dict(zip(keys, values, strict=True)) for path, part, keys, values, _ in initial}
+        VariableReader(self.baseline, {"changes": initial, "data": []}, {}).apply()
 
     def go_back(self, small: Mapping[str, Any], state: Mapping[str, Any]) -> None:
         """Takes over what `small` has returned. What was too large for that comes from a later snapshot."""

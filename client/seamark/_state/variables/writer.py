@@ -205,7 +205,7 @@ class VariableWriter:
             return "new", self._written[id(thing)][0]
         if (kind := kinds.kind_of(thing)) is Kind.ATOM:
             return _atom(thing)
-        if old := self._baseline.node_of(thing):
+        if old := self._baseline.node_of(thing) or self._baseline.twin_of(thing):
             return "old", old.path
         inner = functions.inside_no_grad(thing)
         is_of_process = (kind is Kind.OF_PROCESS or _is_wrapper(thing)) and not functions.is_restorable(inner or thing)

@@ -16,11 +16,13 @@ import shutil
 import stat
 import tempfile
 import threading
+import time
 import weakref
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from seamark._base.patching import patch
+from seamark._worker.hook_errors import contained
 from seamark._worker.notices import some, tell_user
 from seamark.integrations.own_loops.index import Index
 
@@ -33,6 +35,7 @@ class ScriptFiles:
 
     Attributes:
         has_later_weights: whether the code that runs now had other weights the first time.
+        is_training: whether a training has made its first update, and has not ended.
     """
 
     def __init__(self) -> None:
@@ -52,7 +55,9 @@ class ScriptFiles:
         self._rewritten: list[str] = []
         self._in_loop: tuple[int, int] | None = None
         """The process and the thread, while a training runs."""
-        self.has_later_weights = self._has_trained = False
+        self._own_checkpoints: list[str] = []
+        """The files that this process has read, and an earlier one has saved."""
+        self.has_later_weights = self.is_training = self._has_trained = False
 
     def watch(self, index: Index) -> None:
         """Call it before the script."""
@@ -60,7 +65,8 @@ class ScriptFiles:
         builtins.open = io.open = _Hook(io.open, self._open_file)
         os.mkdir = _Hook(os.mkdir, self._make_directory)
         os.remove, os.unlink = _Hook(os.remove, self._remove), _Hook(os.unlink, self._remove)
-        os.supports_dir_fd.update((os.mkdir, os.unlink))
+        os.replace, os.rename = _Hook(os.replace, self._rename), _Hook(os.rename, self._rename)
+        os.supports_dir_fd.update((os.mkdir, os.unlink, os.rename))
         vars(shutil)["rmtree"] = _Hook(shutil.rmtree, self._remove)
 
     def follow_fork(self) -> None:
@@ -81,7 +87,11 @@ class ScriptFiles:
             if self.has_later_weights and isinstance(path, str | os.PathLike):
                 if os.path.isfile(path):
                     return
-                self._rewritten.append(os.fspath(path))
+                self._rewritten.append(os.path.abspath(path))
+            if self.is_training and not self._index.own.first_save and os.getpid() == self._pid:
+                with contained():
+                    self._index.own.first_save = time.time()
+                    self._index.write()
             save(*arguments, **named)
 
         patch(module, name, save_unless_it_is_there)
@@ -91,6 +101,11 @@ class ScriptFiles:
         return set() if self._has_gone_on else set(self._index.earlier.logs)
 
     def _open_file(self, original: Callable[..., Any], file: Any, mode: Any = "r", *more: Any, **named: Any) -> Any:
+        if mode == "rb" and self._index.earlier.first_save and not self._has_trained:
+            with contextlib.suppress(OSError, TypeError, ValueError):
+                # A file system's clock is coarser.
+                if os.path.getmtime(file) > self._index.earlier.first_save - 2 and _is_result(os.path.abspath(file)):
+                    self._own_checkpoints.append(os.fspath(file))
         is_writing = isinstance(mode, str) and ("w" in mode or "a" in mode)
         if not is_writing or not isinstance(file, str | os.PathLike) or os.getpid() != self._pid:
             return original(file, mode, *more, **named)
@@ -106,32 +121,54 @@ class ScriptFiles:
         if path in self._protected and "w" in mode and "opener" not in named and len(more) < 6:
             named["opener"] = lambda name, flags: os.open(name, flags & ~os.O_TRUNC | os.O_APPEND, 0o666)
         opened = original(file, mode, *more, **named)
+        with contained():
+            self._note_text_file(path, mode, opened)
+        return opened
+
+    def _note_text_file(self, path: str, mode: str, opened: Any) -> None:
         if len(self._written) + len(self._appended) < MOST_FILES and stat.S_ISREG(os.fstat(opened.fileno()).st_mode):
             if path in self._sizes or ("w" not in mode and path in self._written):
                 self._grown.add(path)
             else:
                 (self._written if "w" in mode else self._appended).add(path)
             self._open[path] = opened
-        return opened
 
     def _make_directory(self, original: Callable[..., Any], path: Any, *more: Any, **named: Any) -> None:
         original(path, *more, **named)
         if not self._has_trained and isinstance(path, str | os.PathLike) and len(self._directories) < MOST_FILES:
-            self._directories += filter(_is_result, [os.path.abspath(os.fsdecode(path))])
+            with contained():
+                self._directories += filter(_is_result, [os.path.abspath(os.fsdecode(path))])
+
+    def _rename(self, original: Callable[..., Any], *paths: Any, **named: Any) -> None:
+        """A checkpoint with later weights does not replace the right one by way of a temporary name either."""
+        if self._rewritten and len(paths) == 2 and not named:
+            source, target = map(os.path.abspath, paths)
+            if source in self._rewritten and self.has_later_weights and os.path.isfile(target):
+                self._rewritten = [path for path in self._rewritten if path != source]
+                os.unlink(source, dir_fd=None)
+                return
+        original(*paths, **named)
 
     def _remove(self, original: Callable[..., Any], path: Any, *more: Any, **named: Any) -> None:
         """A repeated step may remove an old checkpoint a second time, which must be no error."""
+        with contained():
+            if self._note_removal(path, named):
+                return
+        original(path, *more, **named)
+
+    def _note_removal(self, path: Any, named: Mapping[str, Any]) -> bool:
+        """Returns whether an earlier process has made it already."""
         is_plain = isinstance(path, str | os.PathLike) and "dir_fd" not in named
         is_in_loop = self._in_loop == (os.getpid(), threading.get_ident())
         if is_plain and is_in_loop and _is_result(whole := os.path.abspath(os.fsdecode(path))):
             earlier, own = self._index.earlier, self._index.own
             if not os.path.lexists(whole) and whole in earlier.removed:
                 earlier.removed.remove(whole)
-                return
+                return True
             if os.path.lexists(whole) and whole not in own.removed:
                 own.removed = [*own.removed, whole][-MOST_REMOVED:]
                 self._index.write()
-        original(path, *more, **named)
+        return False
 
     def begin_training(self) -> None:
         """Names a directory that has taken the place of the first process's, as one with the time in its name does."""
@@ -145,9 +182,18 @@ class ScriptFiles:
             if old := [path for path in first if os.path.dirname(path) == os.path.dirname(new) and path != new]:
                 tell_user(f"the script has begun again, and writes to {new}. Its earlier output is in {old[-1]}")
 
+    def warn_of_own_checkpoint(self) -> None:
+        """Call it when a training has found no state."""
+        if self._own_checkpoints and len(self._index.own.trainings) == 1:
+            tell_user(
+                f"the failure came before the first snapshot, and the script has loaded {self._own_checkpoints[0]}, "
+                "which it had saved before that. Unless that checkpoint is complete, with the RNG state, the result "
+                "differs from that of an undisturbed run"
+            )
+
     def end_training(self) -> None:
         """Call it when the outermost loop is left."""
-        self._in_loop, self.has_later_weights = None, False
+        self._in_loop, self.has_later_weights, self.is_training = None, False, False
 
     def sizes(self) -> dict[str, int]:
         """The value of ``Metadata.logs``. What the script has written is in the files afterwards."""

@@ -35,6 +35,7 @@ class IndexEntry(msgspec.Struct):
         directories: those that the script has made before its first training.
         removed: the last files and directories that it has removed since.
         seed: the text from which the first job has derived the seeds of its ranks.
+        first_save: the time at which the script has saved its first own checkpoint after an update; 0 before that.
     """
 
     trainings: list[tuple[str, int]] = []
@@ -42,6 +43,7 @@ class IndexEntry(msgspec.Struct):
     directories: list[str] = []
     removed: list[str] = []
     seed: str = ""
+    first_save: float = 0.0
 
 
 class Index:
@@ -130,7 +132,7 @@ class Index:
 
     def remove(self) -> None:
         """The same at once."""
-        if self.is_used and os.environ.get("LOCAL_RANK", "0") == "0":
+        if (self.is_used or self.own.first_save) and os.environ.get("LOCAL_RANK", "0") == "0":
             shutil.rmtree(self.directory, ignore_errors=True)
             for number in range(len(self.own.trainings)):
                 report_found(Path(self.directory_of(number)), None)

@@ -73,6 +73,8 @@ class Tracker:
         self._given_up: Level | None = None
         self._has_updated = self._has_voted = False
         self._unnoticed = 0
+        self._unsaid = ""
+        """A warning that waits for the next update. If the missing rank has failed, the restart comes first."""
 
     @property
     def is_following(self) -> bool:
@@ -305,6 +307,9 @@ class Tracker:
     def before_update(self, optimizer: Any, *, has_closure: bool = False) -> None:
         """Call it before each step of any optimizer, also one that a GradScaler may skip."""
         if self._given_up or self._is_left_to_others():
+            if reason := self._unsaid:
+                self._unsaid = ""
+                found_trainings.leave_alone(reason, is_trainer=False)
             return
         if gpu.is_capturing():
             unseen_updates.tell_of_capture()
@@ -361,7 +366,8 @@ class Tracker:
 
     def _open(self, training: OwnTraining) -> None:
         if not training.have_all_ranks_come():
-            raise Unsupported(f"not all ranks train in the loop at {training.outermost.site}")
+            self._unsaid = f"not all ranks train in the loop at {training.outermost.site}"
+            raise Unsupported("")
         if (earlier := INDEX.earlier.trainings) and earlier[-1] not in self._reached:
             raise RestartAbort(
                 f"the saved state in {INDEX.directory} does not fit this script: it is of the loop '{earlier[-1][0]}', "

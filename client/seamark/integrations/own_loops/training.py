@@ -143,6 +143,7 @@ class OwnTraining:
         self._number = 0
         self._has_new_loop = self._is_of_earlier_run = False
         self._meeting = Meeting(f"{outermost.site.name}/{outermost.number}") if optimizer is not None else None
+        FILES.is_training = True
 
     def levels(self) -> Iterator[Level]:
         """Those that train, from the outside in."""
@@ -183,7 +184,11 @@ class OwnTraining:
             tell_user(f"an earlier run has left that state: to start again, remove {INDEX.directory}")
         if not self.pending:
             run.begin_step(self.state)
-        return list(self.pending.saved["levels"]) if self.pending else []
+            FILES.warn_of_own_checkpoint()
+            return []
+        if not self.pending.saved["levels"][0]["top"]:
+            self.pending.go_back_to_start()
+        return list(self.pending.saved["levels"])
 
     def name(self) -> None:
         """Tells the user what is protected."""

@@ -16,6 +16,7 @@ SMALL = [
     "average=late_ema",
     "stages=new_optimizer scheduler=LambdaLR",
     "optimizer=SparseAdam accumulation=across_epochs zero_grad=in_place",
+    "accumulation=in_epoch zero_grad=first skipped_batches=yes",
     "loop=next workers=persistent",
     "split=unseeded failure=sigterm",
     "compile=yes evaluation=end scheduler=StepLR failure=no",

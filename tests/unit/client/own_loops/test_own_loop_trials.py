@@ -398,3 +398,57 @@ def test_outdated_outputs_of_a_cuda_graph_are_not_read(trial, tmp_path: Path, sc
     text = SCRIPT.replace("        total +=", "        model.zero_grad()\n        total +=")
     script.write_text(text.replace("finish(model,", expire + "finish(model,"))
     assert (trial(tmp_path, script), notes(tmp_path)) == (0, [])
+
+
+def check_same_after_kill(trial, home: Path, script: Path, kill_at: int) -> None:
+    assert trial(plain := home / "plain", script, resumes=False) == 0, read(plain)
+    assert [trial(out := home / "out", script, kill_at=kill_at), trial(out, script)] == [KILLED, 0], read(out)
+    assert (read(out, "result"), notes(out)) == (read(plain, "result"), [])
+
+
+def test_a_persistent_worker_gets_back_the_epoch_of_its_stream(trial, tmp_path: Path, script: Path) -> None:
+    stream = """
+class Stream(torch.utils.data.IterableDataset):
+    def __init__(self):
+        self.epoch = -1
+    def __iter__(self):
+        self.epoch += 1
+        yield from torch.randn(16, 4, generator=torch.Generator().manual_seed(self.epoch))
+loader = torch.utils.data.DataLoader(Stream(), 4, num_workers=1, persistent_workers=True)
+total = 0.0"""
+    text = SCRIPT.replace("step in range(4)", "batch in loader").replace("torch.randn(4, 4)", "batch")
+    script.write_text(text.replace("total = 0.0", stream))
+    check_same_after_kill(trial, tmp_path, script, 21)
+
+
+def test_a_rename_brings_no_later_weights_into_a_checkpoint(trial, tmp_path: Path, script: Path) -> None:
+    save = "    torch.save(model[0].bias, 'new'); os.replace('new', 'last.pt')\n    for step"
+    script.write_text("import os\n" + SCRIPT.replace("    for step", save).replace("total)", "torch.load('last.pt'))"))
+    check_same_after_kill(trial, tmp_path, script, 21)
+
+
+def test_a_while_loop_resumes_in_an_epoch_that_its_checkpoint_has_passed(trial, tmp_path: Path, script: Path) -> None:
+    head = "epoch = 3 * os.path.exists('done')\nwhile epoch < 3:\n    epoch += 1; os.makedirs('done', exist_ok=True)"
+    script.write_text("import os\n" + SCRIPT.replace("for epoch in range(3):", head))
+    check_same_after_kill(trial, tmp_path, script, 5)
+
+
+def test_an_own_checkpoint_before_the_first_snapshot_is_named(trial, tmp_path: Path, script: Path) -> None:
+    load = "if os.path.exists('last.pt'): model.load_state_dict(torch.load('last.pt'))\ntotal = 0.0"
+    save = "        torch.save(model.state_dict(), 'last.pt'); torch.no_grad()(model)(torch.ones(4, 4))\nfinish(model,"
+    script.write_text("import os\n" + SCRIPT.replace("total = 0.0", load).replace("finish(model,", save))
+    assert [trial(tmp_path, script, kill_at=3), trial(tmp_path, script)] == [KILLED, 0]
+    assert "before the first snapshot, and the script has loaded last.pt" in read(tmp_path)
+
+
+def test_a_new_object_that_shares_its_attributes_still_does(trial, tmp_path: Path, script: Path) -> None:
+    shared = "class Shared:\n    def __init__(self, known={'n': 0}): self.__dict__ = known\nfirst = Shared()\n"
+    use = "        later = later if epoch else Shared(); later.n += 1\nfinish(model, first.n,"
+    script.write_text(shared + SCRIPT.replace("finish(model,", use))
+    check_same_after_kill(trial, tmp_path, script, 13)
+
+
+def test_dill_pickles_a_function_as_without_the_flag(trial, tmp_path: Path, script: Path) -> None:
+    function = "import dill, zlib\ndef prepare(rows):\n    for row in rows:\n        row.sort()\n"
+    script.write_text(function + SCRIPT.replace("total)", "zlib.crc32(dill.dumps(prepare, recurse=True)))"))
+    check_same_after_kill(trial, tmp_path, script, 13)
