@@ -37,6 +37,8 @@ class Gradients:
         self._deleted: set[str] = set()
         self._reused: set[str] = set()
         self._keeps_all = False
+        self.updates_in_each_step = False
+        """Set it if only an update ends a step. Its optimizer may be one that the loop has made."""
         self.has_updated = True
         """Whether an optimizer has made a step in the last one, or there is no optimizer."""
 
@@ -47,7 +49,7 @@ class Gradients:
             found for name, found in state.optimizers() if state.steps_of_optimizers[name] != self._steps.get(name, 0)
         ]
         self._steps = dict(state.steps_of_optimizers)
-        self.has_updated = bool(stepped) or not any(state.optimizers())
+        self.has_updated = bool(stepped) or self.updates_in_each_step or not any(state.optimizers())
         for name, parameter in self._parameters if self._used else ():
             if name in self._used:
                 is_same = parameter.grad is not None and parameter.grad is self._used[name]()

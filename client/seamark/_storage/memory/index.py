@@ -84,12 +84,16 @@ class OnHost:
 def state_of(entries: Mapping[str, Entry], bytes_with: Callable[[Content], torch.Tensor]) -> dict[str, Any]:
     """The packed state. Its tensors are views of these bytes, so equal ones share their memory."""
     state: dict[str, Any] = {}
+    dtypes: dict[Content, torch.dtype] = {}
     for entry in entries.values():
         contents = iter(entry.contents)
 
         def fill_next(tensor: torch.Tensor) -> None:
             if (content := next(contents)).size:  # noqa: B023 - it is called in this turn of the loop
-                tensor.set_(bytes_with(content).view(tensor.dtype).view(tensor.shape))
+                data = bytes_with(content)
+                # torch.save refuses views of the same memory with two dtypes, as zeros of the same size would be.
+                data = data if dtypes.setdefault(content, tensor.dtype) == tensor.dtype else data.clone()
+                tensor.set_(data.view(tensor.dtype).view(tensor.shape))
 
         state |= cast(dict[str, Any], unpack(entry.skeleton, fill_next))
     return state

@@ -50,6 +50,8 @@ class ScriptFiles:
         self._were_open: set[str] = set()
         self._appended: set[str] = set()
         """The other files that were opened so."""
+        self._spared: dict[str, int] = {}
+        """The bytes in each log that a "w" has not removed, because the training may resume."""
         self._has_gone_on = False
         self._directories: list[str] = []
         self._rewritten: list[str] = []
@@ -88,7 +90,9 @@ class ScriptFiles:
                 if os.path.isfile(path):
                     return
                 self._rewritten.append(os.path.abspath(path))
-            if self.is_training and not self._index.own.first_save and os.getpid() == self._pid:
+            # pickle calls torch.save for each tensor, with a buffer.
+            is_checkpoint = self.is_training and not isinstance(path, io.BytesIO) and os.getpid() == self._pid
+            if is_checkpoint and not self._index.own.first_save:
                 with contained():
                     self._index.own.first_save = time.time()
                     self._index.write()
@@ -120,6 +124,8 @@ class ScriptFiles:
             return original(file, mode, *more, **named)
         if path in self._protected and "w" in mode and "opener" not in named and len(more) < 6:
             named["opener"] = lambda name, flags: os.open(name, flags & ~os.O_TRUNC | os.O_APPEND, 0o666)
+            with contextlib.suppress(OSError):
+                self._spared[path] = os.path.getsize(path)
         opened = original(file, mode, *more, **named)
         with contained():
             self._note_text_file(path, mode, opened)
@@ -182,9 +188,15 @@ class ScriptFiles:
             if old := [path for path in first if os.path.dirname(path) == os.path.dirname(new) and path != new]:
                 tell_user(f"the script has begun again, and writes to {new}. Its earlier output is in {old[-1]}")
 
-    def warn_of_own_checkpoint(self) -> None:
-        """Call it when a training has found no state."""
-        if self._own_checkpoints and len(self._index.own.trainings) == 1:
+    def start_over(self) -> None:
+        """Call it when the first training has found no state. The logs then lose what their "w" would have removed."""
+        for path, size in self._spared.items():
+            with contextlib.suppress(OSError, ValueError), io.FileIO(path, "r+") as log:
+                self._flush(path)
+                log.seek(size)
+                log.truncate(os.pwrite(log.fileno(), log.readall(), 0))
+        self._has_gone_on = True
+        if self._own_checkpoints:
             tell_user(
                 f"the failure came before the first snapshot, and the script has loaded {self._own_checkpoints[0]}, "
                 "which it had saved before that. Unless that checkpoint is complete, with the RNG state, the result "

@@ -88,6 +88,7 @@ class Start:
             raise Unsupported(f"no variable of the script leads to its {type(optimizer).__name__}")
         # Those of now may be of the middle of the first step.
         state.state.settings = self._settings or state.state.settings
+        state.gradients.updates_in_each_step = True
         state.keep_variables(Variables(self.baseline, iterators))
         return state
 
@@ -184,7 +185,8 @@ class OwnTraining:
             tell_user(f"an earlier run has left that state: to start again, remove {INDEX.directory}")
         if not self.pending:
             run.begin_step(self.state)
-            FILES.warn_of_own_checkpoint()
+            if len(INDEX.own.trainings) == 1:
+                FILES.start_over()
             return []
         if not self.pending.saved["levels"][0]["top"]:
             self.pending.go_back_to_start()

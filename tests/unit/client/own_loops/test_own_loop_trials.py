@@ -452,3 +452,17 @@ def test_dill_pickles_a_function_as_without_the_flag(trial, tmp_path: Path, scri
     function = "import dill, zlib\ndef prepare(rows):\n    for row in rows:\n        row.sort()\n"
     script.write_text(function + SCRIPT.replace("total)", "zlib.crc32(dill.dumps(prepare, recurse=True)))"))
     check_same_after_kill(trial, tmp_path, script, 13)
+
+
+def test_equal_bytes_of_two_dtypes_are_saved(trial, tmp_path: Path, script: Path) -> None:
+    zeros = "model.register_buffer('a', torch.zeros(2)); model.register_buffer('b', torch.tensor(0))\ntotal = 0.0"
+    script.write_text(SCRIPT.replace("total = 0.0", zeros))
+    assert trial(tmp_path, script, variables={"SEAMARK_SAVE_EVERY": "0"}) == 0
+    assert "not saved" not in read(tmp_path)
+
+
+def test_a_log_begins_again_with_its_training(trial, tmp_path: Path, script: Path) -> None:
+    line = "        print(step, file=log, flush=True)\nfinish(model"
+    script.write_text("log = open('log', 'w')\n" + SCRIPT.replace("finish(model", line))
+    shutil.rmtree(leave_on_disk(trial, out := tmp_path / "out", script) / "loop-1")
+    assert (trial(out, script), read(out, "log")) == (0, "0\n1\n2\n3\n" * 3)
