@@ -1,135 +1,190 @@
-"""Times the steps of a rank, and asks ``cost`` whether the next one gets a snapshot."""
+"""Turns the interval of snapshots into the steps at which the ranks vote and take one. It is pure: times come in.
+
+The ranks have no common clock, so they follow the plan of rank 0, which each vote brings them.
+"""
 
 from __future__ import annotations
 
-import contextlib
-import pickle
-import time
+import itertools
+import math
 from collections import deque
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from statistics import median_low
+from typing import NamedTuple
 
-import torch
+from seamark._engine.intervals import LONGEST, Failures
+from seamark._worker.state_settings import Overhead
 
-from seamark._engine.cost import BRIEF_COPY, LEAST_SNAPSHOTS, Allowance, SnapshotCost, StepDuration
-from seamark._torch import gpu
-from seamark._torch.group import own_rank
-from seamark._worker.host_memory import HostMemory
-
-SNAPSHOTS_BEFORE_SUMMARY = 12
-"""By then the first comparisons are made."""
-
-
-class NextStep(NamedTuple):
-    """What a rank asks for: that the step gets no snapshot, or that it waits for its whole copy."""
-
-    skips: bool = False
-    waits: bool = False
+CREDIT = 2.0
+"""Until a job's snapshots have taken so many seconds, each step gets one. So a short trial repeats only one step."""
+VOTE_EVERY, MOST_STEPS_WITHOUT_VOTE = 1.0, 100
+"""The seconds and the steps within which all ranks learn of SIGTERM."""
+LONG_STEP = 2.0
+"""Seconds. A step that takes so long, and five times as long as others, probably has an evaluation."""
+EXTRA_SHARE, MOST_EXTRAS = 0.02, 4
+"""Snapshots ahead of their interval may take this share of the time, and so many may come in a row."""
+FOLLOWED_EPOCHS = 2
+"""So many epochs are taken to end with an evaluation and a checkpoint. After that their period is known."""
+NEVER = 2**40
 
 
-class Stopwatch:
-    """That of one step. With a GPU it goes by the training's stream, so the wait for the GPU's own work is no cost.
+class StepPlan(NamedTuple):
+    """The steps before which the ranks hold their next vote, and take their next snapshot."""
 
-    Attributes:
-        has_snapshot: None if the step can't be compared with others.
-    """
+    vote: int = 0
+    snapshot: int = 0
+
+
+class Stretch(NamedTuple):
+    """The steps between two votes, their seconds, and those of them in hooks. A snapshot counts in neither."""
+
+    steps: int
+    seconds: float
+    in_hooks: float
+
+
+class Recurrence:
+    """Predicts the steps of an event that has one or a few periods."""
 
     def __init__(self) -> None:
-        self._gpu = gpu.own()
-        self._marks: list[Any] = []
-        """The begin, then the begin and the end of each standstill, then the end."""
-        self.has_snapshot: bool | None = None
-        self.has_updated = True
-        self.mark()
+        # Scripts test either `step % n` or `(step + 1) % n`.
+        self._steps = deque([-1, 0], maxlen=4)
 
-    def mark(self) -> None:
-        """Notes the time."""
-        if self._gpu is None:
-            self._marks.append(time.monotonic())
-        else:
-            with torch.cuda.device(self._gpu):
-                self._marks.append(torch.cuda.current_stream().record_event(torch.cuda.Event(enable_timing=True)))
+    def add(self, step: int) -> None:
+        """Notes the event. A repeated step counts once."""
+        if step > self._steps[-1]:
+            self._steps.append(step)
 
-    def read(self) -> StepDuration | None:
-        """After the last mark. None if the GPU has not come so far."""
-        times = self._marks
-        if self._gpu is not None:
-            with torch.cuda.device(self._gpu):
-                if not all(event.query() for event in times):
-                    return None
-                times = [times[0].elapsed_time(event) / 1_000 for event in times]
-        standstill = sum(end - begin for begin, end in zip(times[1:-1:2], times[2:-1:2], strict=False))
-        return StepDuration(times[-1] - times[0], standstill, bool(self.has_snapshot), self.has_updated)
+    def __iter__(self) -> Iterator[int]:
+        return (2 * later - earlier for earlier, later in itertools.combinations(self._steps, 2))
 
 
 class Pacing:
-    """That of one training on one rank.
+    """The pace of one training on one rank. The host's memory keeps it through restarts.
 
     Args:
-        share: of the time that snapshots may take; None for no limit.
-        memory: keeps what was measured through faults, so that the comparisons don't begin again after each.
+        share: as ``max_overhead`` of `seamark.track`.
+
+    Attributes:
+        is_asked: whether a snapshot should come soon, ahead of its interval.
+        mean_cost: the mean of `own_cost` over the ranks.
+        is_reported: whether the terminal has shown the cost.
     """
 
-    def __init__(self, share: float | None, memory: HostMemory | None) -> None:
-        if share is not None and not share > 0:
-            raise ValueError(f"max_overhead is a share of the time, such as 0.02, or None; not {share!r}")
-        self.share, self.allowance = share, Allowance(share)
-        self._area = area = memory.area(f"cost {own_rank()}") if memory else None
-        header = area.read_header() if area else b""
-        known: tuple[SnapshotCost, bool] = pickle.loads(header) if header else (SnapshotCost(), False)
-        self.cost, self._is_summed_up = known
-        self.cost.add(None)
-        self._watches: deque[Stopwatch] = deque()
-        self._began = self._counted_at = time.monotonic()
-        self._in_a_row = 0
+    def __init__(self, share: Overhead) -> None:
+        self.share, self.failures = share, Failures()
+        self.is_asked = self.is_reported = False
+        self.mean_cost = self._since_snapshot = 0.0
+        self._credit, self._extras, self._snapshots = CREDIT, float(MOST_EXTRAS), 0
+        self._costs: deque[float] = deque(maxlen=5)
+        self._stretches: deque[Stretch] = deque(maxlen=8)
+        self._long_steps, self._checkpoints = Recurrence(), Recurrence()
+        self._epochs = self._batches_left = self._votes_without_snapshot = 0
+        self._end_of_epoch: tuple[int, ...] = ()
 
     @property
-    def running_for(self) -> float:
-        """The seconds since this attempt has begun."""
-        return time.monotonic() - self._began
+    def own_cost(self) -> float:
+        """The seconds by which a snapshot delays this rank; 0 until two are timed, because the first takes longer."""
+        return median_low(self._costs) if len(self._costs) > 1 else 0.0
 
-    def begin_step(self, *, has_updated: bool = True) -> None:
-        """Ends the step before, in which an optimizer has made an update or not."""
-        if self._watches:
-            self._watches[-1].has_updated = has_updated
-            self._watches[-1].mark()
-        while self._watches and (timed := self._watches[0].read()):
-            self.cost.add(None if self._watches.popleft().has_snapshot is None else timed)
-        self._watches.append(Stopwatch())
+    @property
+    def cost(self) -> float:
+        """The seconds by which a snapshot delays the training."""
+        return max(self.own_cost, self.mean_cost)
 
-    @contextlib.contextmanager
-    def standstill(self) -> Iterator[None]:
-        """Around all that the loop does or waits for because of a snapshot."""
-        self._watches[-1].mark()
-        yield
-        self._watches[-1].mark()
+    @property
+    def step_seconds(self) -> float:
+        """The time of a usual step, without its snapshot."""
+        return max(median_low([each.seconds / each.steps for each in self._stretches] or [0.0]), 1e-6)
 
-    @contextlib.contextmanager
-    def comparison(self) -> Iterator[None]:
-        """Around the wait for the whole copy."""
-        began = time.monotonic()
-        with self.standstill():
-            yield
-        self.allowance.spend(time.monotonic() - began)
+    @property
+    def interval(self) -> float:
+        """The seconds between two snapshots, once the credit is used up."""
+        if self.share == "auto":
+            # A little before a save is due, so that one snapshot serves both.
+            return min(self.failures.between_snapshots(self.cost), 0.95 * LONGEST)
+        return 0.0 if self.share is None else self.cost / self.share
 
-    def count(self, has_snapshot: bool | None, *, beside_step: int) -> NextStep:
-        """Counts the step that has begun, beside which so many bytes are copied."""
-        self._watches[-1].has_snapshot = has_snapshot
-        before, self._counted_at = self._counted_at, time.monotonic()
-        self.allowance.step(self._counted_at - before, self.cost.seconds, has_snapshot=bool(has_snapshot))
-        self._in_a_row = self._in_a_row + 1 if has_snapshot and beside_step else 0
-        compares = self.share is not None and self._in_a_row >= self.cost.snapshots_between_comparisons(self.share)
-        if self.allowance.is_used_up or (compares and beside_step > BRIEF_COPY):
-            return NextStep(skips=True)
-        return NextStep(waits=compares and self.allowance.has_reserve)
+    @property
+    def overhead(self) -> float:
+        """The share of the time that snapshots and hooks take at this interval."""
+        seconds, in_hooks = (
+            sum(each.seconds for each in self._stretches),
+            sum(each.in_hooks for each in self._stretches),
+        )
+        return self.cost / (self.cost + max(self.interval, self.step_seconds)) + in_hooks / max(seconds, 1e-6)
 
-    def is_time_for_summary(self) -> bool:
-        """True once in a job, when the cost is known."""
-        if self._is_summed_up:
-            return False
-        needed = LEAST_SNAPSHOTS if self.cost.is_compared else SNAPSHOTS_BEFORE_SUMMARY
-        self._is_summed_up = self.cost.snapshots >= needed
-        with contextlib.suppress(OSError):
-            if self._area:
-                self._area.write_header(pickle.dumps((self.cost, self._is_summed_up)))
-        return self._is_summed_up
+    @property
+    def is_measured(self) -> bool:
+        """Whether `overhead` is from steps like those of a long run."""
+        if self.interval <= self.step_seconds:
+            return self._snapshots >= 12
+        return self._votes_without_snapshot > len(self._stretches)
+
+    def add_cost(self, seconds: float) -> None:
+        """Counts the time of a snapshot. What happens only once, such as an import, uses no credit."""
+        self._costs.append(seconds)
+        self._snapshots += 1
+        self._credit -= self.own_cost
+
+    def add_event(self, step: int, seconds: float, *, has_saved: bool) -> None:
+        """Notes a step that has taken long, or in which the script has saved a checkpoint."""
+        if seconds >= max(LONG_STEP, 5 * self.step_seconds):
+            self._long_steps.add(step)
+        if has_saved and self.share == "auto":
+            self._checkpoints.add(step)
+            self.is_asked = True
+
+    def add_stretch(self, step: int, stretch: Stretch, batches_left: int | None) -> None:
+        """Counts the steps before this one. ``batches_left`` are those of the epoch after the present one."""
+        self._stretches.append(stretch)
+        self._since_snapshot += stretch.seconds
+        self._extras = min(MOST_EXTRAS, self._extras + EXTRA_SHARE * stretch.seconds / max(self.cost, 1e-6))
+        self.failures = self.failures._replace(seconds=self.failures.seconds + stretch.seconds, is_stopped=False)
+        if batches_left is not None:
+            used, self._batches_left = self._batches_left - batches_left, batches_left
+            self._epochs += used < 0
+            if used > 0 and self._epochs <= FOLLOWED_EPOCHS:
+                last = step + batches_left * stretch.steps // used
+                self._end_of_epoch = last, last + 1
+
+    def plan(self, step: int, *, has_snapshot: bool, is_needed: bool = True) -> StepPlan:
+        """The plan for the steps after this one. Snapshots are not needed if no restart could use them."""
+        each_step = self.share is None or (is_needed and self._credit > 0)
+        if has_snapshot:
+            self._extras = max(0.0, self._extras - (not each_step and self._since_snapshot < 0.9 * self.interval))
+            self._since_snapshot, self.is_asked = 0.0, False
+        else:
+            self._votes_without_snapshot += 1
+        if each_step or not self._stretches:
+            return StepPlan(step + 1, step + 1)
+        due = step + max(1, math.ceil((self.interval - self._since_snapshot) / self.step_seconds))
+        snapshot = min([due, *(extra for extra in self._extra_steps(step) if extra > step)]) if is_needed else NEVER
+        # The host may have run ahead of its GPU for a few steps, so the distance only grows by degrees.
+        last = self._stretches[-1]
+        distance = min(int(VOTE_EVERY * last.steps / max(last.seconds, 1e-6)), 4 * last.steps, MOST_STEPS_WITHOUT_VOTE)
+        return StepPlan(min(snapshot, step + max(distance, 1)), snapshot)
+
+    def _extra_steps(self, step: int) -> Iterator[int]:
+        if self._extras >= 1 and self.is_asked:
+            yield step + 1
+        if self._extras >= 1 and self.share == "auto":
+            yield from (*self._long_steps, *self._end_of_epoch, *(saving + 1 for saving in self._checkpoints))
+
+    def summary(self, *, state: int, memory: int, saves: int, has_replicas: bool) -> str:
+        """The line for the user. ``state`` and ``memory`` are bytes, and the disk has ``saves`` at a time."""
+        steps = max(1, math.ceil(self.interval / self.step_seconds))
+        disk = f"saves up to {_size(saves * state)} of disk" if saves else "no disk"
+        fault = "the loss of all replicas" if has_replicas else "a fault"
+        return (
+            f"the state has {_size(state)}; snapshots take {_size(memory)} of a host's memory, and {disk}; one costs "
+            f"{1e3 * self.cost:.1f} ms, in all {100 * self.overhead:.1f} % of the time, hooks included; "
+            f"{fault} repeats up to {steps} step{'s' * (steps > 1)} ({steps * self.step_seconds:.1f} s)"
+            + ". Snapshots get rarer while nothing fails"
+            * (self.share == "auto")
+        )
+
+
+def _size(size: int) -> str:
+    unit, name = (1e9, "GB") if size >= 1e9 else (1e6, "MB") if size >= 1e6 else (1e3, "kB")
+    return f"{size / unit:.1f} {name}"

@@ -1,11 +1,13 @@
-"""When a state is written to the disk. These rules are pure, and `TrainingRun` asks them after each step.
+"""When a state is written to the disk. These rules are pure, and `TrainingRun` asks them at each vote.
 
-The end of a loop and SIGTERM are saved whatever a rule says. How often snapshots are taken is in ``memory/limits.py``.
+The end of a loop and SIGTERM are saved whatever a rule says. How often snapshots are taken is in ``pacing.py``.
 """
 
 from __future__ import annotations
 
 from typing import NamedTuple, Protocol
+
+from seamark._engine.intervals import LONGEST
 
 LEAST_PATIENCE = 10.0
 """Seconds. A write is a problem of the job when the next one is due, but not before this."""
@@ -22,11 +24,13 @@ class SinceSave(NamedTuple):
         saved_step: that of the last save, or the one with which this attempt began.
         seconds: since the last save began. It is 0 for ``call.live`` and ``fit``, whose ranks decide without a vote
             and have no common clock.
+        interval: the seconds between saves that lose the least time (``intervals.py``).
     """
 
     step: int
     saved_step: int
     seconds: float
+    interval: float = LONGEST
 
 
 class SaveSchedule(Protocol):
@@ -37,12 +41,12 @@ class SaveSchedule(Protocol):
 
 
 class EverySeconds(NamedTuple):
-    """So long after the last save."""
+    """So long after the last save; with None, after the best interval."""
 
-    seconds: float
+    seconds: float | None
 
     def is_due(self, since: SinceSave) -> bool:
-        return since.seconds >= self.seconds
+        return since.seconds >= (since.interval if self.seconds is None else self.seconds)
 
 
 class EverySteps(NamedTuple):
@@ -72,4 +76,5 @@ FOR_AUTO_RESUME = EverySeconds
 
 def patience(schedule: SaveSchedule) -> float:
     """The seconds after which a write that has not ended is reported."""
-    return max(schedule.seconds, LEAST_PATIENCE) if isinstance(schedule, EverySeconds) else PATIENCE
+    seconds = schedule.seconds if isinstance(schedule, EverySeconds) else None
+    return PATIENCE if seconds is None else max(seconds, LEAST_PATIENCE)

@@ -1,18 +1,20 @@
-"""The snapshot of each step: whether there is time for it, whether the state is good, and the vote of all ranks.
+"""Takes the planned snapshots, checks them, and holds the votes of all ranks. Between two votes, steps only count.
 
-The loop only waits for the copy to begin. A thread finishes it and holds the vote, which is needed a step later.
+A thread finishes the copy from a GPU and holds the vote, whose result is needed a step later.
 """
 
 from __future__ import annotations
 
 import weakref
+import zlib
 from collections.abc import Mapping
 
 from seamark._engine.bad_steps.guard import StateCheck, StepGuard
-from seamark._engine.cost import summary
-from seamark._engine.pacing import Pacing
+from seamark._engine.pacing import StepPlan
+from seamark._engine.stalls import STALL_SECONDS, Stalls
+from seamark._engine.step_clock import StepClock, Stopwatch
 from seamark._state.loop_state import LoopState
-from seamark._state.plan import SnapshotPlan
+from seamark._state.trained import stable_entries, trained_tensors
 from seamark._storage.disk.disk_storage import DiskStorage
 from seamark._storage.memory.memory_storage import MemoryStorage
 from seamark._storage.memory.packing import Packed
@@ -22,8 +24,12 @@ from seamark._torch.background import Background
 from seamark._torch.group import own_rank, totals, world_size
 from seamark._torch.hooks import before_each_update
 from seamark._worker.call import Call
-from seamark._worker.hook_errors import contained
-from seamark._worker.notices import print_line, tell_user
+from seamark._worker.hook_errors import contained, has_failed
+from seamark._worker.notices import print_line
+from seamark._worker.step_hooks import STEP_HOOKS
+
+LEAD = 5
+"""The steps before a snapshot in which the hooks observe the loaders."""
 
 
 class Snapshots:
@@ -34,27 +40,70 @@ class Snapshots:
         memory: gets them.
         disk: gets those for which a rank votes with ``disk_is_due``.
         guard: checks each state before it is kept.
-        pacing: says which steps get one.
+        clock: has the pacing, which says which steps get one.
 
     Attributes:
         voting: the thread that holds the votes.
+        failed_step: the one in which the last attempt has failed. It gets a snapshot, so no step is repeated twice.
+        last_step: the last one that has got a snapshot.
         has_replicas: whether other ranks keep the state through a fault, so that few faults need a snapshot.
     """
 
     def __init__(
-        self, call: Call, memory: MemoryStorage, disk: DiskStorage | None, guard: StepGuard, pacing: Pacing
+        self, call: Call, memory: MemoryStorage, disk: DiskStorage | None, guard: StepGuard, clock: StepClock
     ) -> None:
         self._call, self._memory, self._disk, self._guard = call, memory, disk, guard
-        self._pacing, self._plan = pacing, SnapshotPlan()
-        self._is_rank_0, self._taken = own_rank() == 0, 0
+        self._clock, self._pacing, self._plan = clock, clock.pacing, StepPlan()
+        self._rank, self._ranks = own_rank(), world_size()
+        self._watch = Stopwatch()
+        self._stalls: Stalls | None = None
+        self.failed_step = self.last_step = -1
         self.voting: Background[Vote] | None = None
-        self.has_replicas = self._has_hooks = self._has_named_limit = False
+        self.has_replicas = self._has_hooks = self._asks = False
 
     def last_vote(self) -> Vote:
         """Waits for the vote on the last step. Raises `BadStep` or `RestartAbort` if that step was bad."""
         vote = self.voting.result() if self.voting else None
         self._guard.raise_if_refused()
         return vote or Vote()
+
+    def has_vote(self, step: int) -> bool:
+        """Whether `take` has to be called before this step. Call it once for each step, after `last_vote`."""
+        has_saved, plan = self._clock.before_step(step), self._plan
+        self._asks |= has_saved and self._rank > 0 and self._pacing.share == "auto"
+        # A single rank need not wait for the step on which the ranks have agreed.
+        has_vote = step >= plan.vote or self._is_needed(step) or (has_saved and self._ranks == 1)
+        # Any vote may show SIGTERM, and so lead to a snapshot in the next step.
+        STEP_HOOKS.observe = has_vote or plan.snapshot - step <= LEAD or self._is_needed(step + 1)
+        if not has_vote and self._ranks > 1:
+            STEP_HOOKS.without_vote = self._watch_stalls().attempt, step
+        return has_vote
+
+    def is_planned(self, step: int) -> bool:
+        """Whether this step gets a snapshot, apart from those that a save needs."""
+        return self._memory.outlives and (step >= self._plan.snapshot or self._is_needed(step))
+
+    def follow_checkpoint(self, step: int) -> None:
+        """All ranks call this when a framework saves its own checkpoint. This step then gets a snapshot."""
+        if self._pacing.share == "auto":
+            self.last_vote()
+            self._plan, STEP_HOOKS.observe = StepPlan(step, step), True
+
+    def is_left_behind(self, step: int) -> bool:
+        """Waits for the vote on the end of a loop. Returns True instead if another rank is stuck in a further step."""
+        while self._ranks > 1 and self.voting and not self.voting.ends_within(STALL_SECONDS):
+            if self._watch_stalls().has_rank_in(step) and self.voting.is_busy:
+                return True
+        return False
+
+    def _watch_stalls(self) -> Stalls:
+        if self._stalls is None:
+            with self._call.fence.atomic():
+                self._stalls = Stalls(self._memory.attempt)
+        return self._stalls
+
+    def _is_needed(self, step: int) -> bool:
+        return step == self.failed_step or self._guard.needs(step)
 
     def check(self, step: int) -> None:
         """Raises as `last_vote` if the present state is bad."""
@@ -67,7 +116,7 @@ class Snapshots:
             self._guard.raise_if_refused()
 
     def take(self, step: int, state: LoopState | None, own: Vote) -> None:
-        """Takes a snapshot, unless it would cost too much.
+        """Holds a vote, and takes a snapshot if one is due.
 
         Args:
             step: the next step.
@@ -80,31 +129,32 @@ class Snapshots:
             with self._call.fence.atomic():
                 self.voting = Background("seamark-snapshots")
         last = self.last_vote()
-        self._pacing.begin_step(has_updated=not own.accumulates)
-        self._name_cost()
-        is_for_memory = memory.outlives and (not last.skips_next or self._guard.needs(step))
-        is_wanted = is_for_memory or bool(last.disk_is_due and not last.writing and not memory.kept.writing)
-        memory.copy, groups = None, len(nccl.groups())
-        with self._pacing.standstill():
-            check, numbers = self._begin_copy(step, state, own) if is_wanted else (None, {})
-            if not self._is_overlapped():
-                check = self._publish(check, numbers)
-        if is_compared := bool(last.waits_next) and self._is_overlapped():
-            with self._pacing.comparison():
-                check = self._publish(check, numbers)
-        is_left = self._is_overlapped() and not is_compared
-        has_worked = memory.copy is not None or check is not None
-        is_usual = (state is not None and has_worked == is_wanted) and not memory.slots.are_being_made
-        following = self._pacing.count(
-            is_wanted and not is_compared if is_usual else None,
-            beside_step=memory.state_bytes if is_left and memory.is_large else 0,
-        )
-        own = own._replace(skips_next=following.skips, waits_next=following.waits)
-        is_bad = check is not None and self._guard.knows_of_bad(check)
+        STEP_HOOKS.without_vote = None
+        if not own.loop_ends:
+            self._clock.before_vote(step, state.batches_left() if state else None)
+        is_wanted = self.is_planned(step) or self._is_wanted_for_disk(last)
+        memory.copy, groups, check, numbers = None, len(nccl.groups()), None, dict[str, int]()
+        if is_wanted:
+            with self._clock.snapshot() as self._watch:
+                check, numbers = self._begin_copy(step, state, own)
+                if not self._is_overlapped():
+                    check = self._publish(check, numbers)
+            # Without room for a copy, the check alone is paced.
+            if state and (memory.copy or not memory.has_room):
+                self._clock.watches.append(self._watch)
+                self.last_step = step
+        if not own.loop_ends:
+            own = self._with_plan(step, own, has_snapshot=is_wanted)
+        own = own._replace(other_step=zlib.crc32(b"%d" % step) * (1 if self._rank else 1 - self._ranks))
+        is_left, is_bad = self._is_overlapped(), check is not None and self._guard.knows_of_bad(check)
+        gradient = self._guard.scan_gradient()
 
         def finish() -> Vote:
             gpu.allow_calls_during_capture()
-            return self._vote(step, own, self._publish(check, numbers) if is_left else check, groups)
+            asking = own._replace(asks=own.asks or bool(gradient.result()))
+            vote = self._vote(step, asking, self._publish(check, numbers) if is_left else check, groups)
+            self._follow_plan(step, vote, is_wanted=is_wanted)
+            return vote
 
         self.voting.start(finish)
         if is_bad:
@@ -122,7 +172,7 @@ class Snapshots:
         # A wait would invalidate the capture of a CUDA graph, which changes no tensor.
         if self.voting and self.voting.is_busy and self._is_overlapped() and not gpu.is_capturing():
             assert self._memory.copy is not None
-            with self._pacing.standstill():
+            with self._watch.running():
                 self._memory.copy.before_update()
 
     def let_optimizers_wait(self, state: LoopState) -> None:
@@ -134,24 +184,49 @@ class Snapshots:
             for _, optimizer in state.state.optimizers():
                 before_each_update(optimizer, lambda _: (wait := method()) and wait())
 
+    def _is_wanted_for_disk(self, vote: Vote) -> bool:
+        return bool(vote.disk_is_due and not vote.writing and not self._memory.kept.writing)
+
+    def _with_plan(self, step: int, own: Vote, *, has_snapshot: bool) -> Vote:
+        plan = self._pacing.plan(step, has_snapshot=has_snapshot, is_needed=self._memory.outlives and not has_failed())
+        self._name_cost()
+        self._clock.keep()
+        asks, self._asks = self._asks and not has_snapshot, False
+        own = own._replace(asks=asks, microseconds=int(1e6 * self._pacing.own_cost))
+        return own if self._rank else own._replace(next_vote=plan.vote, next_snapshot=plan.snapshot)
+
+    def _follow_plan(self, step: int, vote: Vote, *, is_wanted: bool) -> None:
+        """Takes over the plan of rank 0. All ranks correct it alike, by what the vote has shown."""
+        memory, pacing, following = self._memory, self._pacing, step + (not vote.loop_ends)
+        next_vote, next_snapshot = self._plan if vote.loop_ends else (vote.next_vote, vote.next_snapshot)
+        if not vote.loop_ends:
+            pacing.mean_cost = vote.microseconds / 1e6 / self._ranks
+            if is_wanted and vote.hidden:
+                next_vote = next_snapshot = following
+            elif vote.asks or (is_wanted and memory.has_room and (vote.missing or vote.unequal)):
+                pacing.is_asked, next_vote = True, following
+        if vote.leaves or self._is_wanted_for_disk(vote):
+            next_vote = following
+        if memory.needs_plan:
+            # That snapshot begins with another collective, which must not meet the vote of a rank whose loop has ended.
+            next_vote = min(next_vote, next_snapshot - 1)
+        self._plan = StepPlan(next_vote, next_snapshot)
+        if self._rank == 0:
+            cost = pacing.cost if memory.has_room else 0.0
+            self._call.show_snapshots(memory.summary(cost, cost and pacing.overhead))
+
     def _name_cost(self) -> None:
         pacing, memory = self._pacing, self._memory
-        if not (memory.outlives and memory.has_room):
+        if pacing.is_reported or not (
+            memory.outlives and memory.has_room and memory.state_bytes and pacing.is_measured
+        ):
             return
-        is_measured = pacing.is_time_for_summary()
-        if is_measured and self._disk:
+        pacing.is_reported = True
+        if self._disk:
             self._disk.measure_speed(memory.share)
-        if is_measured and own_rank() == 0:
+        if self._rank == 0:
             (state, taken), saves = memory.footprint(), self._disk.kept + 1 if self._disk else 0
-            sizes = {"state": state, "memory": taken, "copied": memory.state_bytes}
-            print_line(summary(pacing.cost, pacing.share, saves=saves, has_replicas=self.has_replicas, **sizes))
-        if pacing.allowance.is_used_up and pacing.share and not self.has_replicas and not self._has_named_limit:
-            self._has_named_limit = True
-            tell_user(
-                f"a snapshot in each step would take more than {pacing.share * 100:g} % of the time, so some are "
-                "left out, and a fault may repeat several steps. seamark status has the numbers. To take all, pass "
-                "max_overhead=None, or with --auto-resume set SEAMARK_MAX_OVERHEAD=none"
-            )
+            print_line(pacing.summary(state=state, memory=taken, saves=saves, has_replicas=self.has_replicas))
 
     def _begin_copy(self, step: int, state: LoopState | None, own: Vote) -> tuple[StateCheck | None, dict[str, int]]:
         """Returns the check of the state, and the numbers that the checked tensors have in the copy."""
@@ -159,8 +234,8 @@ class Snapshots:
         packed = None
         if state and memory.has_room:
             with contained():
-                planned, trained, stable = self._plan.capture(state.state)
-                packed = Packed(state.for_snapshot(planned))
+                stable, packed = stable_entries(state.state), Packed(state.for_snapshot())
+                trained = trained_tensors(state.state)
         if packed is not None and trained is not None:
             numbers = packed.numbers_of(trained[0] | trained[1]) if guard.is_on else {}
             # The search for a bad step can't do without this very snapshot.
@@ -211,13 +286,4 @@ class Snapshots:
         if (snapshot := memory.follow(step, vote)) and self._disk:
             self._disk.begin_snapshot(step, snapshot, memory.group)
         memory.free_unused()
-        if self._is_rank_0:
-            self._show(step)
         return vote
-
-    def _show(self, step: int) -> None:
-        """Tells the agent what is kept, and what the snapshots since the start of this attempt have cost."""
-        newest = self._memory.kept.confirmed
-        self._taken += newest is not None and newest.step == step
-        seconds = self._pacing.cost.seconds if self._taken and self._memory.has_room else 0.0
-        self._call.show_snapshots(self._memory.summary(seconds, seconds * self._taken / self._pacing.running_for))

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import sys
 import threading
 import time
@@ -24,13 +25,13 @@ from typing import Any, NamedTuple
 
 from seamark._base.exceptions import RestartAbort
 from seamark._engine.bad_steps.guard import StepGuard
-from seamark._engine.pacing import Pacing
 from seamark._engine.save_schedule import SaveSchedule, SinceSave, patience
 from seamark._engine.snapshots import Snapshots
+from seamark._engine.step_clock import StepClock
 from seamark._engine.trainings import OpenTraining
 from seamark._state.loop_state import CommittedState, LoopState
 from seamark._state.resharding import Indivisible
-from seamark._state.schema import PackedState, Shard
+from seamark._state.schema import PackedState, Shard, metadata
 from seamark._state.tracked_state import TrackedState
 from seamark._storage.disk.directory import Directory
 from seamark._storage.disk.disk_storage import DiskStorage, wait_for_writes, write_postponed
@@ -46,7 +47,8 @@ from seamark._worker.hook_errors import contained, has_failed
 from seamark._worker.notices import abort_job, report_save, report_training, tell_user
 from seamark._worker.preemption import EXIT_CODE, end_at_sigterm, preempted
 from seamark._worker.running_calls import watched
-from seamark._worker.state_settings import StateSettings
+from seamark._worker.state_settings import Overhead, StateSettings
+from seamark._worker.step_hooks import STEP_HOOKS, timed
 from seamark.checkpointing.marks import CheckpointError
 
 log = logging.getLogger("seamark")
@@ -55,7 +57,7 @@ SAVED = "the state is saved"
 
 
 class UnevenLoop(RestartAbort):
-    """A loop has ended on some ranks only. All of them find that in the same vote."""
+    """A loop has ended on some ranks only."""
 
 
 class Peers(NamedTuple):
@@ -95,6 +97,8 @@ class TrainingRun:
         self.is_in_step = self.exits = self.stops = False
         self._secured = 0
         """The last step that needs no further snapshot."""
+        self._unread: Vote | None = None
+        """This rank's last vote, until the loop has looked at the result."""
         self._snapshot_step: int | None = None
         self._guard: StepGuard | None = None
 
@@ -136,7 +140,7 @@ class TrainingRun:
         self,
         state: LoopState,
         *,
-        max_overhead: float | None,
+        max_overhead: Overhead,
         bad_steps: str | None = None,
         peers: Peers | None = None,
         loaded_step: int = 0,
@@ -155,8 +159,11 @@ class TrainingRun:
             peers = Peers(shards, min(filter(None, noted), default=0), read=lambda: None)
         storages = self._open_storages(peers.shards)
         self._guard = StepGuard(state.state, self.training.memory, peers.shards, bad_steps)
-        pacing = Pacing(max_overhead, self.training.memory)
-        self.snapshots = Snapshots(self._call, self._memory, self._disk, self._guard, pacing)
+        clock, STEP_HOOKS.observe = StepClock(max_overhead, self.training.memory), True
+        self._pacing = pacing = clock.pacing
+        self._memory.copy_interval = lambda seconds: pacing.failures.between_copies(seconds)
+        state.failures = lambda: tuple(pacing.failures)
+        self.snapshots = Snapshots(self._call, self._memory, self._disk, self._guard, clock)
 
         found = peers.read() or next(filter(None, (storage.read(state.packed) for storage in storages)), None)
         if found and found.step < loaded_step:
@@ -166,7 +173,11 @@ class TrainingRun:
         self.step = self.first_step = self._saved_step = self._secured = found.step if found else loaded_step
         self._call.state_source = found.source if found else "disk" if loaded_step else "new"
         self._call.restored_step, self._call.stepped_at = self.step, self.training.stepped_at
-        self._failed_step = peers.finished
+        self.snapshots.failed_step, self.snapshots.last_step = peers.finished, self.step
+        saved = metadata(found.state).get("failures", ()) if found and isinstance(found.state, dict) else ()
+        # The last save of a job has its newest snapshot, so more frequent periodic saves would not have helped.
+        is_last_save = found is not None and found.is_snapshot and found.source == "disk"
+        clock.count_restart(saved, "memory" if is_last_save else self._call.state_source)
         self._call.repeated_steps = max(0, peers.finished - self.step) if peers.finished else -1
         self._memory.map_slots_ahead(self.step)
         return found and found.with_own_metadata()
@@ -205,7 +216,7 @@ class TrainingRun:
         """Counts the step that has begun, if there is one. A ``break`` may have left it."""
         if self.is_in_step:
             self.is_in_step = False
-            self.step += 1
+            self.step = STEP_HOOKS.step = self.step + 1
             StepGuard.after_step()
             with contained():
                 state.after_step()
@@ -223,6 +234,7 @@ class TrainingRun:
 
     def leave(self) -> None:
         """Outside of the loop, SIGTERM ends the process at once again. A process that exits must not get it twice."""
+        STEP_HOOKS.observe, STEP_HOOKS.without_vote = True, None
         if not self.exits:
             end_at_sigterm()
 
@@ -231,8 +243,9 @@ class TrainingRun:
         self._guard = None
         del self.snapshots, self._memory
 
-    def _save_is_due(self, step: int, seconds: float = 0.0) -> bool:
-        return self._schedule is not None and self._schedule.is_due(SinceSave(step, self._saved_step, seconds))
+    def _save_is_due(self, step: int, seconds: float = 0.0, interval: float = math.inf) -> bool:
+        since = SinceSave(step, self._saved_step, seconds, interval)
+        return self._schedule is not None and self._schedule.is_due(since)
 
     def _secure(self, state: LoopState) -> None:
         """Keeps this step in the memory of the hosts."""
@@ -251,7 +264,7 @@ class TrainingRun:
             self.exits = True
             sys.exit(EXIT_CODE)
 
-    # --- a loop without commits: the ranks decide in the vote on each snapshot -----------------------------
+    # --- a loop without commits: the ranks decide in their votes -------------------------------------------
 
     @contextlib.contextmanager
     def running(self, state: TrackedState) -> Iterator[None]:
@@ -262,21 +275,27 @@ class TrainingRun:
             has_got_sigterm()
             yield
 
+    @timed
     def before_step(self, state: TrackedState) -> None:
-        """Takes a snapshot. If a rank has got SIGTERM, all ranks save, and that one ends."""
+        """Takes a snapshot if one is due. If a rank has got SIGTERM, all ranks save, and that one ends."""
         if self.step != self._secured:
-            if self.step == self._failed_step:
+            if self._unread:
+                self._last_vote()
+            if self.step == self.snapshots.failed_step:
                 # NaN in the weights may have crashed this step before the check beside it had ended.
                 self.check(state)
-            self._take_snapshot(state)
+            if self.snapshots.has_vote(self.step):
+                self._take_snapshot(state)
         self.begin_step(state)
 
+    @timed
     def after_step(self, state: TrackedState) -> None:
         """Counts the step, and tells the agent."""
         self.count_step(state)
         self.training.note_finished(self.step)
         self._call.finished(self.step)
 
+    @timed
     def agree_on_end(self, state: TrackedState) -> None:
         """Checks that the loop has ended on all ranks, with a good state."""
         self.vote_on_end()
@@ -287,7 +306,8 @@ class TrainingRun:
     def vote_on_end(self) -> None:
         """The first half of that. The other ranks may still wait for this one, as in DDP's ``join``."""
         self._last_vote()
-        self.snapshots.take(self.step, None, self._own_vote()._replace(loop_ends=True))
+        self._unread = self._own_vote()._replace(loop_ends=True)
+        self.snapshots.take(self.step, None, self._unread)
 
     def wait_for_vote(self) -> None:
         """Raises `UnevenLoop` if the last vote says so."""
@@ -314,11 +334,13 @@ class TrainingRun:
         if self._last_vote().leaves:
             self.stop(state)
         elif saves:
+            self._pacing.failures = self._pacing.failures._replace(is_stopped=True)
             self._save_now(state.for_snapshot)
             self.training.mark(self.step, has_ended=True)
 
     def stop(self, state: TrackedState) -> None:
         """Keeps a checked state in memory and on the disk. A rank that has got SIGTERM then ends."""
+        self._pacing.failures = self._pacing.failures._replace(is_stopped=True)
         self._secure(state)
         if self._disk:
             self._disk.cancel()
@@ -357,23 +379,27 @@ class TrainingRun:
         if vote.disk_is_due and not self._memory.has_room and on_all_ranks(not (accumulates or is_hidden)):
             self.check(state)
             self._save_now(state.for_snapshot)
-        self.snapshots.take(self.step, None if is_hidden else state, self._own_vote()._replace(accumulates=accumulates))
+        self._unread = self._own_vote()._replace(accumulates=accumulates, hidden=state.is_mid_step)
+        self.snapshots.take(self.step, None if is_hidden else state, self._unread)
         self.snapshots.let_optimizers_wait(state)
 
     def _own_vote(self) -> Vote:
         is_due = False
         if self._disk and self._schedule:
             self._disk.report_if_slower(patience(self._schedule))
-            is_due = own_rank() == 0 and self._save_is_due(self.step, time.monotonic() - self._disk.began)
+            interval = self._pacing.failures.between_saves(self._disk.last_seconds)
+            # A snapshot that comes anyway is saved a little early, which spares another one.
+            interval *= 0.8 if self.snapshots.is_planned(self.step) else 1.0
+            is_due = own_rank() == 0 and self._save_is_due(self.step, time.monotonic() - self._disk.began, interval)
         return Vote(disk_is_due=is_due, leaves=has_got_sigterm())
 
     def _last_vote(self) -> Vote:
+        own, self._unread = self._unread, None
+        if own and own.loop_ends and self.snapshots.is_left_behind(self.step):
+            raise _uneven("some")
         vote = self.snapshots.last_vote()
-        if 0 < vote.loop_ends < world_size():
-            raise UnevenLoop(
-                f"the loop has ended on {vote.loop_ends} of {world_size()} ranks, and the others make a further step: "
-                "give all ranks the same number of batches, as a DistributedSampler does"
-            )
+        if 0 < vote.loop_ends < world_size() or vote.other_step:
+            raise _uneven(str(vote.loop_ends % world_size() or "some"))
         if writing := self._memory.kept.writing:
             self._saved_step = max(self._saved_step, writing.step)
         return vote
@@ -486,6 +512,13 @@ class TrainingRun:
                 report_save(None, step)
             self._exit_at_sigterm(step, SAVED)
             self.leave()
+
+
+def _uneven(ranks: str) -> UnevenLoop:
+    return UnevenLoop(
+        f"the loop has ended on {ranks} of {world_size()} ranks, and the others make a further step: "
+        "give all ranks the same number of batches, as a DistributedSampler does"
+    )
 
 
 def has_got_sigterm() -> bool:

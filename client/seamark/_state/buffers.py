@@ -29,26 +29,26 @@ class Buffers:
     """The buffers of these models.
 
     A buffer that is not persistent and appears later or changes its size is a cache, as in rotary embeddings. It is
-    left alone.
+    left alone. Without ``keeps_values`` there is no copy, and so no `put_back`: only shapes and dtypes are kept.
     """
 
-    def __init__(self, models: Mapping[str, nn.Module]) -> None:
-        self._models = models
+    def __init__(self, models: Mapping[str, nn.Module], *, keeps_values: bool = True) -> None:
+        self._models, self._keeps_values = models, keeps_values
         self._modules = {
             (name, path): module for name, model in models.items() for path, module in model.named_modules()
         }
-        self._committed = {key: buffer.detach().clone() for key, buffer in self._all().items()}
+        self._committed = {key: self._copy(buffer) for key, buffer in self._all().items()}
         self._shared: dict[Key, tuple[torch.Size, torch.dtype]] = {}
         """The buffers that rank 0 sends in each step, with shape and type. All ranks have the same ones."""
         # Raises a TypeError that names a buffer which can't be sent.
-        pack({name: self.packed(name) for name in models})
+        pack({name: self.packed(name) if keeps_values else self.present(name) for name in models})
 
     def keep(self) -> None:
         """Copies the buffers that have changed: the step is committed."""
         current = self._current()
         for key in sorted({*self._changed(current, but=self._shared), *self._shared}):
             if key in current:
-                self._committed[key] = current[key].detach().clone()
+                self._committed[key] = self._copy(current[key])
             elif self._is_persistent(key):
                 self._committed.pop(key, None)
 
@@ -113,6 +113,11 @@ class Buffers:
                     self._set(key, self._zeros(key))
         self.share()
 
+    def _copy(self, buffer: torch.Tensor) -> torch.Tensor:
+        if self._keeps_values:
+            return buffer.detach().clone()
+        return torch.empty(buffer.shape, dtype=buffer.dtype, device="meta")
+
     def _all(self) -> dict[Key, torch.Tensor]:
         return {
             (model, f"{path}.{name}" if path else name): buffer
@@ -130,7 +135,7 @@ class Buffers:
 
     def _differs(self, key: Key, buffer: torch.Tensor) -> bool:
         kept = self._committed.get(key)
-        if kept is None or _layout(kept) != _layout(buffer):
+        if kept is None or not self._keeps_values or _layout(kept) != _layout(buffer):
             return True
         if kept.device != buffer.device:  # the script has moved the model
             kept = self._committed[key] = kept.to(buffer.device)

@@ -17,8 +17,7 @@ import math
 import pickle
 import sys
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable
 from typing import Any
 
 import msgpack
@@ -60,20 +59,6 @@ class HealingError(RuntimeError):
     """A state could not be fetched; the message says from where, and why. The caller keeps its own state."""
 
 
-@dataclass
-class Prepacked:
-    """Stands in a state for a part whose skeleton is known already."""
-
-    skeleton: object
-    tensors: Sequence[torch.Tensor]
-
-    @classmethod
-    def of(cls, part: object) -> Prepacked:
-        """Raises as `pack`."""
-        packer = _Packer()
-        return cls(packer.convert(part), packer.tensors)
-
-
 def pack(state: object) -> tuple[bytes, list[torch.Tensor]]:
     """The skeleton of a state, and its tensors, which are not copied.
 
@@ -111,9 +96,6 @@ class _Packer:
             return _packed_int(value)  # type: ignore[arg-type]
         if kind is torch.Tensor:
             return self._tensor(value)
-        if isinstance(value, Prepacked):
-            self.tensors += value.tensors
-            return value.skeleton
         if isinstance(value, torch.Tensor):
             raise self._error(_type_name(kind), "make it a plain tensor, as `detach` does with a parameter")
         if kind not in (list, tuple, dict, OrderedDict):

@@ -13,6 +13,9 @@ from seamark._state.state_dicts import parameters_of
 from seamark._state.training_state import TrainingState
 from seamark._torch.tensors import from_sparse_parts, has_memory, local, sparse_parts
 
+OBSERVED_STEPS = 16
+"""After so many steps of a process, only those around a snapshot are observed."""
+
 
 class Gradients:
     """Finds out which gradients belong to the state.
@@ -36,7 +39,9 @@ class Gradients:
         """By parameter, the gradient that an update of the last step has used."""
         self._deleted: set[str] = set()
         self._reused: set[str] = set()
-        self._keeps_all = False
+        self._stepped: list[Any] = []
+        """The optimizers of the last step whose gradients are not in `_used` yet."""
+        self._count, self._keeps_all = 0, False
         self.updates_in_each_step = False
         """Set it if only an update ends a step. Its optimizer may be one that the loop has made."""
         self.has_updated = True
@@ -54,9 +59,15 @@ class Gradients:
             if name in self._used:
                 is_same = parameter.grad is not None and parameter.grad is self._used[name]()
                 (self._reused if is_same else self._deleted).add(name)
+        self._used, self._stepped, self._count = {}, stepped, self._count + 1
+        if self._count <= OBSERVED_STEPS:
+            self._note_used()
+
+    def _note_used(self) -> None:
+        stepped, self._stepped = self._stepped, []
         stepped += [wrapper for wrapper in self._wrappers if wrapper.optim in stepped]
         updated = (parameter for optimizer in stepped for parameter in parameters_of(optimizer))
-        self._used = {
+        self._used |= {
             self._names[id(parameter)]: weakref.ref(parameter.grad)
             for parameter in updated
             if parameter.grad is not None and id(parameter) in self._names
@@ -73,6 +84,7 @@ class Gradients:
 
     def packed(self) -> dict[str, Any]:
         """The value of ``Metadata.gradients``."""
+        self._note_used()
         return {
             name: sparse_parts(parameter.grad) if parameter.grad.is_sparse else local(parameter.grad)
             for name, parameter in self._parameters

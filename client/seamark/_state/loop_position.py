@@ -43,6 +43,10 @@ class LoopPosition:
     epoch: Epoch[Any] | None = None
     epoch_begin: dict[str, Any] | None = None
 
+    def present_epoch(self) -> Epoch[Any] | None:
+        """For ``TrackedState.epoch``."""
+        return self.epoch
+
     def packed(self) -> PackedState:
         """Its entries in a packed state."""
         return self.packed_epoch() | entries(

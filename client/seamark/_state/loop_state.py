@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Any
 
 from seamark._state.schema import PackedState, Shard
 from seamark._state.training_state import TrainingState
@@ -12,17 +14,23 @@ class LoopState(ABC):
     """The objects of a training, and all else that its loop needs to go on."""
 
     state: TrainingState
+    failures: Callable[[], tuple[Any, ...]] = tuple
+    """Returns ``Metadata.failures``. The engine sets it."""
 
     @abstractmethod
     def packed(self) -> PackedState:
         """The objects. Their tensors are not copied."""
 
     @abstractmethod
-    def for_snapshot(self, planned: PackedState | None = None) -> PackedState:
-        """The same with all else that a new process of this rank needs. ``planned`` is for `TrainingState.packed`."""
+    def for_snapshot(self) -> PackedState:
+        """The same with all else that a new process of this rank needs."""
 
     def after_step(self) -> None:  # noqa: B027 - not every state needs it
         """Takes note of what a step has done."""
+
+    def batches_left(self) -> int | None:
+        """The batches of the epoch after the present one; None if that is not known."""
+        return None
 
 
 class CommittedState(LoopState):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import array
+import ctypes
 import random
 import struct
 import zlib
@@ -21,6 +22,10 @@ BEFORE_STEPS = -(2**62)
 
 RANDOM_NUMBERS = "random numbers"
 """The name of the global generators among the objects of a training, if Seamark does not seed them."""
+MT19937_BYTES = 4 * 625
+"""Its 624 words, and the position in them."""
+
+_last_of_numpy: tuple[bytes | None, tuple[Any, ...]] = None, ()
 
 
 class Seeds(NamedTuple):
@@ -48,11 +53,10 @@ class Seeds(NamedTuple):
 
 def get_random_numbers() -> dict[str, Any]:
     """The states of the generators of torch, numpy and ``random``, as tensors and plain data."""
-    kind, keys, *rest = np.random.get_state()
     states: dict[str, Any] = {
         "torch": torch.get_rng_state(),
         "random": random.getstate(),
-        "numpy": (kind, np.array(keys).tolist(), *rest),
+        "numpy": _numpy_state(),
     }
     if torch.cuda.is_initialized():
         own = gpu.own()
@@ -64,8 +68,22 @@ def get_random_numbers() -> dict[str, Any]:
     return states
 
 
+def _numpy_state() -> tuple[Any, ...]:
+    """numpy takes 0.1 ms for its state, so that is only asked for if the generator's memory has changed."""
+    global _last_of_numpy
+    bits = np.random.get_bit_generator()  # type: ignore[attr-defined]
+    memory = ctypes.string_at(bits.ctypes.state_address, MT19937_BYTES) if type(bits) is np.random.MT19937 else None
+    if memory is None or memory != _last_of_numpy[0]:
+        kind, keys, position, has_gauss, gauss = np.random.get_state()
+        # The second of a pair of normal numbers is drawn without a change in that memory.
+        _last_of_numpy = None if has_gauss else memory, (kind, np.array(keys).tolist(), position, has_gauss, gauss)
+    return _last_of_numpy[1]
+
+
 def put_back_random_numbers(states: dict[str, Any]) -> None:
     """Undoes what was drawn since `get_random_numbers`. A generator that has no entry stays as it is."""
+    global _last_of_numpy
+    _last_of_numpy = None, ()
     for name, set_to in (("torch", torch.set_rng_state), ("random", random.setstate), ("numpy", np.random.set_state)):
         if name in states:
             set_to(states[name])

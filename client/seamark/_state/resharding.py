@@ -42,7 +42,8 @@ class NewPart:
         """
         for name, value in saved.items():
             if name + OFFSETS in self._wanted:
-                for key in self._wanted[name]:
+                left_out = saved.get(KEYS["unchanged"], {}).get(name, ())
+                for key in (key for key in self._wanted[name] if key not in left_out):
                     self._take(name, key, value, self._state.setdefault(name, {}), key, saved)
             elif name + OPTIMIZED in self._wanted and has_torch_format(value):
                 optimizer = self._state.setdefault(name, {**value, "state": {}})

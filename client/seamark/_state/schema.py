@@ -141,6 +141,10 @@ class Metadata(TypedDict, total=False):
     """Whether a framework's training has ended, and the counters of its loop."""
     frozen_weights: tuple[Any, ...] | None
     """Enough of the weights that are left out to tell whether a new process has the same ones."""
+    unchanged: dict[str, dict[str, int]]
+    """By entry and name, the checksums of the tensors that a custom loop has left out (``unchanged.py``)."""
+    failures: tuple[Any, ...]
+    """The fields of ``Failures``, by which a later job chooses its intervals."""
 
     # --- of call.live ---
     seeds: tuple[Any, ...]

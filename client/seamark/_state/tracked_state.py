@@ -17,9 +17,10 @@ from torch.utils.data import DataLoader
 from seamark._base.exceptions import RestartAbort
 from seamark._state import megatron
 from seamark._state.ddp_state import DdpState, is_hook_state
-from seamark._state.encoding import Prepacked, from_bytes, pack, to_bytes
+from seamark._state.encoding import from_bytes, pack, to_bytes
 from seamark._state.gradients import Gradients
 from seamark._state.layout import SMALL
+from seamark._state.loaders.batches import Epoch
 from seamark._state.loaders.process_loaders import expect_workers, running_workers, watch_loaders
 from seamark._state.loop_state import LoopState
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
@@ -28,6 +29,7 @@ from seamark._state.schema import BUFFERS, PackedState, entries, metadata
 from seamark._state.state_dicts import copied, from_builtin, to_builtin, unprepared
 from seamark._state.stateful import Value, as_value
 from seamark._state.training_state import TrainingState
+from seamark._state.unchanged import UnchangedTensors
 from seamark._state.variables.variables import Variables
 from seamark._torch.ddp import find_earlier_wrappers
 from seamark._torch.group import gather, own_rank, world_size
@@ -64,6 +66,9 @@ class TrackedState(LoopState):
         self._ddp = DdpState(self.state)
         self.variables: Variables | None = None
         """After `keep_variables`."""
+        self.unchanged = UnchangedTensors(self.state)
+        self.epoch: Callable[[], Epoch[Any] | None] = lambda: None
+        """Returns the loader whose batches are the steps."""
         watch_loaders()
         self.whole = whole = {id(thing): thing for thing in (*given.values(), *objects.values()) if _is_whole(thing)}
         """By id, the objects of which the packed state has all, so that the variables need not look into them."""
@@ -119,31 +124,35 @@ class TrackedState(LoopState):
     def after_step(self) -> None:
         self.gradients.after_step()
 
+    def batches_left(self) -> int | None:
+        return epoch.length - epoch.taken if (epoch := self.epoch()) and epoch.length >= epoch.taken else None
+
     @property
     def is_mid_step(self) -> bool:
         """Whether the step in progress has state that no snapshot would have."""
         return self.gradients.are_hidden or bool(self.state.scaler_stages())
 
     def before_snapshot(self) -> None:
-        """All ranks call this together, after each step."""
+        """All ranks call this together, before each vote."""
         self._ddp.after_step()
 
-    def packed(self, planned: PackedState | None = None) -> PackedState:
+    def packed(self) -> PackedState:
         self.state.settings.keep()
-        return self.state.packed(planned, is_committed=False) | entries(
+        return self.state.packed(is_committed=False) | entries(
             gradients=self.gradients.packed(),
             buckets=self._ddp.buckets(),
             gathering_hooks=self.state.megatron.packed(),
             objects=self._as_json,
         )
 
-    def for_snapshot(self, planned: PackedState | None = None) -> PackedState:
+    def for_snapshot(self) -> PackedState:
         generators = own_rank(), world_size(), get_random_numbers()
-        packed = self.packed(planned)
+        packed = self.packed()
         if self.variables:
             others = [packed[name] for name in self.state.names_of_states() if name not in self._of_torch]
-            packed |= self.variables.packed(lambda: _tensors_of(others))
-        return packed | entries(generators=generators, workers=running_workers()) | self._position()
+            packed |= self.variables.packed(lambda: tensors_in(others))
+        packed |= entries(generators=generators, workers=running_workers(), failures=self.failures())
+        return self.unchanged.left_out_of(packed) | self._position()
 
     def check_fit(self, saved: Mapping[str, Any], where: str) -> None:
         """Ends the job if a packed state is of other objects. All ranks call this together."""
@@ -295,12 +304,6 @@ def _is_whole(thing: Any) -> bool:
     is_of_torch = type(thing).__module__.startswith("torch.") and isinstance(thing, LRScheduler | torch.amp.GradScaler)
     is_plain = as_value(thing) is not None and not any(hasattr(leaf, "state_dict") for leaf in tree_leaves(thing))
     return is_of_torch or is_plain or isinstance(thing, torch.Tensor)
-
-
-def _tensors_of(states: list[Any]) -> list[torch.Tensor]:
-    """Those in parts of a packed state."""
-    found = (leaf.tensors if isinstance(leaf, Prepacked) else [leaf] for leaf in tree_leaves(states))
-    return [leaf for leaves in found for leaf in leaves if isinstance(leaf, torch.Tensor)]
 
 
 def _kind_of(thing: object) -> str:

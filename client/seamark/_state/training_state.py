@@ -15,7 +15,7 @@ from seamark._state.checksums import checksum
 from seamark._state.in_place import FirstTensors, OptimizerTensors
 from seamark._state.megatron import MegatronModels, holds_optimizers
 from seamark._state.resharding import offsets
-from seamark._state.schema import BUFFERS, KEYS, OFFSETS, OPTIMIZED, WITHOUT_MODEL, PackedState, entries, metadata
+from seamark._state.schema import BUFFERS, OFFSETS, OPTIMIZED, WITHOUT_MODEL, PackedState, entries, metadata
 from seamark._state.settings import Settings
 from seamark._state.state_dicts import (
     from_builtin,
@@ -29,6 +29,7 @@ from seamark._state.stateful import Value, as_metric, as_value
 from seamark._torch import gpu
 from seamark._torch.modules import all_buffers, scaler_stages
 from seamark._torch.tensors import is_sharded, local, map_tensors, on_gpu, tensors_by_path, tree_leaves
+from seamark._worker.running_calls import is_in_wrapped_function
 
 BUILD = "build() returned"
 
@@ -67,7 +68,7 @@ class TrainingState:
         gpu.note_model(self.all_parameters())
         self.shard = self._find_shard()
         """This rank's place among the ranks that share a model; empty if it has the whole one."""
-        self.buffers = Buffers(dict(self.models()))
+        self.buffers = Buffers(dict(self.models()), keeps_values=given_by == BUILD)
         modules = [found for name, model in self.models() for found in model.named_modules(prefix=name)]
         self._in_modules = {
             f"{path}._extra_state": Value(module.get_extra_state, module.set_extra_state)
@@ -86,7 +87,7 @@ class TrainingState:
         """The devices and strides of the parameters at the last `load`."""
         self._not_on_gpu_yet: Mapping[str, list[str]] = {}
         """Loaded tensors that wait for the script to move the models to a GPU."""
-        for _, _, parameter in self._all_parameters():
+        for parameter in self.all_parameters() if given_by == BUILD or is_in_wrapped_function() else ():
             if parameter.requires_grad and parameter.is_leaf:
                 parameter.register_post_accumulate_grad_hook(_let_signals_in)
 
@@ -205,22 +206,21 @@ class TrainingState:
 
     # --- packing -------------------------------------------------------------------------------------------
 
-    def packed(self, planned: PackedState | None = None, *, is_committed: bool = True) -> PackedState:
+    def packed(self, *, is_committed: bool = True) -> PackedState:
         """The state as tensors and plain data. The tensors are not copied.
 
         Args:
-            planned: the entries of a ``plan.Capture``, with which the result is only good for a snapshot.
             is_committed: whether the buffers are those of the last commit, or the present ones.
         """
-        state: PackedState = (planned or self.memory() | self.described()) | self.other_states()
+        state: PackedState = self.memory() | self.described() | self.other_states()
         state |= entries(flags=self.settings.changed_flags(), first_settings=self.settings.first)
         for name, thing in self.objects.items():
             if isinstance(thing, nn.Module):
                 state[name + BUFFERS] = self.buffers.packed(name) if is_committed else self.buffers.present(name)
             elif name not in state:
                 state[name] = to_builtin(thing.state_dict())
-        known, names = state.pop(KEYS["on_a_GPU"], {}), (*self._in_modules, *self._stateful)
-        paths = {name: found for name in names if (found := known.get(name, []) + on_gpu(state[name]))}
+        names = (*self._in_modules, *self._stateful)
+        paths = {name: found for name in names if (found := on_gpu(state[name]))}
         if paths or self._not_on_gpu_yet:
             state |= entries(on_a_GPU={**paths, **self._not_on_gpu_yet})
         if in_place := self._first_tensors.still_there():

@@ -63,6 +63,12 @@ class Background(Generic[T]):
         """Whether the function has not returned yet."""
         return self._done.locked() and not self._outcome
 
+    def ends_within(self, seconds: float) -> bool:
+        """Waits for the function, but no longer than this."""
+        if self.is_busy and self._done.acquire(timeout=seconds):
+            self._done.release()
+        return not self.is_busy
+
     def result(self) -> T | None:
         """Waits for the function, and returns or raises what it has; None if none was started."""
         if self.is_busy:

@@ -188,6 +188,7 @@ def _waiting_methods() -> Iterator[tuple[type, str]]:
         (torch.cuda.Stream, "wait_event"),  # FSDP and DeepSpeed communicate in other streams
         (torch.nn.parallel.DistributedDataParallel, DDP_BROADCAST),
         (Background, "result"),  # the ranks vote on each snapshot
+        (Background, "ends_within"),
     ]
     if dist.is_available():
         # NCCL runs a collective without async_op in the caller's stream, and there is no Work to wait for.

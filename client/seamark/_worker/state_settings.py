@@ -6,7 +6,7 @@ import contextlib
 import math
 import os
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from seamark._base.environment import (
     DEFAULT_SAVE_TIMEOUT,
@@ -20,21 +20,23 @@ from seamark._base.environment import (
 )
 from seamark.protocol.interfaces import interface_addresses
 
+Overhead = float | Literal["auto"] | None
+
 
 class StateSettings(NamedTuple):
     """Their values. ``never`` is an infinite number of seconds.
 
     Attributes:
-        max_overhead: the share of the time that snapshots may take; None for no limit.
-        save_every: seconds between two saves.
+        max_overhead: as in `seamark.track`.
+        save_every: seconds between two saves; None to go by their cost and the failures.
         kept_saves: how many stay on the disk.
-        mirror_every: the least seconds between two copies to another host; None to go by how long they take.
+        mirror_every: the least seconds between two copies to another host; None as for saves.
         mirror_interface: the network interface for these copies; empty for that of all Gloo groups.
         save_timeout: seconds that a save may take when the job is stopped.
     """
 
-    max_overhead: float | None = 0.02
-    save_every: float = 300.0
+    max_overhead: Overhead = "auto"
+    save_every: float | None = None
     kept_saves: int = 3
     mirror_every: float | None = None
     mirror_interface: str = ""
@@ -53,13 +55,15 @@ class StateSettings(NamedTuple):
         return settings
 
 
-def _share(text: str) -> float | None:
+def _share(text: str) -> Overhead:
+    if text.lower() == "auto":
+        return "auto"
     if text.lower() == "none":
         return None
     with contextlib.suppress(ValueError):
         if 0 < (share := float(text)) <= 1:
             return share
-    raise ValueError("is no share of the time: set it to a number such as 0.02, or to none")
+    raise ValueError("is no share of the time: set it to a number such as 0.02, or to none or auto")
 
 
 def _seconds(text: str) -> float:

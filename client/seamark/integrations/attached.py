@@ -61,6 +61,7 @@ from seamark._worker.hook_errors import contained
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import current_call, why_no_rank
 from seamark._worker.state_settings import StateSettings
+from seamark._worker.step_hooks import timed
 from seamark.integrations import found_trainings
 from seamark.integrations.attaching import Unsupported, reason_of, refuse
 from seamark.integrations.attributes import AttributeState, Holder
@@ -194,7 +195,7 @@ class AttachedTraining:
                     f"the training continues from the trainer's checkpoint of step {step}, because {self.directory} "
                     "has no state as new. What that checkpoint lacks, such as the mean loss, may differ"
                 )
-        self._state = state
+        self._state, state.epoch = state, self._position.present_epoch
         self._running.enter_context(run.running(state))
         state.keep_variables(Variables(_baseline_of(state, self._attributes, managed)))
         self._note_end(has_ended=False)
@@ -244,8 +245,9 @@ class AttachedTraining:
         self.load()
         return itertools.chain((again.pop() for _ in again[:]), batches)
 
+    @timed
     def before_step(self) -> None:
-        """Takes a snapshot, unless the step has begun already. After SIGTERM it saves, and ends the process."""
+        """Begins a step, perhaps with a snapshot, unless one has begun. After SIGTERM it saves and exits."""
         if self._state is None or self.run.is_in_step:
             return
         try:
@@ -277,6 +279,7 @@ class AttachedTraining:
         if self._state:
             with contained(RuntimeError), explained():
                 self.run.check(self._state)
+                self.run.snapshots.follow_checkpoint(self.run.step + self.run.is_in_step)
 
     def saving(self) -> AbstractContextManager[None]:
         """Around the writing of the framework's own checkpoint."""

@@ -281,13 +281,13 @@ class LiveState(CommittedState):
         self.own.keep(Moment.COMMITTED, self.step)
         self.phase = StatePhase.WHOLE
 
-    def packed(self, planned: PackedState | None = None) -> PackedState:
-        return self.state.packed(planned) | entries(
+    def packed(self) -> PackedState:
+        return self.state.packed() | entries(
             attempt=self.computed_in, differing=list(self.differing), seeds=self.seeding.packed()
         )
 
-    def for_snapshot(self, planned: PackedState | None = None) -> PackedState:
-        state = self.packed(planned) | entries(
+    def for_snapshot(self) -> PackedState:
+        state = self.packed() | entries(
             own_positions=self.positions.packed(self.step),
             workers=self.workers.at(self.step) or [],
             stopped_in_the_commit=self.stops,

@@ -42,6 +42,8 @@ class PendingState:
                 f"{self._where} has a checkpoint of step {self._step} that track() has not written: give track() a "
                 "directory of its own"
             )
+        if "levels" in self.saved:
+            self._state = objects.unchanged.put_into(self._state, self._where)
         objects.check_fit(self._state, self._where)
         self.place = LoopPlace(*self.saved.get("place", (1,)))
         if own_rank() == 0 and run.continues_earlier_run:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import io
 import itertools
 import os
 import sys
@@ -19,8 +20,10 @@ from collections.abc import Callable, Iterable, Iterator, Sized
 from types import FrameType
 from typing import Any, Generic, TypeVar, cast
 
+import torch
 import torch.distributed as dist
 
+from seamark._base.patching import before_call
 from seamark._checks.loop_source import ForStatement
 from seamark._checks.reachable import variables_of
 from seamark._checks.untracked import name_repeated_effects
@@ -35,7 +38,8 @@ from seamark._state.variables.variables import Variables
 from seamark._torch.group import own_rank
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import current_call
-from seamark._worker.state_settings import StateSettings
+from seamark._worker.state_settings import Overhead, StateSettings
+from seamark._worker.step_hooks import STEP_HOOKS
 from seamark.tracking.pending_state import PendingState
 
 T = TypeVar("T")
@@ -48,17 +52,17 @@ def track(
     /,
     *,
     save_every: float | None = None,
-    max_overhead: float | None = 0.02,
+    max_overhead: Overhead = "auto",
     bad_steps: str | None = None,
     **objects: Any,
 ) -> Tracked:
-    """Keeps the state of a training through faults, so that each costs at most one step::
+    """Keeps the state of a training through faults, and loses as little time as it can::
 
         state = seamark.track("ckpt", model=model, optimizer=optimizer, schedule=schedule, totals=totals)
         for step in state.steps(10_000):
             ...  # the loop as it was
 
-    Between two steps, each rank copies its own state into memory that outlives its process. So it works with any kind
+    From time to time, each rank copies its own state into memory that outlives its process. So it works with any kind
     of parallelism, and the result has the bits of the script without Seamark. Under torchrun or plain Python, a new run
     continues from the directory.
 
@@ -68,8 +72,9 @@ def track(
     Args:
         directory: for checkpoints, which are read if no host has the state in memory. With None, none are written.
         save_every: seconds between two checkpoints, which are written in the background. By default
-            SEAMARK_SAVE_EVERY, or else 300.
-        max_overhead: the share of the time that snapshots may take. Beyond it, some steps get none. None: no limit.
+            SEAMARK_SAVE_EVERY, or else at most 300.
+        max_overhead: "auto" chooses the interval of snapshots by their cost and the failures so far. A number is the
+            share of the time that they take, and None gives each step one.
         bad_steps: a step that puts NaN or inf into the weights is computed again. If it does so again, "stop" ends the
             job, and "skip" leaves its update out. "off" checks nothing. By default SEAMARK_BAD_STEPS, or else "stop".
         objects: the models and optimizers, which then go the fast way. Also anything else with a ``state_dict``,
@@ -84,7 +89,7 @@ def track(
         raise TypeError('track() takes a directory first, and the objects by name: track("ckpt", model=model)')
     if save_every is None:
         save_every = StateSettings.read().save_every
-    if not save_every >= 0:
+    if save_every is not None and not save_every >= 0:
         raise ValueError(f"save_every must be 0 or more seconds, not {save_every!r}")
     if not dist.is_initialized() and os.environ.get("WORLD_SIZE", "1") != "1":
         raise RuntimeError("call seamark.track() after init_process_group(): the ranks have to agree on their step")
@@ -120,13 +125,15 @@ class Tracked:
         self,
         directory: str,
         objects: dict[str, Any],
-        save_every: float,
-        max_overhead: float | None,
+        save_every: float | None,
+        max_overhead: Overhead,
         bad_steps: str | None,
     ) -> None:
         self._call, self._position = current_call(), LoopPosition()
         self._given = objects
+        _watch_checkpoints()
         self._objects = TrackedState(objects, self._position.packed)
+        self._objects.epoch = self._position.present_epoch
         self._check_savable()
         self._run = run = TrainingRun(self._call, save_schedule.FOR_TRACK(save_every))
         run.open(directory, "track()")
@@ -330,6 +337,15 @@ class Tracked:
             pending.load(self._position.loaders)
             _name_repeated_effects(site, has_counted=has_counted)
             self._call.stamp("state_ready")
+
+
+@functools.cache
+def _watch_checkpoints() -> None:
+    def note(obj: object = None, f: object = None, *_: object, **__: object) -> None:
+        # pickle calls torch.save for each tensor, with a buffer.
+        STEP_HOOKS.has_saved |= not isinstance(f, io.BytesIO)
+
+    before_call(torch, "save", note)
 
 
 def _site_of(frame: FrameType) -> Site:

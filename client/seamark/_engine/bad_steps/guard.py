@@ -34,8 +34,8 @@ from seamark._engine.bad_steps.verdicts import (
 )
 from seamark._state.checksums import content_of
 from seamark._state.finite import Scan, has_floats
-from seamark._state.plan import Trained, trained_tensors
 from seamark._state.schema import Shard
+from seamark._state.trained import Trained, trained_tensors
 from seamark._state.training_state import TrainingState
 from seamark._storage.memory.retention import Vote
 from seamark._torch.group import gather, own_rank
@@ -157,7 +157,8 @@ class StepGuard:
 
     def needs(self, step: int) -> bool:
         """Whether this state needs a snapshot, whatever it costs: to find the very step, and to get past it."""
-        return self._history.case is not None or step - 1 in self._history.skipped
+        case = self._history.case
+        return (case is not None and case.examines(step)) or step - 1 in self._history.skipped
 
     @property
     def has_case(self) -> bool:
@@ -191,9 +192,7 @@ class StepGuard:
         self._note_gradient()
         gradients = list(self._gradients)
         self._gradients.clear()
-        # A GradScaler keeps bad gradients from the weights.
-        is_scaled = any(isinstance(thing, torch.amp.GradScaler) for thing in self._state.objects.values())
-        waiting = self._state.gradients() if accumulates and not is_scaled else []
+        waiting = self._state.gradients() if accumulates and not self._is_scaled() else []
         return StateCheck(
             step,
             trained or trained_tensors(self._state),
@@ -201,6 +200,14 @@ class StepGuard:
             [local(parameter) for parameter in waiting if has_floats(parameter)],
             copied,
         )
+
+    def scan_gradient(self) -> Scan[int]:
+        """Looks at this rank's newest gradient, so that a check comes while the ranks remember where NaN has begun."""
+        return Scan({0: self._gradients[-1]} if self._gradients and not self._is_scaled() else {})
+
+    def _is_scaled(self) -> bool:
+        """A GradScaler keeps bad gradients from the weights."""
+        return any(isinstance(thing, torch.amp.GradScaler) for thing in self._state.objects.values())
 
     def has_seen(self, trained: Trained) -> bool:
         """Whether a check may be left out. The first one of a tensor decides whether it may have NaN or inf."""

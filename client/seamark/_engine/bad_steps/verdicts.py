@@ -10,6 +10,7 @@ one replica has left the rest       `OUTVOTED`      equal: `HARDWARE`. Not equal
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from enum import Enum
 from typing import NamedTuple
@@ -18,6 +19,8 @@ SETTING = "SEAMARK_BAD_STEPS"
 MODES = ("stop", "skip", "off")
 MOST_SKIPS = 10
 """In a row. A model that has diverged would have all its further steps skipped."""
+LONG_SEARCH = 64
+"""More steps than these are searched in two passes, of which the first has few snapshots."""
 
 Groups = Sequence[Sequence[int]]
 """For the weights and for the optimizers' states: by rank, the first rank that has always had equal ones."""
@@ -73,6 +76,7 @@ class Case(NamedTuple):
         what: was seen, as a sentence without its full stop.
         host: where it has begun; empty if nothing shows that.
         pair: for replicas that differed, the index into the digests and two of the ranks.
+        stride: the steps between two checks of the search.
     """
 
     step: int
@@ -80,6 +84,11 @@ class Case(NamedTuple):
     what: str
     host: str = ""
     pair: tuple[int, int, int] | None = None
+    stride: int = 1
+
+    def examines(self, step: int) -> bool:
+        """Whether the search needs a snapshot after so many steps."""
+        return step >= self.step or (self.step - step) % self.stride == 0
 
 
 class History(NamedTuple):
@@ -137,21 +146,25 @@ def decide(
     case = history.case if history.case and history.case.ranks == len(reports) else None
     closed = history._replace(revision=history.revision + 1, case=None)
     steps = f"step {step - 1}" if step - good <= 1 else f"one of the steps {good} to {step - 1}"
+    stride = math.isqrt(step - good) if step - good > LONG_SEARCH else 1
     if any(report.not_finite for report in reports):
         origin = _origin(reports, groups)
         what = f"{steps} {_where_not_finite(reports, origin)}"
         if not can_repeat:
             return _end(closed, f"{what}. That state is not saved. Under seamark run, the step would be computed again")
         if case and not case.pair and step <= case.step:
-            return _after_same_result(closed, step - 1, what, skips=skips)
-        case = Case(step, len(reports), what, "" if origin is None else reports[origin].host)
+            if case.stride == 1 or step - good <= 1:
+                return _after_same_result(closed, step - 1, what, skips=skips)
+            case = Case(step, len(reports), what)
+        else:
+            case = Case(step, len(reports), what, "" if origin is None else reports[origin].host, stride=stride)
         return Verdict(Outcome.REPEAT, f"{what}: it is computed again", closed._replace(case=case))
     is_compared = all(report.digests for report in reports)
     if case and step >= case.step and (is_compared or not case.pair):
         return _after_repeat(closed, case, reports)
     if is_compared and (case := _odd_replica(steps, step, reports, groups)):
         text = f"{case.what}: it is computed again, from the last state in which they were equal"
-        return Verdict(Outcome.OUTVOTED, text, closed._replace(case=case))
+        return Verdict(Outcome.OUTVOTED, text, closed._replace(case=case._replace(stride=stride)))
     return Verdict(Outcome.GOOD, "", closed if history.case and history.case.ranks != len(reports) else history)
 
 

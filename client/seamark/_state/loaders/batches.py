@@ -31,12 +31,15 @@ from seamark._state.random_numbers import (
     put_back_random_numbers,
 )
 from seamark._state.schema import Position
+from seamark._state.variables.kinds import attributes_of
 from seamark._worker.notices import tell_user
+from seamark._worker.step_hooks import STEP_HOOKS
 
 Batch = TypeVar("Batch")
 
 COMPARED = 4
 """At least so many batches lie between a state of the loader and a position that is reached from it."""
+_WITHOUT_DRAWS = {type(None), itertools.repeat, *(type(iter(plain)) for plain in (range(0), [0], ()))}
 
 
 class Batches(Generic[Batch]):
@@ -73,6 +76,7 @@ class Batches(Generic[Batch]):
         self._seconds = 0.0
         """The time that this rank has waited for the batches of the epoch."""
         self._later_state: Callable[[], object] | None = None
+        self._step, self._serves_each_step = STEP_HOOKS.step, False
         self._needs_later_state = False
         self._keeps_batches = False
         """Whether it hands out earlier batches again, so that these have to be real and equal too."""
@@ -90,7 +94,7 @@ class Batches(Generic[Batch]):
         """
         if self._generator is not None and position.generator is None:
             position = position._replace(generator=self._generator.initial_seed() % 2**63)
-        position = legacy.with_states(position)
+        position, STEP_HOOKS.observe = legacy.with_states(position), True
         self._position = position._replace(taken=self._position.taken, draws={}, digests={})
         before = get_random_numbers() if self._seed is None else None
         if self._return_to(position, on_all_ranks):
@@ -139,15 +143,18 @@ class Batches(Generic[Batch]):
 
     def position(self) -> Position:
         """Where the next batch begins."""
+        self._keep_state()
+        seconds = max([self._seconds, *(found.busy_seconds for found in self._passes)])
+        if seconds > replay.LONG_REPLAY and not (self._passes.are_skipping or _has_state(self._loader)):
+            replay.name_long_replay(self._name)
+        return self._position._replace(passes=self._passes.packed())
+
+    def _keep_state(self) -> None:
         taken, states = self._position.taken, self._position.states
         latest = max(states, default=0)
         if self._batches is not None and _has_state(self._loader) and (not latest or taken >= latest + COMPARED):
             kept = {count: state for count, state in states.items() if count in (0, latest)}
             self._position = self._position._replace(states={**kept, taken: self._state()})
-        seconds = max([self._seconds, *(found.busy_seconds for found in self._passes)])
-        if seconds > replay.LONG_REPLAY and not (self._passes.are_skipping or _has_state(self._loader)):
-            replay.name_long_replay(self._name)
-        return self._position._replace(passes=self._passes.packed())
 
     def _new_passes(self) -> Passes:
         return Passes()
@@ -286,12 +293,14 @@ class Batches(Generic[Batch]):
     # --- the batches ---------------------------------------------------------------------------------------
 
     def _next_in_epoch(self) -> Batch:
-        began = time.monotonic()
+        entered = time.perf_counter()
         with self._passes.taking():
-            # The generators at the begin of an epoch are kept in any case.
-            generators = get_random_numbers() if self._seed is None and self._batches is not None else {}
+            # The generators at the begin of an epoch are kept in any case. Later, a loader may draw at any batch.
+            may_draw = self._seed is None and type(self._batches) not in _WITHOUT_DRAWS
+            generators, began = get_random_numbers() if may_draw else {}, time.perf_counter()
             batch = self._begin_epoch() if self._batches is None else self._take(self._batches)
-        self._seconds += time.monotonic() - began
+            loading = time.perf_counter() - began
+        self._seconds += loading
         before = self._position
         taken, draws, oldest = before.taken + 1, before.draws, before.taken + 1 - 2 * COMPARED
         if generators and (drawn := drawn_from(generators)):
@@ -302,8 +311,16 @@ class Batches(Generic[Batch]):
                 oldest = max(oldest, min(min(draws) + ahead, taken - 1))
                 del draws[min(draws)]
         digests = {count: digest for count, digest in before.digests.items() if count == 1 or count > oldest}
-        digests[taken] = digest_of_batch(batch)
+        if self._step != STEP_HOOKS.step:
+            self._step, self._serves_each_step = STEP_HOOKS.step, self._step == STEP_HOOKS.step - 1
+        # The last batch of a loader that only some steps use may be long before the next snapshot.
+        if STEP_HOOKS.observe or not self._serves_each_step or taken == 1:
+            digests[taken] = digest_of_batch(batch)
         self._position = before._replace(taken=taken, total=before.total + 1, digests=digests, draws=draws)
+        if self._serves_each_step and STEP_HOOKS.observe and taken > 1 and taken - 1 not in before.digests:
+            # Otherwise a restart would load all batches since the snapshot before.
+            self._keep_state()
+        STEP_HOOKS.seconds += time.perf_counter() - entered - loading
         return batch
 
     def _set_epoch(self, epoch: int) -> None:
@@ -391,6 +408,15 @@ class Epoch(Batches[Batch]):
     def taken(self) -> int:
         """The number of batches so far."""
         return self._position.taken
+
+    @functools.cached_property
+    def length(self) -> int:
+        """After the first batch, the number of all; 0 if that is not known without running the script's code."""
+        # A progress bar has what it counts as an attribute.
+        items: Any = attributes_of(self._inner).get("iterable", self._inner)
+        if type(items) in (range, list, tuple):
+            return len(items)
+        return min((found.length() for found in self._passes), default=0)
 
     @property
     def last_digest(self) -> int:

@@ -27,6 +27,7 @@ from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.loaders.counters import counters_of, generators_in, numbers_of, set_numbers
 from seamark._state.loaders.workers import Generators, States, Workers
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
+from seamark._state.variables.kinds import attributes_of
 from seamark._torch import data_loader
 
 FEWEST_SKIPPED = 4
@@ -161,6 +162,16 @@ class Pass:
         return order, answer
 
     # --- the position --------------------------------------------------------------------------------------
+
+    def length(self) -> int:
+        """The number of its batches; 0 for a sampler of the script, whose ``__len__`` may shuffle."""
+        parts = [loader := self._loader()]
+        for part in parts:
+            parts += [
+                inner for name in ("batch_sampler", "sampler") if (inner := attributes_of(part).get(name)) is not None
+            ]
+        is_known = all(type(part).__module__.startswith(("torch.", "accelerate.")) for part in parts)
+        return _length(loader) if self.can_skip and is_known else 0
 
     @property
     def loaded_ahead(self) -> int:

@@ -76,7 +76,6 @@ class Variables:
         """What the code before a loop makes, it makes again after a fault."""
         self._left = {}
         self._find_addresses()
-        self.baseline.watches.begin_loop()
 
     # --- saving --------------------------------------------------------------------------------------------
 
@@ -142,7 +141,8 @@ class Variables:
             writer.add_variables(scope, variables)
         for holder in baseline.busy_holders(looks=looks):
             writer.add_holder(holder)
-        for number, watch in (baseline.watches.changed() if looks else baseline.watches.known_changes()).items():
+        changed = baseline.watches.changed(room.bytes) if looks else baseline.watches.known_changes()
+        for number, watch in changed.items():
             writer.add_watched(number, watch)
         for number in positions.keys() & baseline.nodes.keys():
             if kinds.kind_of(baseline.nodes[number].get()) is Kind.ITERATOR:

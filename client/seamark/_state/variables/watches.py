@@ -1,15 +1,15 @@
-"""Finds changes in what is too large to be compared in each step: tensors, arrays and long containers.
+"""Finds changes in what is too large to be compared item by item: tensors, arrays and long containers.
 
-Each has a `sign`, which is read in each step, and a `digest` of its whole content, which `Watches` reads as often as
-there is time. Only the digest shows a write to an array, to ``.data``, or to an item of a long list.
+Each has a quick `sign`, and a `digest` of its whole content, which each snapshot reads. Only the digest shows a write
+to an array, to ``.data``, or to an item of a long list.
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import operator
-import time
 import weakref
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -24,10 +24,6 @@ from seamark._state.random_numbers import is_generator, state_of
 from seamark._state.variables.kinds import members
 from seamark._torch.tensors import has_memory, local, version_of
 
-SHARE = 0.01
-"""Of the time, for the digests."""
-BRIEF = 0.05
-"""Seconds. Digests that take no longer are also read after 4, 8, 16 steps and so on, and when a loop begins."""
 SMALL_BYTES, MOST_SMALL = 64 << 10, 64
 """So many tensors and arrays of this size in the host's memory have their digest as their sign."""
 LARGE_BYTES = 256 << 20
@@ -41,7 +37,7 @@ class DataWatch:
 
     Args:
         thing: what is watched. The script may free it, unless it belongs to a model.
-        is_compared: whether it is small enough to be read in each step.
+        is_compared: whether it is small enough to have its digest as its sign.
         when_freed: is called then.
     """
 
@@ -77,7 +73,7 @@ class DataWatch:
 
 
 def is_small(thing: Any) -> bool:
-    """Whether a tensor or an array may be compared in each step."""
+    """Whether a tensor or an array may have its digest as its sign."""
     if isinstance(thing, torch.Tensor):
         return bool(thing.is_cpu and local(thing).nbytes <= SMALL_BYTES)
     return isinstance(thing, np.ndarray) and thing.nbytes <= SMALL_BYTES
@@ -137,38 +133,26 @@ class Watches:
 
     def __init__(self) -> None:
         self.all: dict[int, Watch] = {}
-        self._looks, self._seconds, self._read_at = 0, 0.0, time.monotonic()
-        self._is_due = False
 
     def drop(self, ids: Iterable[int]) -> None:
         """Ends the watch of objects that are kept in another way."""
         for number in ids:
             self.all.pop(number, None)
 
-    def begin_loop(self) -> None:
-        """The code between two loops may have changed what no step does."""
-        self._is_due = True
-
-    def read_digests(self) -> None:
-        """Reads those of all that have not changed. The first time, it only takes note of them."""
-        began = time.monotonic()
+    def read_digests(self, largest: float = math.inf) -> None:
+        """Reads those of the unchanged objects up to so many bytes. The first time, it only takes note of them."""
         for watch in self.all.values():
-            if not watch.has_changed and (digest := watch.digest()) is not None:
+            size = thing.nbytes if isinstance(thing := watch.get(), torch.Tensor | np.ndarray) else math.inf
+            if not watch.has_changed and size <= largest and (digest := watch.digest()) is not None:
                 watch.first_digest = digest if watch.first_digest is None else watch.first_digest
                 watch.has_changed = digest != watch.first_digest
-        self._read_at = time.monotonic()
-        self._seconds, self._is_due = self._read_at - began, False
 
-    def changed(self) -> dict[int, Watch]:
-        """Looks for changes, and returns all so far."""
+    def changed(self, largest: float) -> dict[int, Watch]:
+        """Looks for changes, and returns all so far. Of objects with more bytes than these, it reads only the sign."""
         for watch in self.all.values():
             if not watch.has_changed and watch.sign() != watch.first_sign:
                 watch.has_changed = True
-        self._looks += 1
-        is_wanted = self._is_due or self._looks & (self._looks - 1) == 0
-        has_time = self._seconds <= SHARE * (time.monotonic() - self._read_at)
-        if self._looks <= 2 or has_time or (is_wanted and self._seconds <= BRIEF):
-            self.read_digests()
+        self.read_digests(largest)
         return self.known_changes()
 
     def known_changes(self) -> dict[int, Watch]:

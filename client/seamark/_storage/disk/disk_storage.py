@@ -55,6 +55,7 @@ class DiskStorage(Storage):
 
     Attributes:
         began: when the last save began. Only rank 0 knows that after a restart.
+        last_seconds: how long this rank's last write has taken.
         kept: the number of saves that are kept. The disk needs room for one more.
         has_left_out: whether `read` has passed a step that is not complete.
     """
@@ -77,7 +78,7 @@ class DiskStorage(Storage):
         """A part that the next write removes, because another part of its step has failed."""
         self._unreported: int | None = None
         """The step of the snapshot that this rank writes."""
-        self.kept, self.has_left_out = directory.kept, False
+        self.kept, self.has_left_out, self.last_seconds = directory.kept, False, 0.0
         # The time is in the host's memory, so that a job with frequent faults saves too.
         self._clock = memory.area("last save") if memory and self._rank == 0 else None
         self.began = float((self._clock and self._clock.read_header()) or time.monotonic())
@@ -245,7 +246,7 @@ class DiskStorage(Storage):
                 state = state_of_part() | entries(parts=parts)
                 attempt = metadata(state).get("attempt") or ""
                 self._replace(parts[self._rank], step, state, guard)
-            self._last = step, ""
+            self._last, self.last_seconds = (step, ""), time.monotonic() - self.began
             self._keep_time()
         except Exception as error:  # a thread in the background has no caller that could report it
             self._last = step, str(error) or repr(error)

@@ -2,7 +2,7 @@
 
 ``memory_storage`` is what the engine calls, and ``index`` gets a state back after a fault. ``slots`` and
 ``description`` are the format,
-``packing`` gives each tensor its place, ``copying`` fills a slot with the help of ``page_watch``, and ``mirror`` sends
+``packing`` gives each tensor its place, ``copying`` fills a slot, and ``mirror`` sends
 it to another host.
 
 The rules are pure: ``retention`` says which steps are kept and restored, ``sharing`` which rank keeps a tensor that

@@ -1,8 +1,8 @@
 """Copies the tensors of a state into a slot, computes their checksums, and searches them for NaN and inf.
 
-What a forward or backward pass may change is copied before the step. The *stable* tensors are copied during it, by a
-GPU's second stream or by a thread, and the optimizer waits for that. Each copy finds out whether they really were
-stable: a GPU by checksums, the host by ``page_watch``.
+Tensors in the host's memory are copied while the step waits. So are those on a GPU that a forward or backward pass may
+change. A GPU's second stream copies its *stable* tensors during the step, and the optimizer waits for that. Checksums
+show whether they really were stable.
 """
 
 from __future__ import annotations
@@ -10,9 +10,7 @@ from __future__ import annotations
 import ctypes
 import functools
 import itertools
-import threading
-import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 import torch
@@ -25,7 +23,6 @@ from seamark._state.finite import Scan, is_finite
 from seamark._state.schema import Content
 from seamark._storage.memory.description import ELSEWHERE
 from seamark._storage.memory.packing import HOST, Arrangement, Keeping, Run
-from seamark._storage.memory.page_watch import Watch, WatchedTensor
 from seamark._storage.memory.slots import SnapshotSlot
 
 MOST_PIECES = 160
@@ -57,23 +54,23 @@ class Copy:
         tensors: what to copy.
         arrangement: their places.
         slot: has room for them.
-        is_over: whether a fault has given the slot to a new attempt.
 
     Attributes:
         is_overlapped: whether `finish` has to wait or to work.
     """
 
-    def __init__(
-        self, tensors: Sequence[torch.Tensor], arrangement: Arrangement, slot: SnapshotSlot, is_over: Callable[[], bool]
-    ) -> None:
+    def __init__(self, tensors: Sequence[torch.Tensor], arrangement: Arrangement, slot: SnapshotSlot) -> None:
         self._result = CopyResult([Content(0, 0)] * len(tensors))
-        self._parts: list[_FromGpu | _FromHost] = []
+        self._parts: list[_FromGpu] = []
         # The GPUs come first, so that they work while the host copies.
         for device in sorted({run.treatment.device for run in arrangement.runs}, reverse=True):
             runs = [run for run in arrangement.runs if run.treatment.device == device]
             shared = tensors, runs, arrangement, slot, self._result
-            self._parts.append(_FromHost(*shared, is_over) if device == HOST else _FromGpu(*shared))
-        self.is_overlapped = any(run.treatment.is_bulk for run in arrangement.runs)
+            if device == HOST:
+                _FromHost(*shared)
+            else:
+                self._parts.append(_FromGpu(*shared))
+        self.is_overlapped = bool(self._parts)
 
     def before_update(self) -> None:
         """Waits until the stable tensors may change. The GPUs go on with the work that they have."""
@@ -88,7 +85,7 @@ class Copy:
 
 
 class _FromHost:
-    """The part of a copy that the processor makes."""
+    """The part of a copy that the processor makes. It is complete when this object is made."""
 
     def __init__(
         self,
@@ -97,25 +94,15 @@ class _FromHost:
         arrangement: Arrangement,
         slot: SnapshotSlot,
         result: CopyResult,
-        is_over: Callable[[], bool],
     ) -> None:
         self._offsets, self._sizes = arrangement.offsets, arrangement.sizes
-        self._slot, self._address = slot, slot.data(0, 1).data_ptr()
-        self._result, self._is_over = result, is_over
-        self._bulk: dict[int, torch.dtype | None] = {}
-        """By number, as ``Treatment.floats``."""
-        self._reading = threading.Lock()
-        self._watch = Watch(
-            {number: tensors[number] for run in runs if run.treatment.is_stable for number in run.numbers}
-        )
+        self._address, self._result = slot.data(0, 1).data_ptr(), result
         for treatment, numbers in runs:
             if not treatment.is_bulk:
                 self._copy_small(numbers, tensors, treatment.floats)
                 continue
             for number in numbers:
-                self._bulk[number] = treatment.floats
-                if number not in self._watch.tensors:
-                    self._copy_large(number, dense(tensors[number].cpu()))
+                self._copy_large(number, dense(tensors[number].cpu()), treatment.floats)
 
     def _copy_small(self, numbers: list[int], tensors: Sequence[torch.Tensor], floats: torch.dtype | None) -> None:
         contents, sizes, data = self._result.contents, self._sizes, bytearray()
@@ -130,50 +117,13 @@ class _FromHost:
         if floats and not is_finite(torch.frombuffer(data, dtype=floats)):
             self._result.not_finite |= Scan({number: tensors[number] for number in numbers}).found
 
-    def _copy_large(self, number: int, tensor: torch.Tensor) -> None:
-        if self._offsets[number] == ELSEWHERE:
-            self._examine(number, bytes_of(tensor).split(checksums.HOST_PIECE_BYTES))
-        else:
-            ctypes.memmove(self._address + self._offsets[number], tensor.data_ptr(), tensor.nbytes)
-
-    def before_update(self) -> None:
-        """The thread that comes first reads the watched tensors, so that none waits for one that never comes."""
-        with self._reading:
-            watched = self._watch.tensors
-            # They count as changed until they are known not to be, because a restart may interrupt this.
-            self._result.changed |= watched.keys()
-            try:
-                read = [number for number, tensor in watched.items() if self._read(number, tensor)]
-                self._result.changed -= {number for number in read if self._watch.is_unchanged(number)}
-            finally:
-                self._watch.end()
-
-    def _read(self, number: int, tensor: WatchedTensor) -> bool:
-        if self._is_over():
-            return False
-        try:
-            if self._offsets[number] == ELSEWHERE:
-                self._examine(number, tensor.pieces())
-            else:
-                tensor.read(self._in_slot(number))
-        except OSError:
-            return False
-        return True
-
-    def finish(self) -> None:
-        began = time.monotonic()
-        self.before_update()
-        for number in self._bulk:
-            if self._offsets[number] != ELSEWHERE and not self._result.changed:
-                self._examine(number, self._in_slot(number).split(checksums.HOST_PIECE_BYTES))
-        self._watch.prepare_next((time.monotonic() - began) / 4)
-
-    def _in_slot(self, number: int) -> torch.Tensor:
-        return self._slot.data(self._offsets[number], self._sizes[number])
-
-    def _examine(self, number: int, data: Iterable[torch.Tensor]) -> None:
-        checksum, floats = xxhash.xxh3_64(), self._bulk[number]
-        for piece in data:
+    def _copy_large(self, number: int, tensor: torch.Tensor, floats: torch.dtype | None) -> None:
+        """It goes piece by piece, so that the second and third pass find the bytes in the processor's cache."""
+        checksum, offset = xxhash.xxh3_64(), self._offsets[number]
+        for piece in bytes_of(tensor).split(checksums.HOST_PIECE_BYTES):
+            if offset != ELSEWHERE:
+                ctypes.memmove(self._address + offset, piece.data_ptr(), piece.nbytes)
+                offset += piece.nbytes
             checksum.update(memory_at(piece.data_ptr(), piece.nbytes))
             if floats and not is_finite(piece.view(floats)):
                 self._result.not_finite.add(number)

@@ -78,6 +78,9 @@ class MemoryStorage(Storage):
         outlives: whether the snapshots outlive the processes.
         kept: those that no rank may overwrite.
         group: after `open`, the process group for the votes.
+        attempt: after `open`, a name that all ranks share, and that is new after each failure.
+        needs_plan: whether the ranks have to compare their tensors before the next copy.
+        copy_interval: returns the interval of copies to other hosts that take so many seconds.
         copy: the last one into a slot.
         slots: after `open`, those of this rank.
     """
@@ -94,10 +97,11 @@ class MemoryStorage(Storage):
         self._notes = SaveNotes(memory, self._rank)
         self._index: SnapshotIndex | None = None
         self.kept = Kept()
-        self._attempt = ""
+        self.copy_interval: Callable[[float], float] = lambda _: 0.0
+        self.attempt = ""
         self._roles: dict[TensorKey, Role] = {}
         self._room: Room | None = None
-        self._needs_plan = True
+        self.needs_plan = True
         self._arrangement: Arrangement | None = None
         self._changing: set[str] = set().union(*map(json.loads, self._memory.headers(CHANGING)))
         """The entries that were taken for stable, and have changed during a copy."""
@@ -143,7 +147,7 @@ class MemoryStorage(Storage):
 
     def open(self, step: int) -> None:
         """Prepares the first write, once. A restart need not wait for this."""
-        if self._attempt:
+        if self.attempt:
             return
         index, self._index = self._index, None
         if index is None:
@@ -153,7 +157,7 @@ class MemoryStorage(Storage):
         self._places, self.outlives = index.places, index.outlives
         others = receivers([place.host for place in self._places]) if self.outlives else []
         self.group = group_for(self)
-        self._mirror = Mirror(has_other_hosts=bool(others))
+        self._mirror = Mirror(self.copy_interval, has_other_hosts=bool(others))
         self._receivers = others if self._mirror.is_on else []
         attempt = gather(secrets.token_hex(8))[0]
         self._senders: dict[int, Slots] = {}
@@ -161,7 +165,7 @@ class MemoryStorage(Storage):
         with self._call.fence.atomic():
             self._mirroring = Background[bool]("seamark-mirror")
             self.slots = Slots(self._memory, self._rank, Background("seamark-slots"), self._is_over)
-        self._attempt = attempt
+        self.attempt = attempt
 
     def map_slots_ahead(self, step: int) -> None:
         """After a restore from large slots, which a new process has to map and pin again. This waits for all ranks."""
@@ -212,7 +216,7 @@ class MemoryStorage(Storage):
         return self._is_over() or nccl.has_failed() or len(nccl.groups()) < groups
 
     def _version(self, step: int) -> Version:
-        return Version(step, self._attempt, world_size())
+        return Version(step, self.attempt, world_size())
 
     # --- the copy ------------------------------------------------------------------------------------------
 
@@ -238,7 +242,7 @@ class MemoryStorage(Storage):
         if self._changing != self._known_changing and stable:
             # Only now is it clear that the loop goes on, and that neither a restore nor later code made the change.
             self._note_changing()
-        if self.has_room and self._needs_plan:
+        if self.has_room and self.needs_plan:
             self._plan(packed)
         if packed is None or self._room is None or not self.has_room:
             return
@@ -250,7 +254,7 @@ class MemoryStorage(Storage):
         has_shrunk = self._slot_size == 0 and arrangement.keys.keys() != self._roles.keys()
         self._own = Vote(missing=True, needs_plan=has_shrunk or not arrangement.has_all_roles)
         if slot := self._free_slot(step, arrangement, waits=waits or not arrangement.is_large):
-            self.copy = Copy(packed.tensors, arrangement, slot, self._is_over)
+            self.copy = Copy(packed.tensors, arrangement, slot)
             self._unpublished = _Unpublished(step, packed, slot, arrangement, len(nccl.groups()))
         packed.release()
 
@@ -261,7 +265,7 @@ class MemoryStorage(Storage):
             self._memory.area(f"{CHANGING}{self._rank}").write_header(json.dumps(names).encode())
         tell_user(
             "the script changes weights or the state of an optimizer outside of optimizer.step(), so from now on each "
-            f"step waits for the copy of: {', '.join(names)}"
+            f"snapshot waits for the copy of: {', '.join(names)}"
         )
 
     def finish_copy(self) -> CopyResult | None:
@@ -336,7 +340,7 @@ class MemoryStorage(Storage):
         checksums = gather(own, self.group)
         if packed is None or None in checksums:
             return
-        self._needs_plan = False
+        self.needs_plan = False
         self._roles = roles_of(self._rank, checksums, self._places)
         self._needs = gather(self._need(Arrangement(packed, self._roles, frozenset(), ())), self.group)
         self._room = room = room_for(self._needs, self._receivers)
@@ -392,7 +396,7 @@ class MemoryStorage(Storage):
 
     def follow(self, step: int, vote: Vote) -> SnapshotView | None:
         """Keeps and sends what the sum of the votes says. Returns the snapshot if it has to go to the disk now."""
-        self._needs_plan |= bool(vote.needs_plan or (vote.unequal and not vote.missing))
+        self.needs_plan |= bool(vote.needs_plan or (vote.unequal and not vote.missing))
         version = self._version(step)
         self.kept = kept = self.kept.after(vote, version, mirrors=bool(self._room and self._room.mirrors))
         if self._is_over():

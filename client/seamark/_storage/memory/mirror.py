@@ -24,14 +24,13 @@ PIECE_BYTES = 2 << 20
 """A rank has only so much under way, so that a heartbeat or a vote never queues behind more."""
 LONGEST_PAUSE = 0.02
 """Seconds between two pieces."""
-REST_FACTOR = 3
 BRIEF = 0.1
-"""A copy of so many seconds needs no rest, so a small state is copied after each step."""
+"""A copy of so many seconds needs no rest, so a small state is copied after each snapshot."""
 
 
-def rest_after(seconds: float, every: float | None) -> float:
+def rest_after(seconds: float, every: float | None, interval: Callable[[float], float]) -> float:
     """The seconds without a copy after one that has taken so long. ``every`` is the user's setting."""
-    return max(0.0, REST_FACTOR * (seconds - BRIEF) if every is None else every - seconds)
+    return max(0.0, interval(max(0.0, seconds - BRIEF)) if every is None else every - seconds)
 
 
 class Mirror:
@@ -42,12 +41,12 @@ class Mirror:
         is_urgent: set it while the training waits for a copy. Then there are no pauses and no rest.
     """
 
-    def __init__(self, *, has_other_hosts: bool) -> None:
+    def __init__(self, interval: Callable[[float], float], *, has_other_hosts: bool) -> None:
         settings = StateSettings.read()
         self.is_on = has_other_hosts and on_all_ranks(settings.mirror_every != math.inf)
         self.is_urgent = False
         self._group: Any = group_for(self, settings.mirror_interface) if self.is_on else None
-        self._every, self._rests_until = settings.mirror_every, 0.0
+        self._every, self._interval, self._rests_until = settings.mirror_every, interval, 0.0
 
     @property
     def is_resting(self) -> bool:
@@ -115,7 +114,7 @@ class Mirror:
             last = time.monotonic()
             yield offset
         now = time.monotonic()
-        self._rests_until = now + rest_after(now - began, self._every)
+        self._rests_until = now + rest_after(now - began, self._every, self._interval)
 
 
 def _piece(slot: SnapshotSlot, at: int, size: int) -> torch.Tensor:

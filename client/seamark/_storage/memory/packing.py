@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import itertools
 from collections.abc import Mapping, Sequence
 from enum import IntEnum
 from typing import Any, NamedTuple
@@ -20,9 +18,9 @@ from seamark._storage.memory.sharing import SMALLEST_SHARED, Role, TensorKey
 
 ALIGNMENT = 64
 LARGE_STATE = 16 << 20
-"""Bytes. For less, no work is left to a thread: it takes a few milliseconds, and the snapshot is safe at once."""
+"""Bytes. For less, no thread makes the slots ahead: that takes a few milliseconds."""
 LARGE_TENSOR = 64 << 10
-"""Bytes. A smaller tensor in the host's memory is copied in less time than it takes to watch it."""
+"""Bytes. Smaller tensors in the host's memory are joined, and searched for NaN together."""
 SCALAR = 16
 """Bytes. Scripts set a learning rate or clamp a temperature at any time, so these never count as stable."""
 HOST = -1
@@ -60,10 +58,6 @@ class Packed:
 
     def numbers_of(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
         """By name, the numbers of those of these tensors that the state has."""
-        by_id = dict(zip(map(id, self.tensors), itertools.count()))
-        with contextlib.suppress(KeyError):
-            return {name: by_id[id(tensor)] for name, tensor in tensors.items()}
-        # A state_dict that is not planned has other objects for the same memory.
         numbers = {(found.data_ptr(), found.nbytes, found.dtype): number for number, found in enumerate(self.tensors)}
         places = ((name, (tensor.data_ptr(), tensor.nbytes, tensor.dtype)) for name, tensor in tensors.items())
         return {name: numbers[place] for name, place in places if place in numbers}
@@ -103,7 +97,7 @@ class Treatment(NamedTuple):
 
     Attributes:
         device: the number of a GPU, or `HOST`.
-        is_bulk: whether they get their checksums outside of the loop's thread.
+        is_bulk: whether they are read in pieces, and not joined on the host.
         is_stable: whether they may be copied during the step.
         floats: their type, if they are searched for NaN and inf.
     """
@@ -158,7 +152,7 @@ class Arrangement:
                 Keeping.of(role),
                 device,
                 is_bulk,
-                is_stable=is_bulk and size > SCALAR and self.entries[number] in stable,
+                is_stable=device != HOST and size > SCALAR and self.entries[number] in stable,
                 floats=tensor.dtype if size and number in wanted and tensor.dtype in FLOATS else None,
             )
             # In the host's memory there are no gaps, so only items of the same size keep each other aligned.

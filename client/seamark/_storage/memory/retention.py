@@ -34,7 +34,7 @@ class StoredSnapshot(NamedTuple):
 
 
 class Vote(NamedTuple):
-    """What a rank says after each step. The ranks add their votes, so a flag becomes a number of ranks.
+    """What a rank says in a vote. The ranks add their votes, so a flag becomes a number of ranks.
 
     Attributes:
         missing: it has no snapshot of this step.
@@ -45,8 +45,11 @@ class Vote(NamedTuple):
         writing: it still writes to the disk.
         disk_is_due: it is time to write to the disk.
         accumulates: its gradients wait for an update, so the state could not be divided among other ranks.
-        skips_next: the next step should have no snapshot: to save time, or to measure a step without one.
-        waits_next: the next step should wait for its copy, to measure a step without one beside it.
+        hidden: its state can't be read in the middle of this step, so the next one should get the snapshot.
+        asks: it wants a snapshot soon, because the script has saved a checkpoint or has a gradient with NaN.
+        next_vote, next_snapshot: the steps that rank 0 has planned.
+        microseconds: that a snapshot costs it.
+        other_step: the sum is 0 if all ranks are at the same step.
         needs_plan: it has new tensors, or less memory than was planned.
         leaves: it has got SIGTERM.
         loop_ends: its loop has no further step.
@@ -63,8 +66,12 @@ class Vote(NamedTuple):
     writing: int = 0
     disk_is_due: int = 0
     accumulates: int = 0
-    skips_next: int = 0
-    waits_next: int = 0
+    hidden: int = 0
+    asks: int = 0
+    next_vote: int = 0
+    next_snapshot: int = 0
+    microseconds: int = 0
+    other_step: int = 0
     needs_plan: int = 0
     leaves: int = 0
     loop_ends: int = 0

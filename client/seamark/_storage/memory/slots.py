@@ -12,6 +12,7 @@ import errno
 import mmap
 import os
 import threading
+import time
 import weakref
 from collections.abc import Callable, Collection
 
@@ -31,6 +32,8 @@ ALLOCATED_AT_ONCE = 2 << 20
 """Bytes. Meanwhile the training can't get new memory from the kernel."""
 PINNED_AT_ONCE = 256 << 20
 """Bytes. Meanwhile the training can't launch kernels."""
+REST_FACTOR = 3
+"""The driver pins under a lock of the whole host. So only the slot for the next snapshot is pinned without rests."""
 _FOR_ALL_GPUS = 1  # cudaHostRegisterPortable
 
 
@@ -73,8 +76,16 @@ class SnapshotSlot:
         """Whether `grow` has nothing to do."""
         return self.ready > size and (gpu is None or self._unpin is not None)
 
-    def grow(self, size: int, gpu: torch.device | None, is_over: Callable[[], bool] = bool) -> None:
+    def grow(
+        self,
+        size: int,
+        gpu: torch.device | None,
+        is_over: Callable[[], bool] = bool,
+        rest: Callable[[float], object] = bool,
+    ) -> None:
         """Gives the slot room for so many bytes, which are pinned if there is a GPU. Its snapshot stays.
+
+        ``rest`` is called after each pinned piece, with the seconds for which others should have the driver.
 
         Raises:
             OSError: the host has too little memory.
@@ -94,7 +105,7 @@ class SnapshotSlot:
             self._area.allocate(mapping, start, min(ALLOCATED_AT_ONCE, wanted - start))
         self._replace_mapping(mapping)
         if gpu is not None:
-            self._pin(gpu, wanted)
+            self._pin(gpu, wanted, rest)
         self.ready = wanted
 
     def publish(self, description: Description) -> None:
@@ -130,16 +141,18 @@ class SnapshotSlot:
             self.data(offset, size).copy_(data[:size], non_blocking=True)
             offset, data = offset + size, data[size:]
 
-    def _pin(self, gpu: torch.device, size: int) -> None:
+    def _pin(self, gpu: torch.device, size: int, rest: Callable[[float], object]) -> None:
         """Lets GPUs copy into the slot while the processor goes on. If CUDA refuses, the processor waits instead."""
         pinned: list[int] = []
         self._unpin = weakref.finalize(self, _unpin, gpu, pinned, os.getpid(), self._mapping)
         self._unpin.atexit = False
         for piece in self.data(0, size).split(PINNED_AT_ONCE):
+            began = time.monotonic()
             if refusal := _call_cuda(gpu, "cudaHostRegister", piece.data_ptr(), len(piece), _FOR_ALL_GPUS):
                 tell_user(f"CUDA can't pin the memory of the snapshots ({refusal}), so the training waits for each one")
                 break
             pinned.append(piece.data_ptr())
+            rest(REST_FACTOR * (time.monotonic() - began))
 
     def _replace_mapping(self, mapping: mmap.mmap | None) -> None:
         if self._unpin is not None:
@@ -186,6 +199,7 @@ class Slots:
         self._growing: list[SnapshotSlot] = []
         """These belong to the thread."""
         self._error: OSError | None = None
+        self._is_awaited = False
         self.gpu: torch.device | None = None
 
     @property
@@ -210,10 +224,11 @@ class Slots:
 
     def _grow_all(self, size: int) -> None:
         allow_calls_during_capture()
+        rest: Callable[[float], object] = bool
         try:
             while self._growing:
-                self._growing[0].grow(size, self.gpu, self._is_over)
-                self._growing = self._growing[1:]
+                self._growing[0].grow(size, self.gpu, self._is_over, rest)
+                self._growing, rest = self._growing[1:], lambda seconds: time.sleep(0 if self._is_awaited else seconds)
         except OSError as error:
             self._error, self._growing = error, []
 
@@ -277,7 +292,9 @@ class Slots:
 
     def _wait(self) -> None:
         if self._thread:
+            self._is_awaited = True
             self._thread.result()
+            self._is_awaited = False
 
 
 def slots_in(memory: HostMemory) -> dict[int, list[SnapshotSlot]]:

@@ -24,10 +24,10 @@ from typing import Any
 from seamark._base.patching import patch
 from seamark._worker.hook_errors import contained
 from seamark._worker.notices import some, tell_user
+from seamark._worker.step_hooks import STEP_HOOKS
 from seamark.integrations.own_loops.index import Index
 
 MOST_FILES = 1_000
-MOST_REMOVED = 64
 
 
 class ScriptFiles:
@@ -92,6 +92,7 @@ class ScriptFiles:
                 self._rewritten.append(os.path.abspath(path))
             # pickle calls torch.save for each tensor, with a buffer.
             is_checkpoint = self.is_training and not isinstance(path, io.BytesIO) and os.getpid() == self._pid
+            STEP_HOOKS.has_saved |= is_checkpoint
             if is_checkpoint and not self._index.own.first_save:
                 with contained():
                     self._index.own.first_save = time.time()
@@ -172,7 +173,7 @@ class ScriptFiles:
                 earlier.removed.remove(whole)
                 return True
             if os.path.lexists(whole) and whole not in own.removed:
-                own.removed = [*own.removed, whole][-MOST_REMOVED:]
+                own.removed = [*own.removed, whole][-MOST_FILES:]
                 self._index.write()
         return False
 

@@ -80,6 +80,7 @@ class Level:
         entry, top: the small state before its head was evaluated, and before the present turn; None if that was before
             the first update, so that a new process has it anyway.
         variables: in place of ``top``, only the small variables. That is enough to repeat the last turn.
+        has_older_variables: whether these are of an earlier turn, because this one was not known to be the last.
         ended: the training loops inside of the present turn that have ended.
         saved: while a new process is on its way, what it has to do with this loop.
     """
@@ -89,7 +90,7 @@ class Level:
         self.items: Epoch[Any] = Epoch(self.source, 0, own_rank(), f"the loop at {site}")
         self.number_in_parent = self.counted = 0
         self.start: Start | None = None
-        self.trains = self.has_inner = False
+        self.trains = self.has_inner = self.has_older_variables = False
         self.entry: bytes | None = None
         self.top: bytes | None = None
         self.variables: dict[str, Any] | None = None
@@ -136,10 +137,13 @@ class Level:
             "ended": list(self.ended),
         }
 
-    def packed_at_end(self) -> bytes:
-        """The same for a loop that has ended, of which a new process repeats the last turn."""
+    def packed_at_end(self, final: dict[str, Any] | None) -> bytes:
+        """The same for a loop that has ended, of which a new process repeats the last turn.
+
+        If that turn gets older variables, ``final`` has those for the code after the loop.
+        """
         try:
-            return to_bytes(self.packed() | {"variables": self.variables})
+            return to_bytes(self.packed() | {"variables": self.variables, "final variables": final})
         except NotCopied:  # the state of a loader may have any objects
             return to_bytes(self.packed() | {"position": tuple(self.items.position()._replace(states={}))})
 

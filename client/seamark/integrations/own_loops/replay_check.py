@@ -1,7 +1,7 @@
 """Compares a step that a fault has made the ranks repeat with its first time.
 
-Each rank notes a few numbers in its host's memory before each update. They are evidence and no proof: they miss what
-only matters later, and a step that was interrupted before its update has none.
+Each rank notes a few numbers in its host's memory before the first update after each snapshot. They are evidence and
+no proof: they miss what only matters later, and a step that was interrupted before its update has none.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ class ReplayCheck:
             return
         marks = {name: value for name, value in counters.items() if abs(value) < LARGEST_COUNTER}
         states = msgspec.msgpack.encode([state_of(generator) for generator in global_generators().values()])
-        marks |= {"the batch": batch, "the random numbers": zlib.crc32(states)} | _gradient_of(optimizer)
+        marks |= {"the batch": batch} if batch else {}
+        marks |= {"the random numbers": zlib.crc32(states)} | _gradient_of(optimizer)
         first = self._first_time.pop(step, {})
         if differing := [name for name, mark in marks.items() if first.get(name, mark) != mark]:
             self._first_time = {}

@@ -29,6 +29,7 @@ from seamark._torch import gpu
 from seamark._worker.hook_errors import contained
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import is_in_wrapped_function
+from seamark._worker.step_hooks import timed
 from seamark.integrations import found_trainings
 from seamark.integrations.attaching import Unsupported, reason_of
 from seamark.integrations.own_loops import unseen_updates
@@ -47,8 +48,6 @@ MOST_ENDED = 16
 """A turn in which more training loops have ended gets no further snapshots inside of it."""
 UNNOTICED_UPDATES = 3
 """So many outside of any training say nothing: a script may make them to warm up, or to load a checkpoint."""
-WARMING_STEPS = 16
-"""After so many steps, an update looks again for cold loops around it."""
 UNEVEN = "a loop has ended on some ranks while the others make further steps"
 
 _END: Any = object()
@@ -110,7 +109,7 @@ class Tracker:
             INDEX.agree()
             # A saved training must not begin again as if there were none.
             with contained(*[Exception] * ((site.name, level.number) in INDEX.earlier.trainings)):
-                level.start = Start(self._optimizers)
+                level.start = Start(self._optimizers, is_first=not INDEX.is_used)
         return level
 
     def _inner_level(self, site: Site, iterable: Callable[[], Any]) -> Level | None:
@@ -213,6 +212,7 @@ class Tracker:
             with contained():
                 unseen_updates.examine(level.site, self._optimizers, level.weights)
 
+    @timed
     def _at_top(self, level: Level) -> None:
         training = self._training
         self._refuse_if_not_passed(level)
@@ -256,10 +256,12 @@ class Tracker:
                     training.state.variables.name_iterators(own, cure, but_unused=True)
         elif level.items.taken > 1 and not level.has_inner:
             training.state.gradients.keep_all()
-        if level is not training.outermost and not level.has_inner and training.state.variables:
-            with contained():
-                level.variables = training.state.variables.small(looks=False)
+        if level is not training.outermost and not level.has_inner:
+            level.has_older_variables = not training.has_snapshot and level.items.taken != level.items.length
+            if not level.has_older_variables:
+                level.variables = training.small_variables(looks=not training.has_snapshot)
 
+    @timed
     def _at_end(self, level: Level) -> None:
         training = self._training
         self._refuse_if_not_passed(level)
@@ -268,6 +270,8 @@ class Tracker:
                 if self._has_updated and not self._has_voted:
                     self._has_voted = True
                     training.vote_on_end()
+                elif level is training.outermost and not self._has_voted:
+                    training.run.vote_on_end()
                 if level is training.outermost:
                     # The script may destroy the process group next, which the vote still uses.
                     training.run.wait_for_vote()
@@ -298,12 +302,17 @@ class Tracker:
                 training.close()
         elif training and not training.pending and self._levels:
             with contained():
-                self._levels[-1].ended.append(level.packed_at_end())
+                final = training.small_variables() if level.has_older_variables else None
+                self._levels[-1].ended.append(level.packed_at_end(final))
+        elif training and training.pending and level.saved:
+            with contained():
+                training.go_back_to(None, level.saved.get("final variables"))
         level.items.close()
         level.start = None
 
     # --- the training --------------------------------------------------------------------------------------
 
+    @timed
     def before_update(self, optimizer: Any, *, has_closure: bool = False) -> None:
         """Call it before each step of any optimizer, also one that a GradScaler may skip."""
         if self._given_up or self._is_left_to_others():
@@ -336,7 +345,7 @@ class Tracker:
                 level.items.count(max(level.counted, level.items.taken))
                 level.trains, level.has_inner = True, level.has_inner or inner is not None
                 self._training_sites.add(level.site.name)
-        if self._cold and (training.run is None or training.run.step % WARMING_STEPS < 2):
+        if self._cold and (training.run is None or training.has_snapshot):
             own[-1].to_warm |= self._cold_sites_around()
         training.before_update(optimizer, own[-1])
 

@@ -1,6 +1,6 @@
 """The snapshots of a script's own loops, and the way back into them.
 
-A snapshot is taken at the top of the first turn after an update, in whichever loop that is. A new process runs the
+A snapshot can be taken at the top of the first turn after an update, in whichever loop that is. A new process runs the
 script up to the outermost loop. There it leaves out the earlier turns, and gets the small state of the top of the saved
 turn. The code up to the next inner loop then runs again, and makes the files, bars and loaders that no snapshot has.
 At the innermost loop the whole state is loaded, so nothing counts twice.
@@ -24,6 +24,7 @@ from seamark._state.encoding import from_bytes, to_bytes
 from seamark._state.schema import PackedState, entries
 from seamark._state.settings import Settings
 from seamark._state.tracked_state import TrackedState, does_not_fit, unsavable
+from seamark._state.unchanged import UnchangedTensors, sample_frozen
 from seamark._state.variables.baseline import Baseline, shown
 from seamark._state.variables.kinds import attributes_of
 from seamark._state.variables.scopes import Scopes
@@ -34,6 +35,7 @@ from seamark._worker.hook_errors import contained
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import current_call, why_no_rank
 from seamark._worker.state_settings import StateSettings
+from seamark._worker.step_hooks import timed
 from seamark.integrations.attaching import Unsupported, refuse
 from seamark.integrations.own_loops.files import FILES
 from seamark.integrations.own_loops.index import INDEX
@@ -51,14 +53,18 @@ class Start:
 
     Attributes:
         objects: its models, optimizers and gradient scalers, by the names that the script has for them.
+        frozen: only for the script's first training. A later one may freeze what an earlier one has trained, which a
+            restart need not repeat bit for bit.
     """
 
-    def __init__(self, optimizers: Collection[Any]) -> None:
+    def __init__(self, optimizers: Collection[Any], *, is_first: bool) -> None:
         self.scopes = Scopes()
         self.baseline = Baseline(self.scopes, {}, lambda _: False)
         self._earlier = set(map(id, optimizers))
-        self.objects = {**self._models(), **self._optimizers(), **self._named(torch.amp.GradScaler)}
+        models = self._models()
+        self.objects = {**models, **self._optimizers(), **self._named(torch.amp.GradScaler)}
         self._is_lazy = any(map(nn.parameter.is_lazy, self._named(nn.Parameter).values()))
+        self.frozen = sample_frozen(models.values()) if is_first and not self._is_lazy else {}
         self._settings = Settings(self.objects) if self.objects and not self._is_lazy else None
 
     def has_weights_of(self, optimizer: Any) -> bool:
@@ -89,6 +95,7 @@ class Start:
         # Those of now may be of the middle of the first step.
         state.state.settings = self._settings or state.state.settings
         state.gradients.updates_in_each_step = True
+        state.unchanged = UnchangedTensors(state.state, self.frozen)
         state.keep_variables(Variables(self.baseline, iterators))
         return state
 
@@ -137,6 +144,7 @@ class OwnTraining:
         self.outermost, self.start, self._levels = outermost, outermost.start, levels
         refuse(why_no_rank())
         self.state = self.start.state(optimizer, self._position, iterators)
+        self.state.epoch = lambda: levels[-1].items if levels and not levels[-1].has_inner else None
         self.run: TrainingRun | None = None
         self.pending: PendingState | None = None
         self._running = contextlib.ExitStack()
@@ -202,15 +210,20 @@ class OwnTraining:
 
     # --- the steps -----------------------------------------------------------------------------------------
 
+    @property
+    def has_snapshot(self) -> bool:
+        """Whether the step in progress has begun with a snapshot or a restore."""
+        return self.run is not None and self.run.step == self.run.snapshots.last_step
+
     def before_update(self, optimizer: Any, level: Level) -> None:
         """Call it before each step of an optimizer."""
-        if self._replay_check and self.run and not self.pending and self.state.variables:
+        if self._replay_check and self.run and self.has_snapshot and not self.pending and self.state.variables:
             self._replay_check.before_update(
                 self.run.step, optimizer, level.items.last_digest, self.state.variables.counters()
             )
 
     def snapshot(self) -> None:
-        """Counts the step that has ended, and takes a snapshot. After SIGTERM it saves, and ends the process."""
+        """Counts the step that has ended, and takes a snapshot if one is due. After SIGTERM it saves and exits."""
         assert self.run is not None
         if self.run.is_in_step:
             self.run.after_step(self.state)
@@ -241,8 +254,16 @@ class OwnTraining:
             return to_bytes(self.state.moment())
         return None
 
+    @timed
+    def small_variables(self, *, looks: bool = True) -> dict[str, Any] | None:
+        """Only the variables of that state, for ``Level.variables``."""
+        with contained():
+            return self.state.variables.small(looks=looks) if self.state.variables else None
+        return None
+
+    @timed
     def before_inner_loop(self, head: Callable[[], Any]) -> bytes | None:
-        """The same before the head of a loop that may train."""
+        """The `moment` before the head of a loop that may train."""
         self._has_new_loop = True
         with self.start.scopes.before_head(head.__code__):
             return self.moment()

@@ -1,0 +1,110 @@
+"""Times the steps, the hooks and the snapshots of a rank for `Pacing`, and keeps that through restarts."""
+
+from __future__ import annotations
+
+import contextlib
+import pickle
+from collections import deque
+from collections.abc import Iterator
+from time import perf_counter
+from typing import Any
+
+import torch
+
+from seamark._engine.intervals import Failures
+from seamark._engine.pacing import LONG_STEP, Pacing, Stretch
+from seamark._torch import gpu
+from seamark._torch.group import own_rank
+from seamark._worker.host_memory import HostMemory
+from seamark._worker.state_settings import Overhead
+from seamark._worker.step_hooks import STEP_HOOKS
+
+
+class Stopwatch:
+    """Times one snapshot. With a GPU it goes by the training's stream, so the wait for the GPU's work is no cost."""
+
+    def __init__(self) -> None:
+        self._gpu = gpu.own()
+        self._marks: list[Any] = []
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """Around all that the loop does or waits for because of the snapshot."""
+        began = self._mark()
+        yield
+        self._marks.append((began, self._mark()))
+
+    def _mark(self) -> Any:
+        if self._gpu is None:
+            return perf_counter()
+        with torch.cuda.device(self._gpu):
+            return torch.cuda.current_stream().record_event(torch.cuda.Event(enable_timing=True))
+
+    def seconds(self) -> float | None:
+        """None if the GPU has not come so far."""
+        if self._gpu is None:
+            return float(sum(ended - began for began, ended in self._marks))
+        with torch.cuda.device(self._gpu):
+            if not all(event.query() for pair in self._marks for event in pair):
+                return None
+            return float(sum(began.elapsed_time(ended) for began, ended in self._marks) / 1_000)
+
+
+class StepClock:
+    """The clock of one training, in one attempt.
+
+    Attributes:
+        watches: the snapshots whose time is not read yet.
+    """
+
+    def __init__(self, share: Overhead, memory: HostMemory | None) -> None:
+        if not (share == "auto" if isinstance(share, str) else share is None or share > 0):
+            raise ValueError(f'max_overhead is a share of the time, such as 0.02, or "auto" or None; not {share!r}')
+        self._area = area = memory.area(f"pacing {own_rank()}") if memory else None
+        header = area.read_header() if area else b""
+        self.pacing: Pacing = pickle.loads(header) if header else Pacing(share)
+        self.pacing.share = share
+        self.watches: deque[Stopwatch] = deque()
+        self._step_began, self._in_snapshot = perf_counter(), 0.0
+        self._last_vote: tuple[int, float, float] | None = None
+
+    def count_restart(self, saved: tuple[Any, ...], source: str) -> None:
+        """Counts the failure before this attempt, if there was one. ``saved`` is ``Metadata.failures``."""
+        if (known := max(self.pacing.failures, Failures(*saved))) != Failures():
+            self.pacing.failures = known.after_restart(source)
+            self.keep()
+
+    def before_step(self, step: int) -> bool:
+        """Returns whether the script has saved a checkpoint in the step before."""
+        began, self._step_began, has_saved = self._step_began, perf_counter(), STEP_HOOKS.has_saved
+        if has_saved or self._step_began - began >= LONG_STEP:
+            STEP_HOOKS.has_saved = False
+            if self._last_vote:
+                seconds = self._step_began - began - self._in_snapshot * (self._last_vote[0] == step - 1)
+                self.pacing.add_event(step - 1, seconds, has_saved=has_saved)
+        return has_saved
+
+    def before_vote(self, step: int, batches_left: int | None) -> None:
+        """Tells `pacing` what has happened since the last vote."""
+        while self.watches and (cost := self.watches[0].seconds()) is not None:
+            self.watches.popleft()
+            self.pacing.add_cost(cost)
+        before, self._last_vote = self._last_vote, (now := (step, perf_counter(), STEP_HOOKS.seconds))
+        if before and step > before[0]:
+            seconds, in_hooks = (max(0.0, now[at] - before[at] - self._in_snapshot) for at in (1, 2))
+            self.pacing.add_stretch(step, Stretch(step - before[0], seconds, in_hooks), batches_left)
+        self._in_snapshot = 0.0
+
+    @contextlib.contextmanager
+    def snapshot(self) -> Iterator[Stopwatch]:
+        """Around the part of a snapshot that comes before its step."""
+        began, watch = perf_counter(), Stopwatch()
+        with watch.running():
+            yield watch
+        self._in_snapshot += perf_counter() - began
+
+    def keep(self) -> None:
+        """Writes `pacing` to the host's memory. If that is full, the next attempt measures again."""
+        with contextlib.suppress(OSError):
+            if self._area:
+                self._area.write_header(pickle.dumps(self.pacing))

@@ -1,0 +1,38 @@
+"""The tensors that an optimizer changes."""
+
+from __future__ import annotations
+
+import torch
+
+from seamark._state.finite import has_floats
+from seamark._state.state_dicts import parameters_of
+from seamark._state.training_state import TrainingState
+from seamark._torch.tensors import local
+
+Trained = tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]
+
+
+def trained_tensors(state: TrainingState) -> Trained:
+    """By name, this rank's part of the weights that are trained, and of what the optimizers keep for them.
+
+    All else may have NaN or inf for a reason, and may differ by rank: masks, observers, metrics, the best loss.
+    """
+    parameters = state.named_parameters()
+    names = {id(parameter): name for name, parameter in parameters.items()}
+    kept = {
+        f"{owner}'s {str(key).strip()} of {names.get(id(weight)) or f'part {number}'}": local(value)
+        for owner, optimizer in state.optimizers()
+        for number, (weight, entry) in enumerate(optimizer.state.items())
+        if isinstance(entry, dict)
+        for key, value in entry.items()
+        if has_floats(value) and value.dim()
+    }
+    return {name: local(weight) for name, weight in parameters.items() if weight.requires_grad}, kept
+
+
+def stable_entries(state: TrainingState) -> frozenset[str]:
+    """The entries of a packed state that only the step of an optimizer changes, unless the script does."""
+    # A model without an optimizer, such as an average of the weights, may change at any time.
+    optimized = {id(parameter) for _, optimizer in state.optimizers() for parameter in parameters_of(optimizer)}
+    models = (name for name, found in state.parameters.items() if not optimized.isdisjoint(map(id, found.values())))
+    return frozenset((*models, *dict(state.optimizers())))
