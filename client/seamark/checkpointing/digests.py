@@ -13,8 +13,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
+import xxhash
+
 from seamark._base.environment import CHECKPOINT_DIGESTS
 from seamark.checkpointing.files import PAUSE, lock
+from seamark.checkpointing.marks import is_sha256
 
 REMEMBERED = 64
 FILE_BYTES = 1 << 16
@@ -30,16 +33,21 @@ class OutOfTimeError(Exception):
     pass
 
 
-def digest_of(file: io.BufferedReader, *, reread: bool = False, deadline: float | None = None) -> str:
-    """The SHA-256 of an open file. It is read only if no process of this host has done so yet, or with `reread`.
+def digest_of(
+    file: io.BufferedReader, *, like: str = "0" * 64, reread: bool = False, deadline: float | None = None
+) -> str:
+    """The digest of an open file, of the same kind as `like`; by default its SHA-256.
+
+    The file is read only if no process of this host has done so yet, or with `reread`.
 
     Raises:
         OutOfTimeError: the file could not be read before the deadline.
     """
     found = identity(os.fstat(file.fileno()))
     digest = None if reread else _known(found)
-    if digest is None:
-        digest = hashlib.file_digest(_Timed(file, deadline) if deadline else file, "sha256").hexdigest()
+    if digest is None or len(digest) != len(like):
+        kind: Any = hashlib.sha256 if is_sha256(like) else xxhash.xxh3_128
+        digest = hashlib.file_digest(_Timed(file, deadline) if deadline else file, kind).hexdigest()
         remember(found, digest)
     return digest
 

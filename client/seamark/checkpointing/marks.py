@@ -7,7 +7,8 @@ import os
 import re
 from typing import NamedTuple
 
-FORMAT = 1  # of the marker; it rises when an older Seamark could misread a newer one
+FORMATS = {1: ("sha256", 64), 2: ("xxh3_128", 32)}
+"""By the format of a marker, the name of its digest and the digits of that."""
 MARKER_LIMIT = 512  # bytes; a marker has about 150
 PRECISIONS_NS = (1, 100, 1_000, 1_000_000, 1_000_000_000)
 """Precisions of file times: network file systems and archives such as tar store them less precisely than a local
@@ -27,18 +28,19 @@ class Marker(NamedTuple):
 
     Attributes:
         size: bytes of the file.
-        sha256: digest of the file, in lower-case hexadecimal.
+        digest: of the file, in lower-case hexadecimal. Its length tells its kind.
         mtime_ns: when Seamark last wrote the file; None in a marker of release 0.1.0.
         adopted: the file existed with exactly this content before Seamark saved it, so it is not Seamark's.
     """
 
     size: int
-    sha256: str
+    digest: str
     mtime_ns: int | None = None
     adopted: bool = False
 
     def encode(self) -> bytes:
-        fields = {"format": FORMAT, "size": self.size, "sha256": self.sha256, "mtime_ns": self.mtime_ns}
+        version = 1 if is_sha256(self.digest) else 2
+        fields = {"format": version, "size": self.size, FORMATS[version][0]: self.digest, "mtime_ns": self.mtime_ns}
         return json.dumps(fields | ({"adopted": True} if self.adopted else {})).encode() + b"\n"
 
     def unchanged(self, file: os.stat_result, marker: os.stat_result) -> bool:
@@ -58,6 +60,11 @@ class Marker(NamedTuple):
         return age >= 0 and (file.st_ctime_ns <= marker.st_mtime_ns or age <= MARKED_WITHIN_NS)
 
 
+def is_sha256(digest: str) -> bool:
+    """Whether a digest is that of format 1."""
+    return len(digest) == FORMATS[1][1]
+
+
 def parse(data: bytes) -> Marker:
     """Parse a marker.
 
@@ -71,13 +78,14 @@ def parse(data: bytes) -> Marker:
     fields = json.loads(data)
     if not isinstance(fields, dict):
         raise ValueError("it is not a JSON object")
-    version, size, sha256, mtime_ns = (fields.get(name) for name in ("format", "size", "sha256", "mtime_ns"))
-    if type(version) is not int or version != FORMAT:
-        raise ValueError(f"its format is {version!r}, and this version of Seamark reads format {FORMAT}")
+    version, size, mtime_ns = (fields.get(name) for name in ("format", "size", "mtime_ns"))
+    if type(version) is not int or version not in FORMATS:
+        raise ValueError(f"its format is {version!r}, and this version of Seamark reads format 1 or 2")
     if type(size) is not int or size < 0:
         raise ValueError(f"its size is {size!r}, not a number of bytes")
-    if not isinstance(sha256, str) or not re.fullmatch("[0-9a-f]{64}", sha256):
-        raise ValueError(f"its sha256 is {sha256!r}, not 64 hexadecimal digits")
+    kind, digits = FORMATS[version]
+    if not isinstance(digest := fields.get(kind), str) or not re.fullmatch("[0-9a-f]" * digits, digest):
+        raise ValueError(f"its {kind} is {digest!r}, not {digits} hexadecimal digits")
     if mtime_ns is not None and type(mtime_ns) is not int:
         raise ValueError(f"its mtime_ns is {mtime_ns!r}, not a number of nanoseconds")
-    return Marker(size, sha256, mtime_ns, adopted=fields.get("adopted", False) is not False)
+    return Marker(size, digest, mtime_ns, adopted=fields.get("adopted", False) is not False)

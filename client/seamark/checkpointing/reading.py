@@ -14,7 +14,7 @@ from seamark._base.urls import refuse_url
 from seamark._worker.notices import report_found, tell_user
 from seamark.checkpointing.digests import digest_of
 from seamark.checkpointing.files import marker_of, names_in, path_of, step_of, steps
-from seamark.checkpointing.marks import MARKER_LIMIT, CheckpointError, Marker, parse
+from seamark.checkpointing.marks import MARKER_LIMIT, CheckpointError, Marker, is_sha256, parse
 
 _log = logging.getLogger("seamark.checkpoints")
 
@@ -124,8 +124,12 @@ def load(checkpoint: Checkpoint, map_location: Any = "cpu") -> Any:
         raise CheckpointError(f"{checkpoint.path} can't be loaded by torch without executing code. {advice}") from error
 
 
-def examine(path: Path, *, reread: bool = False, deadline: float | None = None) -> Checkpoint:
+def examine(
+    path: Path, *, reread: bool = False, deadline: float | None = None, needs_sha256: bool = False
+) -> Checkpoint:
     """Compare a ``.pt`` file with its marker. It is hashed once per host, or again with `reread`.
+
+    If the marker has no SHA-256, the result has one only with `needs_sha256`.
 
     Raises:
         CheckpointError: it does not match its marker, or can't be read.
@@ -141,16 +145,23 @@ def examine(path: Path, *, reread: bool = False, deadline: float | None = None) 
     try:
         with open(path, "rb") as file:
             size = os.fstat(file.fileno()).st_size
-            digest = digest_of(file, reread=reread, deadline=deadline) if size == marker.size else None
+            digest = (
+                digest_of(file, like=marker.digest, reread=reread, deadline=deadline) if size == marker.size else None
+            )
+            sha256 = marker.digest if is_sha256(marker.digest) else ""
+            if needs_sha256 and not sha256 and digest == marker.digest:
+                file.seek(0)
+                sha256 = digest_of(file)
         unchanged = marker.unchanged(os.lstat(path), marked)
     except OSError as error:
         raise CheckpointError(f"{path} cannot be read: {error.strerror}. Use an earlier one.") from error
-    if digest == marker.sha256:
-        return Checkpoint(path=path, step=step, size=size, sha256=digest)
+    if digest == marker.digest:
+        return Checkpoint(path=path, step=step, size=size, sha256=sha256)
+    kind = "SHA-256" if is_sha256(marker.digest) else "checksum"
     what = (
         f"{path} is {size} bytes and was saved with {marker.size}"
         if digest is None
-        else f"{path} has changed since it was saved: its SHA-256 differs from the one in its marker"
+        else f"{path} has changed since it was saved: its {kind} differs from the one in its marker"
     )
     if unchanged:
         raise DamagedError(f"{what}. Use an earlier one and check the disk.")
@@ -190,7 +201,7 @@ def _scan(folder: Path) -> Iterator[Checkpoint | CheckpointError]:
         for step in sorted(fresh, reverse=True):
             path = path_of(folder, step)
             try:
-                yield examine(path)
+                yield examine(path, needs_sha256=True)
             except CheckpointError as error:
                 if os.path.lexists(path) and marker_of(path).exists():
                     yield error

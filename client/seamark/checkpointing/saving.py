@@ -15,6 +15,8 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Literal, Protocol
 
+import xxhash
+
 from seamark._base.environment import INCARNATION
 from seamark._base.urls import refuse_url
 from seamark._worker import fence
@@ -33,18 +35,17 @@ from seamark.checkpointing.files import (
     names_in,
     path_of,
     steps,
-    write_back,
 )
 from seamark.checkpointing.marks import CheckpointError, Marker
 from seamark.checkpointing.places import place_for_saving
 from seamark.checkpointing.reading import find_marker
+from seamark.checkpointing.streams import Streaming
 from seamark.checkpointing.tidying import remove_lone_marker
 
 if TYPE_CHECKING:
     from seamark._worker.progress import ProgressPage
 
 REMOVED_TOGETHER = 100
-PIECE_BYTES = 16 << 20
 WRITER_PATIENCE = 5.0
 """Seconds that a save waits for another one of the same step. A killed process may take this long to free its
 memory."""
@@ -60,16 +61,6 @@ class SaveGuard(Protocol):
 
     def check(self, refusal: str) -> None:
         """Raise a InvalidStateError that begins with this text, if it may."""
-
-
-class Streaming:
-    """Makes a save keep only its last pieces in the page cache, for a file that is unlikely to be read soon.
-
-    Attributes:
-        is_cancelled: another thread sets it to make the save fail after its present piece.
-    """
-
-    is_cancelled = False
 
 
 def save(directory: str | os.PathLike[str], step: int, payload: object, *, keep: int = 2) -> Path:
@@ -112,7 +103,11 @@ def save_behind(
     keep: int,
     streaming: Streaming | None = None,
 ) -> Path:
-    """Do what `save` promises, unless the guard refuses. None is for a state that can't be wrong."""
+    """Do what `save` promises, unless the guard refuses. None is for a state that can't be wrong.
+
+    ``streaming`` is for Seamark's own states, which have only tensors and plain data. They get a fast digest in the
+    place of SHA-256 and the archive's CRCs, and are not read back.
+    """
     if step < 0 or keep < 1:
         raise ValueError(f"step must be 0 or more and keep 1 or more, not step={step} and keep={keep}")
     refuse_url(directory)
@@ -163,7 +158,7 @@ def _save(folder: Path, path: Path, payload: object, guard: SaveGuard | None, st
             if guard is not None:
                 guard.check(f"{path} is not saved")
             _publish(path, content, marker)
-        remember(identity(os.stat(path)), content.sha256)
+        remember(identity(os.stat(path)), content.digest)
     except InvalidStateError as error:
         raise CheckpointError(str(error)) from None
     except OSError as error:
@@ -200,26 +195,21 @@ class HashedFile:
     def __init__(self, file: BinaryIO, streaming: Streaming | None) -> None:
         self.path = Path(file.name)
         self.size = 0
-        self._file, self._streaming = file, streaming
-        self._digest = hashlib.sha256()
+        self._file, self.streaming = file, streaming
+        self._digest = xxhash.xxh3_128() if streaming else hashlib.sha256()
 
     @property
-    def sha256(self) -> str:
+    def digest(self) -> str:
         return self._digest.hexdigest()
 
     @writing()
     def write(self, data: bytes | memoryview) -> int:
-        rest = memoryview(data)
-        while piece := rest[: PIECE_BYTES - self.size % PIECE_BYTES]:
-            self._file.write(piece)
-            self._digest.update(piece)
-            self.size += len(piece)
-            rest = rest[len(piece) :]
-            if self._streaming and self.size % PIECE_BYTES == 0:
-                if self._streaming.is_cancelled:
-                    raise CheckpointError(f"{self.path} is not needed any more.")
-                # The disk works on the last two pieces while the next one is hashed.
-                write_back(self._file.fileno(), max(0, self.size - 2 * PIECE_BYTES))
+        if self.streaming:
+            self.streaming.write(self._file, self.size, data)
+        else:
+            self._file.write(data)
+        self._digest.update(data)
+        self.size += len(data)
         return len(data)
 
     def flush(self) -> None:
@@ -283,13 +273,15 @@ def _wait(path: Path, until: float) -> None:
 def _torch_save(payload: object, content: HashedFile) -> None:
     import torch
 
+    from seamark._torch.serialization import save_without_crc
+
     _leave_out_gpu_numbers()
     handled = sys.exception()
     token = _is_saving.set(True)
     try:
         # Between its writes, torch waits for the GPU, which may be stuck in a collective.
         with writing(False):
-            torch.save(payload, content)
+            (save_without_crc if content.streaming else torch.save)(payload, content)
     except RuntimeError as error:
         # If an error stops a write (disk full, an interrupt), torch's zip writer hides it under an "unexpected pos".
         cause: BaseException = error
@@ -299,7 +291,7 @@ def _torch_save(payload: object, content: HashedFile) -> None:
     finally:
         _is_saving.reset(token)
     content.flush()
-    if refused := torch.serialization.get_unsafe_globals_in_checkpoint(content.path):
+    if not content.streaming and (refused := torch.serialization.get_unsafe_globals_in_checkpoint(content.path)):
         raise CheckpointError(
             f"The payload holds {', '.join(sorted(refused))}, which `load` refuses: unpickling can run code. "
             "Convert it to tensors, numbers, strings, lists or dicts."
@@ -324,7 +316,7 @@ def _publish(path: Path, content: HashedFile, marker: HashedFile) -> None:
     mtime_ns = content.sync()
     there = _make_way(path, content)
     if there != "this checkpoint":
-        marker.write(Marker(content.size, content.sha256, mtime_ns, adopted=there != "nothing").encode())
+        marker.write(Marker(content.size, content.digest, mtime_ns, adopted=there != "nothing").encode())
         marker.sync()
         _name(marker, mark)
     if there == "nothing":
@@ -366,11 +358,11 @@ def _remove_spare_files(path: Path, content: HashedFile) -> Occupant:
     found = _marker_in_the_way(path)
     occupant: Occupant = "nothing"
     if os.path.lexists(path):
-        if _has_content(path, content.size, content.sha256):
-            if found and found[0].sha256 == content.sha256:
+        if _has_content(path, content.size, content.digest):
+            if found and found[0].digest == content.digest:
                 return "this checkpoint"
             occupant = "the same content"
-        elif found and _has_content(path, found[0].size, found[0].sha256):
+        elif found and _has_content(path, found[0].size, found[0].digest):
             raise CheckpointError(
                 f"{path} is a valid checkpoint of this step with other content. Resume from it, or give each run "
                 "a directory of its own."
@@ -399,11 +391,11 @@ def _in_the_way(path: Path) -> CheckpointError:
     )
 
 
-def _has_content(path: Path, size: int, sha256: str) -> bool:
+def _has_content(path: Path, size: int, digest: str) -> bool:
     """Whether a file has this content. It is read only if its size matches, and once per host."""
     try:
         with open(path, "rb") as file:
-            return os.fstat(file.fileno()).st_size == size and digest_of(file) == sha256
+            return os.fstat(file.fileno()).st_size == size and digest_of(file, like=digest) == digest
     except OSError:
         return False
 
@@ -455,4 +447,4 @@ def _state_of_own(path: Path) -> Literal["whole", "damaged"] | None:
     marker, marked = found
     if marker.unchanged(status, marked):
         return "whole" if status.st_size == marker.size else "damaged"
-    return "whole" if _has_content(path, marker.size, marker.sha256) else None
+    return "whole" if _has_content(path, marker.size, marker.digest) else None

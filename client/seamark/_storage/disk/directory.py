@@ -21,7 +21,8 @@ from seamark.checkpointing.files import make_directory, names_in, path_of, steps
 from seamark.checkpointing.job_lock import lock_directory
 from seamark.checkpointing.places import place_for_saving
 from seamark.checkpointing.reading import examine, load
-from seamark.checkpointing.saving import SaveGuard, Streaming, remove, remove_older, save_behind
+from seamark.checkpointing.saving import SaveGuard, remove, remove_older, save_behind
+from seamark.checkpointing.streams import Streaming
 
 KEPT = 3
 """The least saved steps of a part while it is not known which are complete. Faults may have interrupted two saves."""

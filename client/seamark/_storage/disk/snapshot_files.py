@@ -17,9 +17,9 @@ from pathlib import Path
 
 from seamark._storage.memory.description import Description, decode
 from seamark._storage.memory.retention import Version
-from seamark.checkpointing.files import fsync, make_directory, names_in, write_back
+from seamark.checkpointing.files import fsync, make_directory, names_in
+from seamark.checkpointing.streams import Streaming
 
-PIECE_BYTES = 16 << 20
 _FOLDER = re.compile(r"snapshot_([0-9]{8,})_([0-9a-f]{16})")
 _FILE = re.compile(r"rank-[0-9]+\.(?:share|whole|copy)(?P<unfinished>\.[0-9a-f]{8}\.tmp)?")
 _END = struct.Struct("<QI18s")
@@ -52,9 +52,7 @@ def write(directory: Path, description: Description, data: memoryview) -> None:
     unfinished, header = path.with_name(f"{path.name}.{secrets.token_hex(4)}.tmp"), description.encode()
     try:
         with open(unfinished, "xb") as file:
-            for start in range(0, description.size, PIECE_BYTES):
-                file.write(data[start : min(start + PIECE_BYTES, description.size)])
-                write_back(file.fileno(), max(0, start - 2 * PIECE_BYTES))
+            Streaming().write(file, 0, data[: description.size])
             file.write(header + _END.pack(len(header), zlib.crc32(header), _SIGNATURE))
             file.flush()
             os.fsync(file.fileno())
