@@ -87,6 +87,8 @@ MIRROR_INTERFACE = "SEAMARK_MIRROR_INTERFACE"
 SAVE_TIMEOUT = "SEAMARK_SAVE_TIMEOUT"
 """The user sets it: the seconds that ranks have to save at SIGTERM, and that the last save may take after their end."""
 DEFAULT_SAVE_TIMEOUT = 30.0
+SAVE_PERIODS = 10
+"""The last save gets its time up to so often, as long as it writes something in each period."""
 LONGEST_SAVE_TIMEOUT = 86_400.0
 PLAIN_LOOP_ROUTE = "#loops"
 """Follows the incarnation in the identity of the socket that a worker has for such loops."""

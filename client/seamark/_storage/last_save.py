@@ -28,7 +28,7 @@ from seamark._worker.host_memory import SAVE_ORDER, Area, HostMemory, host_memor
 from seamark._worker.notices import print_line, report_last_save, report_save
 from seamark.checkpointing.job_lock import last_job
 
-PATIENCE = 2.0
+PATIENCE = 5.0
 """Seconds in which no other host writes anything, after which this one stops waiting for them."""
 LOOK_EVERY = 0.05
 
@@ -132,8 +132,14 @@ class LastSave:
 def _bytes_in(folder: Path) -> int:
     """-1 if a file was renamed just now, or the folder is missing."""
     with contextlib.suppress(FileNotFoundError):
-        return sum(os.path.getsize(path) for path in folder.iterdir())
+        return sum(map(_size_of, folder.iterdir()))
     return -1
+
+
+def _size_of(path: Path) -> int:
+    """NFS caches a size for 3 s or more, unless the file is opened."""
+    with open(path, "rb", buffering=0) as file:
+        return os.fstat(file.fileno()).st_size
 
 
 def save_all(memory: HostMemory, *, ranks_have_ended: bool, prints: bool = False) -> bool:

@@ -6,7 +6,7 @@ import re
 import signal
 from collections.abc import Iterable, Mapping, Sequence
 
-from seamark._base.environment import DEFAULT_SAVE_TIMEOUT, save_timeout
+from seamark._base.environment import DEFAULT_SAVE_TIMEOUT, SAVE_PERIODS, save_timeout
 from seamark._base.shortening import shortened, without_full_stop
 from seamark.protocol.messages import Cause
 
@@ -56,7 +56,7 @@ def preemption_grace(env: Mapping[str, str], announced: float) -> float:
 
 def longest_stop(env: Mapping[str, str]) -> float:
     """The most seconds from SIGTERM to the end of a job: first its workers have the time to save, then its writer."""
-    return 2 * save_timeout(env) + STOP_MARGIN
+    return (1 + SAVE_PERIODS) * save_timeout(env) + STOP_MARGIN
 
 
 def discarded_cause(status: int) -> Cause:

@@ -8,7 +8,7 @@ import logging
 import signal
 import time
 
-from seamark._base.environment import save_timeout
+from seamark._base.environment import SAVE_PERIODS, save_timeout
 from seamark.protocol.legacy import worker_report
 from seamarkd.agent.actions.checkpoints import CheckpointNews
 from seamarkd.agent.actions.exits import Exits
@@ -162,6 +162,7 @@ class Stopper:
         if final and self.must_save(job, running):
             # A keeper that replaces a killed one may still be starting.
             await asyncio.wait([connecting], timeout=seconds + STOP_MARGIN)
+            seconds *= SAVE_PERIODS
         # If two stops come together, the first one tells the user.
         tells = final and not running.ending and self.must_save(job, running)
         if final and not connecting.done() and not running.adopted:

@@ -20,6 +20,9 @@ from .job_code import JobCode
 MODULE = "seamark._storage.last_save"
 # As in seamark._base.environment.
 SAVE_TIMEOUT, DEFAULT_SECONDS, MOST_SECONDS = "SEAMARK_SAVE_TIMEOUT", 30.0, 86_400.0
+SAVE_PERIODS = 10
+LEAST_PROGRESS = 1 << 20
+"""Bytes. A writer that has written so many in its time gets that time once more."""
 KILL_SECONDS = 2.0
 """How long the keeper waits for a writer that it has killed. On a dead mount, that one may never end."""
 
@@ -50,7 +53,7 @@ class Writer:
         self.problem = ""
         self._code = code
         self._memory = memory
-        self._pid = 0
+        self._pid = self._written = self._periods = 0
         self._stdin: int | None = None
         self._is_last = False
         """No other writer follows this one."""
@@ -89,10 +92,21 @@ class Writer:
 
     def tick(self, now: float) -> None:
         if self.deadline is not None and now >= self.deadline:
+            if self._pid and self._is_last and self._makes_progress():
+                self.deadline = now + self.timeout
+                return
             self.deadline = None
             if self._pid and self._is_last:
-                self._failed(f"did not end within {self.timeout:g} s: check the disk, or raise {SAVE_TIMEOUT}")
+                self._failed(
+                    f"did not end within {self._periods * self.timeout:g} s: check the disk, or raise {SAVE_TIMEOUT}"
+                )
             self._kill(now)
+
+    def _makes_progress(self) -> bool:
+        before, self._periods = self._written, self._periods + 1
+        with contextlib.suppress(OSError, KeyError), open(f"/proc/{self._pid}/io") as counts:
+            self._written = int(dict(map(str.split, counts))["wchar:"])
+        return self._written >= before + LEAST_PROGRESS and self._periods < SAVE_PERIODS
 
     def reaped(self, pid: int, status: int) -> None:
         """A child of the keeper has ended with this exit code, or minus this signal."""
