@@ -225,7 +225,7 @@ def test_a_refusal_to_pin_is_named_and_fails_no_kernel_of_the_script(caplog, mon
 
 ON_THE_SECOND_GPU = """
 import torch
-from seamark._engine.pacing import Stopwatch
+from seamark._engine.step_clock import Stopwatch
 from seamark._state.checksums import matches
 from seamark._torch import gpu
 from support.copies import Copier
@@ -233,10 +233,11 @@ from support.copies import Copier
 copier = Copier([torch.ones(5000, device="cuda:1")])
 watch, copy = Stopwatch(), copier.begin()
 assert not gpu.is_capturing()
-copy.before_update()
-watch.mark()
+with watch.running():
+    copy.before_update()
 assert matches(copier.data(0), *copy.finish().contents)
-assert watch.read().seconds > 0
+gpu.synchronize()
+assert watch.seconds() > 0
 copier.slot.free()
 assert gpu.devices() == [1]
 """

@@ -12,9 +12,9 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from seamark._state.plan import SnapshotPlan
 from seamark._state.state_dicts import copied
 from seamark._state.tracked_state import TrackedState
+from seamark._state.trained import stable_entries
 from seamark.inprocess.exceptions import RestartAbort
 from seamark.integrations import deepspeed_engine
 from seamark.integrations.attaching import Unsupported
@@ -92,9 +92,7 @@ def compare(*configuration):
     for name in ("weights", "masters"):
         torch.testing.assert_close(ends[0][name], ends[1][name], rtol=0, atol=0)
     assert (0 < engine.skipped_steps < STEPS - 2) == engine.fp16_enabled(), engine.skipped_steps
-    plan = SnapshotPlan()
-    for _ in range(2):
-        assert "optimizer" in plan.capture(objects.state).stable
+    assert "optimizer" in stable_entries(objects.state)
     assert not any(deepspeed_engine.untested(engine).values())
     return saved
 

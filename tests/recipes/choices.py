@@ -20,7 +20,7 @@ SCHEDULERS = {
     "CosineAnnealingLR": "30",
     "CosineAnnealingWarmRestarts": "3, 2",
     "CyclicLR": "0.001, 0.02, 3, cycle_momentum=False",
-    "OneCycleLR": "0.02, total_steps=60, cycle_momentum=False",
+    "OneCycleLR": "0.02, total_steps=150, cycle_momentum=False",
     "ReduceLROnPlateau": "factor=0.8, patience=1, threshold=0.2",
     "SequentialLR": "[lr.LinearLR(optimizer, 0.2, total_iters=2), lr.CosineAnnealingLR(optimizer, 30)], [2]",
     "ChainedScheduler": "[lr.ConstantLR(optimizer, 0.5, 2), lr.ExponentialLR(optimizer, 0.95)]",

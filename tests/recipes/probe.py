@@ -49,11 +49,11 @@ def fail(number, kind, *, rank, visit):
 
 
 class SlowToSnapshot(torch.nn.Module):
-    """Simulates a large state, so that with the default settings only the first steps of a process get snapshots."""
+    """Simulates a large state, so that with the default settings few steps get snapshots."""
 
     def get_extra_state(self):
         if sys._getframe(1).f_globals["__name__"].startswith("seamark."):
-            time.sleep(0.3)
+            time.sleep(0.5)
 
     def set_extra_state(self, _):
         pass

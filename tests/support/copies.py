@@ -20,7 +20,7 @@ class Copier:
         self.slot = slots.take(self.arrangement.size, (), 1)
 
     def begin(self):
-        return Copy(self.tensors, self.arrangement, self.slot, lambda: False)
+        return Copy(self.tensors, self.arrangement, self.slot)
 
     def data(self, number):
         return self.slot.data(self.arrangement.offsets[number], self.arrangement.sizes[number])

@@ -87,7 +87,7 @@ def test_a_script_may_drop_bad_gradients_itself(memory):
 
 
 def test_steps_without_snapshots_are_repeated_one_by_one(memory, monkeypatch):
-    monkeypatch.setattr("seamark._engine.cost.CREDIT", 0.0)
+    monkeypatch.setattr("seamark._engine.pacing.CREDIT", 0.0)
     with pytest.raises(RestartAbort, match=r"step 9 has put NaN or inf into model\.weight on rank 0, also when"):
         train(always=[9], max_overhead=1e-9)
 

@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 
 import seamark
+from seamark._engine.intervals import Failures
 from seamark._storage.disk.directory import Directory, steps_to_keep
 from seamark._storage.disk.disk_storage import DiskStorage, wait_for_writes
 from seamark._storage.memory import mirror
@@ -33,7 +34,7 @@ STATE = {"weights": torch.arange(10_000.0)}
 
 @pytest.fixture(autouse=True)
 def _small_pieces(monkeypatch):
-    monkeypatch.setattr(saving, "PIECE_BYTES", 4096)
+    monkeypatch.setattr("seamark.checkpointing.streams.PIECE_BYTES", 4096)
     monkeypatch.setattr(mirror, "PIECE_BYTES", 4096)
 
 
@@ -131,15 +132,15 @@ def test_a_part_is_mapped_if_possible_and_its_file_never_changes(can_map, tmp_pa
     assert directory.read((), 1)["weights"].equal(changed - 1)
 
 
-@pytest.mark.parametrize(("took", "every", "rest"), [(0.05, None, 0), (10.1, None, 30), (10, 60, 50), (10, 0, 0)])
+@pytest.mark.parametrize(("took", "every", "rest"), [(0.05, None, 0), (3.1, None, 60), (10, 60, 50), (10, 0, 0)])
 def test_the_rest_after_a_copy(took, every, rest):
-    assert mirror.rest_after(took, every) == pytest.approx(rest)
+    assert mirror.rest_after(took, every, Failures().between_copies) == pytest.approx(rest)
 
 
 def test_copies_can_be_turned_off(monkeypatch):
-    assert [mirror.Mirror(has_other_hosts=others).is_on for others in (True, False)] == [True, False]
+    assert [mirror.Mirror(float, has_other_hosts=others).is_on for others in (True, False)] == [True, False]
     monkeypatch.setenv("SEAMARK_MIRROR_EVERY", "never")
-    assert not mirror.Mirror(has_other_hosts=True).is_on
+    assert not mirror.Mirror(float, has_other_hosts=True).is_on
 
 
 @pytest.mark.parametrize("receivers", [(1, 2, 0), (2, 2, 0)])
@@ -150,7 +151,7 @@ def test_snapshots_of_different_sizes_arrive_and_then_the_ranks_rest(receivers, 
     data = [torch.randint(256, (size,), dtype=torch.uint8) for size in (50_000, 8192, 0)]
 
     def as_rank(rank):
-        copies, memory, size = mirror.Mirror(has_other_hosts=True), HostMemory.private(), len(data[rank])
+        copies, memory, size = mirror.Mirror(float, has_other_hosts=True), HostMemory.private(), len(data[rank])
         copies._group = dist.ProcessGroupGloo(store, rank, 3, timedelta(seconds=30))
         own = Slots(memory, rank).take(size, (), 2)
         own.data(0, size).copy_(data[rank])

@@ -1,4 +1,4 @@
-"""Whole trainings on one rank, in which threads make the slots and the copies, and restores are in place."""
+"""Whole trainings on one rank, in which a thread makes the slots, and restores are in place."""
 
 from __future__ import annotations
 
@@ -16,11 +16,9 @@ import seamark
 from seamark._engine.bad_steps.verdicts import BadStep
 from seamark._storage.disk.disk_storage import wait_for_writes
 from seamark._storage.memory import memory_storage, packing
-from seamark._storage.memory.copying import Copy
-from seamark._storage.memory.page_watch import page_marks
 from seamark._storage.memory.slots import SnapshotSlot, slots_in
 from seamark._torch.background import LOW_PRIORITY
-from support.one_rank import Diary, new_process
+from support.one_rank import new_process
 from support.standalone import wait_for
 
 
@@ -66,7 +64,7 @@ def test_steps_go_on_while_the_slots_are_made_and_saves_free_none(memory, tmp_pa
 
     monkeypatch.setattr(SnapshotSlot, "grow", grow)
     model, optimizer = build()
-    state = seamark.track(tmp_path, save_every=0, model=model, optimizer=optimizer)
+    state = seamark.track(tmp_path, save_every=0, max_overhead=1e6, model=model, optimizer=optimizer)
     for step in state.steps(40):
         update(model, optimizer)
         if step >= 5:
@@ -106,41 +104,31 @@ def test_a_host_that_runs_short_gets_back_all_slots_but_two(memory, tmp_path, mo
     assert (len(capacities(memory)), state._run._memory.kept.confirmed.step) == (2, 11)
 
 
-def swap_for_evaluation(model, optimizer, copies):
+def swap_for_evaluation(model, optimizer):
     trained = model.weight.detach().clone()
     model.weight.data.zero_()
-    copies()
     model.weight.data.copy_(trained)
 
 
 MID_STEP = {
     "a swap for evaluation": swap_for_evaluation,
-    "one value through .data": lambda model, optimizer, _: model.weight.data[100, 100].add_(1),
-    "halved moments": lambda model, optimizer, _: optimizer.state[model.weight]["exp_avg"].data.mul_(0.5),
-    "a reset of the optimizer": lambda model, optimizer, _: optimizer.state.clear(),
+    "one value through .data": lambda model, optimizer: model.weight.data[100, 100].add_(1),
+    "halved moments": lambda model, optimizer: optimizer.state[model.weight]["exp_avg"].data.mul_(0.5),
+    "a reset of the optimizer": lambda model, optimizer: optimizer.state.clear(),
 }
 
 
 @pytest.mark.parametrize("change", MID_STEP)
 @pytest.mark.parametrize("fault_in", [5, 7])
-def test_a_change_in_the_middle_of_a_step_gives_the_plain_bits(change, fault_in, memory, monkeypatch, caplog):
-    may_copy, finish = threading.Event(), Copy.finish
-    monkeypatch.setattr(Copy, "finish", lambda copy: may_copy.wait(60) and finish(copy))
-
+def test_a_change_in_the_middle_of_a_step_gives_the_plain_bits(change, fault_in, memory):
     def train(last, *, is_tracked=True):
         model, optimizer = build()
         state = is_tracked and seamark.track(None, max_overhead=None, model=model, optimizer=optimizer)
         first = state and state.step
 
-        def copies():
-            may_copy.set()
-            return state and settle(state)
-
         for step in state.steps(10) if state else range(10):
             if step in (5, 7):
-                MID_STEP[change](model, optimizer, copies)
-            copies()
-            may_copy.clear()
+                MID_STEP[change](model, optimizer)
             update(model, optimizer)
             if step == last:
                 break
@@ -148,49 +136,10 @@ def test_a_change_in_the_middle_of_a_step_gives_the_plain_bits(change, fault_in,
 
     plain, _ = train(9, is_tracked=False)
     train(fault_in)
-    meets_copy = page_marks() is not None and "reset" not in change
-    # After the first such change, these tensors are copied before the step.
-    assert train(9) == (plain, 4 if meets_copy and fault_in == 5 else fault_in)
-    assert ("outside of optimizer.step()" in caplog.text) == meets_copy
+    assert train(9) == (plain, fault_in)
 
 
-def test_a_new_process_knows_what_changes_in_the_middle_of_a_step(memory, monkeypatch):
-    may_copy, finish = threading.Event(), Copy.finish
-    monkeypatch.setattr(Copy, "finish", lambda copy: may_copy.wait(60) and finish(copy))
-
-    def steps_without_snapshot(last):
-        model, optimizer = build()
-        missing, state = Diary(), seamark.track(None, max_overhead=None, model=model, optimizer=optimizer)
-        first = state.step
-        for step in state.steps(20):
-            model.weight.data[100, 100].add_(1)
-            may_copy.set()
-            settle(state)
-            may_copy.clear()
-            if step > first and getattr(state._run._memory.kept.confirmed, "step", None) != step:
-                missing.append(step)
-            update(model, optimizer)
-            if step == last:
-                break
-        return missing.read()
-
-    assert (steps_without_snapshot(4), steps_without_snapshot(8)) == ([1] if page_marks() else [], [])
-
-
-def test_the_cost_is_measured_while_each_step_gets_its_snapshot(memory, monkeypatch):
-    # On a busy machine, snapshots would otherwise be left out for their cost.
-    monkeypatch.setattr("seamark._engine.cost.CREDIT", 1_000.0)
-    model, optimizer = build()
-    kept = []
-    for _ in (state := seamark.track(None, model=model, optimizer=optimizer)).steps(30):
-        update(model, optimizer)
-        settle(state)
-        kept.append(getattr(state._run._memory.kept.confirmed, "step", None))
-    assert kept[5:] == list(range(5, 30))
-    assert state._run.snapshots._pacing.cost.is_compared
-
-
-def test_a_bad_step_is_found_by_the_thread_and_computed_again(memory):
+def test_a_bad_step_is_found_by_the_copy_and_computed_again(memory):
     model, optimizer = build()
     for _ in range(8):
         update(model, optimizer)
@@ -207,15 +156,6 @@ def test_a_bad_step_is_found_by_the_thread_and_computed_again(memory):
     with pytest.raises(BadStep, match="step 4"):
         train(4)
     assert train(None) == plain
-
-
-def test_an_optimizer_with_a_closure_waits_only_after_it(memory, monkeypatch):
-    model, optimizer = build()
-    events, snapshots = [], "seamark._engine.snapshots.Snapshots.before_update"
-    monkeypatch.setattr(snapshots, lambda _: events.append("waits"))
-    for _ in seamark.track(None, max_overhead=None, model=model, optimizer=optimizer).steps(2):
-        optimizer.step(closure=lambda: events.append("computes"))
-    assert events == ["computes", "computes", "waits"]
 
 
 class Copying(torch.optim.AdamW):

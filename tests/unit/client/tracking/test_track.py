@@ -393,11 +393,10 @@ def test_too_little_memory_is_one_warning_and_the_disk_protects(memory, tmp_path
     assert result(simple(8), seamark.track, directory=tmp_path) == (result(simple(8), Plain)[0], 2)
 
 
-def test_costly_snapshots_are_left_out_and_the_user_is_told(memory, monkeypatch, caplog) -> None:
-    monkeypatch.setattr("seamark._engine.cost.CREDIT", 0.0)
+def test_costly_snapshots_are_left_out(memory, monkeypatch) -> None:
+    monkeypatch.setattr("seamark._engine.pacing.CREDIT", 0.0)
     with pytest.raises(Fault):
         result(simple(30), seamark.track, 29, max_overhead=1e-9)
-    assert "some are left out, and a fault may repeat several steps" in notes(caplog)
     found, steps = result(simple(30), seamark.track)
     assert (found, 20 < steps < 30) == (result(simple(30), Plain)[0], True)
 

@@ -1,0 +1,11 @@
+"""A step without a snapshot makes no collective and no digest, and its calls don't grow with the state."""
+
+import pytest
+
+from support.counted_steps import check_that_steps_only_count
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("loop", ["own", "track", "trainer"])
+def test_a_step_only_counts(home, loop):
+    check_that_steps_only_count(home, loop, "cpu", ranks=2)

@@ -1,0 +1,81 @@
+"""The intervals of snapshots and saves, and the steps that follow from them, with a simulated clock."""
+
+import itertools
+
+import pytest
+
+from seamark._engine.intervals import Failures
+from seamark._engine.pacing import Pacing, StepPlan, Stretch
+
+
+def simulate(steps, *, share="auto", cost=0.5, seconds=lambda step: 0.1, saves=(), epoch=0):
+    """Returns the pacing, and the steps with a vote and with a snapshot. The hooks take 1 ms in each step."""
+    pacing, plan, votes, snapshots = Pacing(share), StepPlan(), [], []
+    for step in range(1, steps):
+        pacing.add_event(step - 1, seconds(step - 1), has_saved=step - 1 in saves)
+        if step >= plan.vote:
+            if since := votes and range(votes[-1], step):
+                stretch = Stretch(len(since), sum(map(seconds, since)), 0.001 * len(since))
+                pacing.add_stretch(step, stretch, epoch - 1 - step % epoch if epoch else None)
+            plan = pacing.plan(step, has_snapshot=(has_snapshot := step >= plan.snapshot))
+            votes.append(step)
+            if has_snapshot:
+                snapshots.append(step)
+                pacing.add_cost(cost)
+    return pacing, votes, snapshots
+
+
+def distances(steps):
+    return [later - earlier for earlier, later in itertools.pairwise(steps)]
+
+
+def test_a_calm_job_gets_ever_rarer_snapshots_after_its_credit():
+    gaps = distances(simulate(10_000, seconds=lambda _: 10.0)[2])
+    assert (gaps[:4], gaps[-1]) == ([1] * 4, 29)
+    assert gaps == sorted(gaps)
+
+
+def test_each_kind_of_failure_shortens_the_intervals_that_it_needs():
+    def intervals(failures):
+        return failures.between_snapshots(0.5), failures.between_copies(0.5), failures.between_saves(0.5)
+
+    calm = Failures(seconds=3000.0)
+    assert intervals(calm) == (60, 60, 300)
+    for count, source in enumerate(["memory", "other host", "disk"], 1):
+        shorter = [now < then for now, then in zip(intervals(calm.after_restart(source)), intervals(calm), strict=True)]
+        assert shorter == [True] * count + [False] * (3 - count)
+    assert calm._replace(is_stopped=True).after_restart("disk") == calm
+
+
+@pytest.mark.parametrize(("share", "gap"), [(None, 1), (0.02, 250), (0.5, 10)])
+def test_an_explicit_share_sets_the_distance(share, gap):
+    snapshots = simulate(3000, share=share, saves=range(0, 3000, 70))[2]
+    assert distances(snapshots)[-5:] == pytest.approx([gap] * 5, rel=0.11)
+
+
+@pytest.mark.parametrize(("seconds", "most"), [(0.001, 100), (0.125, 8), (3.0, 1)])
+def test_the_ranks_vote_at_least_once_a_second(seconds, most):
+    assert max(distances(simulate(1000, seconds=lambda _: seconds)[1])) == most
+
+
+@pytest.mark.parametrize("first", [499, 500])
+def test_a_snapshot_comes_before_each_evaluation_and_after_each_checkpoint_but_the_first(first):
+    events = range(first, 4000, 500)
+    snapshots = simulate(4100, seconds=lambda step: 60.0 if step in events else 0.1, saves=events)[2]
+    assert {step + after for step in events[1:] for after in (0, 1)} <= set(snapshots)
+    assert set(range(first + 1, first + 12)) & set(snapshots)
+
+
+def test_the_first_epoch_ends_between_two_snapshots():
+    assert {699, 700} <= set(simulate(800, epoch=700)[2])
+
+
+def test_a_script_that_saves_in_each_step_gets_a_bounded_share():
+    assert 0.5 * len(simulate(20_000, saves=range(20_000))[2]) / 2000 < 0.025
+
+
+def test_the_summary_counts_the_hooks():
+    pacing = simulate(400, share=0.02, seconds=lambda _: 0.125)[0]
+    line = pacing.summary(state=1000, memory=3000, saves=0, has_replicas=False)
+    assert pacing.is_measured
+    assert line.endswith("500.0 ms, in all 2.8 % of the time, hooks included; a fault repeats up to 200 steps (25.0 s)")
