@@ -57,7 +57,9 @@ def by_hand():
 def with_trainer():
     from transformers import Trainer, TrainingArguments
 
-    arguments = TrainingArguments("out", per_device_train_batch_size=1, max_steps=STEPS, use_cpu=True, disable_tqdm=True)
+    arguments = TrainingArguments(
+        "out", per_device_train_batch_size=1, max_steps=STEPS, use_cpu=True, disable_tqdm=True
+    )
     Trainer(model, arguments, train_dataset=rows * 2).train()
 
 

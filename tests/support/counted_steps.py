@@ -1,12 +1,11 @@
 """Checks that a step between two votes only counts, with ``programs/counted_steps.py`` and the default settings."""
 
 import json
-from contextlib import closing
 from pathlib import Path
 from statistics import median_low
 
 from support.checkout import PROGRAMS
-from support.standalone import Run
+from support.standalone import standalone
 
 
 def check_that_steps_only_count(home: Path, loop: str, device: str, ranks: int) -> None:
@@ -14,7 +13,7 @@ def check_that_steps_only_count(home: Path, loop: str, device: str, ranks: int) 
     for parameters in (5, 50):
         options = ["--nproc-per-node", str(ranks), *["--auto-resume"] * (loop != "track")]
         script = {"script": PROGRAMS / "counted_steps.py", "arguments": (loop, device, str(parameters))}
-        with closing(Run(home, *options, prefix=("env", "--chdir", str(home)), **script)) as run:
+        with standalone(home, *options, prefix=("env", "--chdir", str(home)), **script) as run:
             assert run.finish(400) == 0, run.text()
         steps = json.loads((home / "counts.json").read_text())
         kinds = ["digests", "collectives", *["waits"] * (device == "cuda")]

@@ -69,11 +69,12 @@ class Pacing:
         is_asked: whether a snapshot should come soon, ahead of its interval.
         mean_cost: the mean of `own_cost` over the ranks.
         is_reported: whether the terminal has shown the cost.
+        has_probed: whether the speed of the disk was measured.
     """
 
     def __init__(self, share: Overhead) -> None:
         self.share, self.failures = share, Failures()
-        self.is_asked = self.is_reported = False
+        self.is_asked = self.is_reported = self.has_probed = False
         self.mean_cost = self._since_snapshot = 0.0
         self._credit, self._extras, self._snapshots = CREDIT, float(MOST_EXTRAS), 0
         self._costs: deque[float] = deque(maxlen=5)

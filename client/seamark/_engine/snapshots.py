@@ -217,13 +217,14 @@ class Snapshots:
 
     def _name_cost(self) -> None:
         pacing, memory = self._pacing, self._memory
+        if self._disk and memory.outlives and pacing.own_cost and not pacing.has_probed:
+            pacing.has_probed = True
+            self._disk.measure_speed(memory.share)
         if pacing.is_reported or not (
             memory.outlives and memory.has_room and memory.state_bytes and pacing.is_measured
         ):
             return
         pacing.is_reported = True
-        if self._disk:
-            self._disk.measure_speed(memory.share)
         if self._rank == 0:
             (state, taken), saves = memory.footprint(), self._disk.kept + 1 if self._disk else 0
             print_line(pacing.summary(state=state, memory=taken, saves=saves, has_replicas=self.has_replicas))

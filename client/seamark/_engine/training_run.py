@@ -162,7 +162,6 @@ class TrainingRun:
         clock, STEP_HOOKS.observe = StepClock(max_overhead, self.training.memory), True
         self._pacing = pacing = clock.pacing
         self._memory.copy_interval = lambda seconds: pacing.failures.between_copies(seconds)
-        state.failures = lambda: tuple(pacing.failures)
         self.snapshots = Snapshots(self._call, self._memory, self._disk, self._guard, clock)
 
         found = peers.read() or next(filter(None, (storage.read(state.packed) for storage in storages)), None)
@@ -218,8 +217,11 @@ class TrainingRun:
             self.is_in_step = False
             self.step = STEP_HOOKS.step = self.step + 1
             StepGuard.after_step()
-            with contained():
+            try:
                 state.after_step()
+            except Exception:
+                with contained():
+                    raise
 
     def check(self, state: LoopState) -> None:
         """Goes back or ends the job if the state is bad. Call it before the state is saved or handed to the script."""
@@ -334,13 +336,13 @@ class TrainingRun:
         if self._last_vote().leaves:
             self.stop(state)
         elif saves:
-            self._pacing.failures = self._pacing.failures._replace(is_stopped=True)
+            state.failures = self._pacing.failures = self._pacing.failures._replace(is_stopped=True)
             self._save_now(state.for_snapshot)
             self.training.mark(self.step, has_ended=True)
 
     def stop(self, state: TrackedState) -> None:
         """Keeps a checked state in memory and on the disk. A rank that has got SIGTERM then ends."""
-        self._pacing.failures = self._pacing.failures._replace(is_stopped=True)
+        state.failures = self._pacing.failures = self._pacing.failures._replace(is_stopped=True)
         self._secure(state)
         if self._disk:
             self._disk.cancel()
@@ -368,6 +370,7 @@ class TrainingRun:
 
     def _take_snapshot(self, state: TrackedState) -> None:
         state.before_snapshot()
+        state.failures = self._pacing.failures._replace(is_stopped=False)
         vote, accumulates, is_hidden = self._last_vote(), not state.gradients.has_updated, state.is_mid_step
         is_hidden |= has_failed()
         if vote.leaves and not on_all_ranks(not has_failed()):

@@ -170,12 +170,13 @@ class OpenTraining:
                 )
         self._known, self._training = known, training
         self._finished = self.memory.area(f"{FINISHED}{own_rank()}") if self.memory else None
+        self._write_finished = self._finished.header_writer() if self._finished else None
 
     def note_finished(self, steps: int) -> None:
         """Notes in the host's memory how many steps this rank has finished, so that repeated ones can be counted."""
-        if self._finished:
+        if self._write_finished:
             with contextlib.suppress(OSError):
-                self._finished.write_header(Finished.header(steps))
+                self._write_finished(Finished.header(steps))
 
     def noted_steps(self, *, of_host: bool = False) -> int:
         """What this rank has noted last. Without that, or if asked for, the most that a rank of this host has; or 0."""

@@ -30,7 +30,7 @@ class Gradients:
     """
 
     def __init__(self, state: TrainingState, wrappers: Sequence[Any]) -> None:
-        self._state = state
+        self._state, self._optimizers = state, list(state.optimizers())
         self._wrappers = wrappers
         self._names = {id(parameter): name for name, parameter in state.named_parameters().items()}
         self._parameters = [(self._names[id(parameter)], parameter) for parameter in state.all_parameters()]
@@ -51,10 +51,10 @@ class Gradients:
         """Takes note of what the step has done."""
         state = self._state
         stepped = [
-            found for name, found in state.optimizers() if state.steps_of_optimizers[name] != self._steps.get(name, 0)
+            found for name, found in self._optimizers if state.steps_of_optimizers[name] != self._steps.get(name, 0)
         ]
         self._steps = dict(state.steps_of_optimizers)
-        self.has_updated = bool(stepped) or self.updates_in_each_step or not any(state.optimizers())
+        self.has_updated = bool(stepped) or self.updates_in_each_step or not self._optimizers
         for name, parameter in self._parameters if self._used else ():
             if name in self._used:
                 is_same = parameter.grad is not None and parameter.grad is self._used[name]()

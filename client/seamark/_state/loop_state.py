@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
 from typing import Any
 
 from seamark._state.schema import PackedState, Shard
@@ -14,8 +13,8 @@ class LoopState(ABC):
     """The objects of a training, and all else that its loop needs to go on."""
 
     state: TrainingState
-    failures: Callable[[], tuple[Any, ...]] = tuple
-    """Returns ``Metadata.failures``. The engine sets it."""
+    failures: tuple[Any, ...] = ()
+    """As ``Metadata.failures``. The engine keeps it up to date."""
 
     @abstractmethod
     def packed(self) -> PackedState:

@@ -151,7 +151,7 @@ class TrackedState(LoopState):
         if self.variables:
             others = [packed[name] for name in self.state.names_of_states() if name not in self._of_torch]
             packed |= self.variables.packed(lambda: tensors_in(others))
-        packed |= entries(generators=generators, workers=running_workers(), failures=self.failures())
+        packed |= entries(generators=generators, workers=running_workers(), failures=tuple(self.failures))
         return self.unchanged.left_out_of(packed) | self._position()
 
     def check_fit(self, saved: Mapping[str, Any], where: str) -> None:

@@ -61,7 +61,7 @@ class TrainingState:
         self.steps_of_optimizers = steps = Counter[str]()
         for name, thing in self.objects.items():
             if isinstance(thing, torch.optim.Optimizer):
-                thing.register_step_post_hook(lambda *_, name=name: steps.update([name]))
+                thing.register_step_post_hook(lambda *_, name=name: steps.__setitem__(name, steps[name] + 1))
                 known = {id(parameter) for _, _, parameter in self._all_parameters()}
                 if others := [parameter for parameter in parameters_of(thing) if id(parameter) not in known]:
                     self.parameters[name + WITHOUT_MODEL] = {str(index): tensor for index, tensor in enumerate(others)}

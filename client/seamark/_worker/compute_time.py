@@ -94,6 +94,7 @@ class ComputeTimer:
         self._next_at = 0.0
         self._stepped: set[int] = set()
         """The optimizers that have made a step in the present one. A GAN has two."""
+        self._places = [(0, 0), (-1, -1)]
         self._untimed = list(_waiting_methods())
 
     def before_update(self, optimizer: Any) -> None:
@@ -134,7 +135,8 @@ class ComputeTimer:
             self._page.add_step_time(*self._unread.popleft().seconds())
         if time.monotonic() >= self._next_at and len(self._unread) < MOST_UNREAD:
             self.step = TimedStep(gpu.own())
-            self.step.hooks = [node.register_prehook(self._time_end_of_backward) for node in _gradient_nodes(optimizer)]
+            nodes = _gradient_nodes(optimizer, self._places)
+            self.step.hooks = [node.register_prehook(self._time_end_of_backward) for node in nodes]
 
     @never_compiled
     def timed(self, step: TimedStep, method: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
@@ -197,19 +199,29 @@ def _waiting_methods() -> Iterator[tuple[type, str]]:
     return ((owner, name) for owner, name in methods if name in vars(owner))
 
 
-def _gradient_nodes(optimizer: Any) -> list[Any]:
+def _gradient_nodes(optimizer: Any, places: list[tuple[int, int]]) -> list[Any]:
     """Autograd's nodes for the first and the last parameter. They outlive this call only if DDP holds them.
 
     Activation checkpointing may run several backward passes in one, and DDP waits in that of the first layer.
+    ``places`` remembers the group and index of the two, so that frozen parameters are passed only once.
     """
     # Compiled autograd would compile the hooks, again for each step.
     if is_autograd_compiled():
         return []
     groups = [group["params"] for group in optimizer.param_groups]
     nodes = []
-    for order in (iter, reversed):
-        trained = (each for group in order(groups) for each in order(group) if each.grad is not None)
-        if type(parameter := next(trained, None)) is torch.nn.Parameter:
+    if not all(
+        at < len(groups) and max(index, 0) < len(groups[at]) and groups[at][index].grad is not None
+        for at, index in places
+    ):
+        found = [
+            (at, index) for at, group in enumerate(groups) for index, each in enumerate(group) if each.grad is not None
+        ]
+        if not found:
+            return []
+        places[:] = found[0], found[-1]
+    for at, index in places:
+        if type(parameter := groups[at][index]) is torch.nn.Parameter:
             with suppress(RuntimeError, AssertionError, AttributeError), torch.enable_grad():  # as in inference mode
                 nodes.append(get_gradient_edge(parameter).node)
     return nodes

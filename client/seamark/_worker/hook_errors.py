@@ -33,6 +33,8 @@ def has_failed() -> bool:
 def contained(*passing: type[Exception]) -> AbstractContextManager[list[Exception], bool]:
     """With ``--auto-resume``, an error ends only this block, and is in the list afterwards.
 
+    Code of each step enters the block only in its ``except`` clause, and raises there, because ``try`` costs nothing.
+
     Args:
         passing: the errors that are failures of the job. A block with a collective names RuntimeError, by which torch
             reports a dead peer.

@@ -13,12 +13,13 @@ import contextlib
 import ctypes
 import errno
 import fcntl
+import itertools
 import mmap
 import os
 import secrets
 import struct
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from seamark._base.environment import MEMORY_FD
@@ -69,6 +70,14 @@ class Area(NamedTuple):
         if os.pwrite(self.fd, header, older + _PREAMBLE.size) < len(header):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         os.pwrite(self.fd, _PREAMBLE.pack(count + 1, len(header), zlib.crc32(header)), older)
+
+    def header_writer(self) -> Callable[[bytes], object]:
+        """A faster `write_header` for a few bytes in each step. Nothing else may write the header meanwhile."""
+        (_, older), ((count, _, _), newer) = sorted(self._preambles())
+        fd, counts, places = self.fd, itertools.count(count + 1), itertools.cycle((older, newer))
+        return lambda data: os.pwrite(
+            fd, _PREAMBLE.pack(next(counts), len(data), zlib.crc32(data)) + data, next(places)
+        )
 
     def allocated(self) -> int:
         """The size of the data."""

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from seamark._base.environment import TIME_STEPS
 from seamark._torch import gpu
 from seamark._worker.progress import ProgressPage
+from seamark._worker.step_hooks import timed
 
 # A keeper imports torch and this module ahead. Then no replacement has to import the timer.
 if TYPE_CHECKING or "torch" in sys.modules:
@@ -66,6 +67,7 @@ class ProgressSigns:
         if self._timer:
             self._timer.forget()
 
+    @timed
     def _count_step(self, optimizer: Any) -> None:
         if self._timer:
             self._timer.before_update(optimizer)

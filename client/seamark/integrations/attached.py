@@ -259,9 +259,11 @@ class AttachedTraining:
             found_trainings.leave_alone(str(reason))
             self.__exit__(None, None, None)
             return
-        with contained(RuntimeError) as errors, explained():
+        try:
             self.run.before_step(self._state)
-        if errors:
+        except BaseException:
+            with contained(RuntimeError), explained():
+                raise
             self.__exit__(None, None, None)
 
     def after_step(self) -> None:

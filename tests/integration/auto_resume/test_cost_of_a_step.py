@@ -7,5 +7,5 @@ from support.counted_steps import check_that_steps_only_count
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("loop", ["own", "track", "trainer"])
-def test_a_step_only_counts(home, loop):
-    check_that_steps_only_count(home, loop, "cpu", ranks=2)
+def test_a_step_only_counts(tmp_path, loop):
+    check_that_steps_only_count(tmp_path, loop, "cpu", ranks=2)

@@ -21,7 +21,7 @@ from seamark._state import legacy
 from seamark._state.loaders import replay
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.loaders.counters import counters_of, put_back_counters
-from seamark._state.loaders.passes import Passes
+from seamark._state.loaders.passes import Pass, Passes
 from seamark._state.loaders.process_loaders import watch_loaders
 from seamark._state.random_numbers import (
     drawn_from,
@@ -77,6 +77,7 @@ class Batches(Generic[Batch]):
         """The time that this rank has waited for the batches of the epoch."""
         self._later_state: Callable[[], object] | None = None
         self._step, self._serves_each_step = STEP_HOOKS.step, False
+        self._only_pass: Pass | None = None
         self._needs_later_state = False
         self._keeps_batches = False
         """Whether it hands out earlier batches again, so that these have to be real and equal too."""
@@ -294,6 +295,14 @@ class Batches(Generic[Batch]):
 
     def _next_in_epoch(self) -> Batch:
         entered = time.perf_counter()
+        if self._step != STEP_HOOKS.step:
+            self._step, self._serves_each_step = STEP_HOOKS.step, self._step == STEP_HOOKS.step - 1
+        if self._only_pass and self._batches is not None and self._serves_each_step and not STEP_HOOKS.observe:
+            # Such a loader skips to its position, so that only the last batches' random numbers matter.
+            unobserved: Batch = self._passes.take_from(self._batches, self._only_pass)
+            self._position = self._position._replace(taken=self._position.taken + 1, total=self._position.total + 1)
+            STEP_HOOKS.seconds += time.perf_counter() - entered - self._only_pass.last_seconds
+            return unobserved
         with self._passes.taking():
             # The generators at the begin of an epoch are kept in any case. Later, a loader may draw at any batch.
             may_draw = self._seed is None and type(self._batches) not in _WITHOUT_DRAWS
@@ -311,8 +320,6 @@ class Batches(Generic[Batch]):
                 oldest = max(oldest, min(min(draws) + ahead, taken - 1))
                 del draws[min(draws)]
         digests = {count: digest for count, digest in before.digests.items() if count == 1 or count > oldest}
-        if self._step != STEP_HOOKS.step:
-            self._step, self._serves_each_step = STEP_HOOKS.step, self._step == STEP_HOOKS.step - 1
         # The last batch of a loader that only some steps use may be long before the next snapshot.
         if STEP_HOOKS.observe or not self._serves_each_step or taken == 1:
             digests[taken] = digest_of_batch(batch)
@@ -320,6 +327,8 @@ class Batches(Generic[Batch]):
         if self._serves_each_step and STEP_HOOKS.observe and taken > 1 and taken - 1 not in before.digests:
             # Otherwise a restart would load all batches since the snapshot before.
             self._keep_state()
+        if taken == 1 and self._seed is None:
+            self._only_pass = self._passes.only_pass_of(self._batches)
         STEP_HOOKS.seconds += time.perf_counter() - entered - loading
         return batch
 
@@ -351,7 +360,7 @@ class Batches(Generic[Batch]):
         elif self._generator is not None:
             # Not mixed with the rank: some samplers need the same order on all ranks.
             self._generator.manual_seed(mixed_seed(self._position.generator or 0, epoch, 0))
-        self._batches = iter(self._loader)
+        self._batches, self._only_pass = iter(self._loader), None
         if not self._position.taken and _has_state(self._loader) and not self._position.states:
             # Without this entry, a later state would count as the first one, and not be compared.
             self._position = self._position._replace(states={0: None})

@@ -18,6 +18,7 @@ import threading
 import weakref
 import zlib
 from collections.abc import Callable, Iterator, Mapping
+from time import perf_counter
 from typing import Any
 
 from torch.utils.data import IterableDataset
@@ -29,6 +30,7 @@ from seamark._state.loaders.workers import Generators, States, Workers
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
 from seamark._state.variables.kinds import attributes_of
 from seamark._torch import data_loader
+from seamark._worker.step_hooks import STEP_HOOKS
 
 FEWEST_SKIPPED = 4
 """Fewer batches are loaded again. Their stand-ins would not show whether a wrapper keeps them."""
@@ -68,6 +70,7 @@ class Pass:
         handed: the number of batches that the iterator has returned.
         first_real: on the way back to the present position, the batches from this one on have to be loaded.
         busy_seconds: the time in which a worker has loaded batches, on average.
+        last_seconds: the time that torch has taken for the last batch.
     """
 
     def __init__(self, loader: Any, workers: Workers, running: tuple[int, dict[int, States]] | None) -> None:
@@ -77,7 +80,7 @@ class Pass:
         self.can_skip = not isinstance(loader.dataset, IterableDataset) and self.is_in_order
         self.is_persistent = bool(loader.persistent_workers)
         self.handed = self.first_real = self._issued = self.seed = 0
-        self.busy_seconds, self.has_ended = 0.0, False
+        self.busy_seconds, self.last_seconds, self.has_ended = 0.0, 0.0, False
         self.owner: Callable[[], Passes | None] = lambda: None
         self._begin = {"random": get_random_numbers(), "counters": counters_of(loader), "running": running}
         self._packed_begin = b""
@@ -106,13 +109,15 @@ class Pass:
             passes.take_on(self, iterator)
         if self._numbers:
             self._keep_early_settings()
-        if not self.workers.count:
+        if self._jump and not self.workers.count:
             self._skip_if_due(iterator)
         if self.handed in self._gap and passes:
             self.handed += 1
             return passes.stand_in(self.kind)
         try:
+            began = perf_counter()
             batch = original(iterator)
+            self.last_seconds = perf_counter() - began
         except StopIteration:
             self.has_ended = True
             raise
@@ -132,7 +137,8 @@ class Pass:
     def _keep_early_settings(self) -> None:
         """A callback may set up the data set for an epoch whose pass has begun already, as in Lightning."""
         loader, before, self._numbers = self._loader(), self._numbers, {}
-        set_numbers(loader, from_bytes(self._saved["begin"]).get("set", {}) if self._saved else {})
+        # A sampler shuffles at its first batch, and the restored script may have set a later epoch by now.
+        set_numbers(loader, before | from_bytes(self._saved["begin"]).get("set", {}) if self._saved else {})
         self._begin["set"] = {path: value for path, value in numbers_of(loader).items() if before.get(path) != value}
         self._packed_begin = b""
 
@@ -143,10 +149,11 @@ class Pass:
             # Without workers, a sampler takes its seed with the first batch, which may be steps later.
             put_back_random_numbers(from_bytes(self._saved["begin"]).get("first", {}) if self._saved else {})
             self._begin["first"], self._packed_begin = get_random_numbers(), b""
-        if self.workers.count:
+        if self._jump and self.workers.count:
             self._skip_if_due(iterator)
         indices = original(iterator)
-        if self.can_skip:
+        # A worker's indices are given long before the step that uses them.
+        if self.can_skip and (STEP_HOOKS.observe or self.workers.count):
             self._orders[self._issued] = _digest_of_indices(indices)
         self._issued += 1
         return indices
@@ -273,6 +280,21 @@ class Passes:
                 del self._open[number]
             elif is_one_batch:
                 found.after_take(before.get(number, 0))
+
+    def only_pass_of(self, batches: object) -> Pass | None:
+        """The pass of a DataLoader with torch's samplers, if this iterator is that loader's own, or only counts it."""
+        iterator = batches.__reduce__()[1][0] if type(batches) is enumerate else batches
+        return next((found for found, own in self._open.values() if own() is iterator and found.length()), None)
+
+    def take_from(self, batches: Iterator[Any], only: Pass) -> Any:
+        """Takes a batch as inside of `taking`, with less work, from an iterator whose `only_pass_of` is known."""
+        outer, _thread.passes = taking_passes(), self
+        try:
+            batch = next(batches)
+        finally:
+            _thread.passes = outer
+        only.after_take(only.handed - 1)
+        return batch
 
     def take_on(self, found: Pass, iterator: Any) -> None:
         """Adds a pass that has begun."""

@@ -27,6 +27,8 @@ class Generators:
 
     def states(self) -> States:
         """Their present states."""
+        if not self._generators:
+            return {}
         now = ((name, state_of(generator)) for name, generator in self._generators.items())
         return {name: state for name, state in now if state != self._first[name]}
 

@@ -22,6 +22,7 @@ from seamark._base.environment import STARTUP_DIRECTORY, WORKER
 from seamark._base.patching import after_call, before_call, patch
 from seamark._base.user_code import SEAMARK, is_users_file
 from seamark._worker.hook_errors import contained
+from seamark._worker.step_hooks import timed
 from seamark.integrations.own_loops import original_code
 from seamark.integrations.own_loops.files import FILES
 from seamark.integrations.own_loops.index import INDEX
@@ -201,10 +202,14 @@ def _watch_torch() -> None:
     from seamark._torch import hooks
     from seamark._torch.group import after_each_default_group
 
+    @timed
     def before_update(optimizer: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
         if _script == (os.getpid(), threading.get_ident()):
-            with contained():
+            try:
                 tracker().before_update(optimizer, has_closure=any(map(callable, (*arguments, *named.values()))))
+            except Exception:
+                with contained():
+                    raise
 
     def before_scaled_update(scaler: Any, optimizer: Any, *_: object, **__: object) -> None:
         """A step that overflows changes the scale and the position in the data, so it counts too."""

@@ -17,6 +17,7 @@ from seamark._state.schema import Position
 from seamark._state.variables.baseline import MISSING
 from seamark._state.variables.kinds import SCALARS, Kind, kind_of
 from seamark._torch.group import own_rank
+from seamark._worker.step_hooks import STEP_HOOKS
 
 MOST_ITERATORS = 64
 """Further ones that are alive at the same time are not followed, and the variables name them."""
@@ -53,7 +54,12 @@ class _Followed:
         self.iterator: _Weak | None = None
         self.held: Any = None
         """The iterator, until the script has it."""
-        self.in_step = 0
+        self.step, self.in_step, self.is_exhausted = 0, 0, False
+
+    def position(self) -> Position:
+        """An exhausted iterator only has to come to its end again, with whatever items."""
+        found = self.items.position()
+        return found._replace(digests={}, passes=found.passes and (found.passes[0], {})) if self.is_exhausted else found
 
     def __iter__(self) -> Iterator[Any]:
         if self.source is not None:
@@ -103,12 +109,14 @@ class ScriptIterators:
         ):
             return function(*arguments)
         followed = followed or self._follow(first)
-        followed.in_step += 1
+        followed.in_step = 1 + followed.in_step * (followed.step == STEP_HOOKS.step)
+        followed.step, followed.is_exhausted = STEP_HOOKS.step, False
         try:
             if followed.in_step <= BUSY or followed.items.has_data_loader:
                 return next(followed.items)
             item = next(first)
         except StopIteration:
+            followed.is_exhausted = True
             if others:
                 return others[0]
             raise
@@ -136,9 +144,7 @@ class ScriptIterators:
     def positions(self) -> dict[int, tuple[Any, Any]]:
         """See ``Iterators``."""
         self._drop_unused()
-        for followed in self._followed.values():
-            followed.in_step = 0
-        return {key: (each.source, tuple(each.items.position())) for key, each in list(self._followed.items())}
+        return {key: (each.source, tuple(each.position())) for key, each in list(self._followed.items())}
 
     def go_to(self, present: Any, source: Any, position: Any) -> Any:
         """See ``Iterators``."""
@@ -150,7 +156,9 @@ class ScriptIterators:
         elif present is MISSING or not isinstance(present, Iterator):
             return MISSING
         followed = followed or self._follow(present)
-        followed.items.go_before_last(Position(*position), bool)
+        saved = Position(*position)
+        followed.items.go_before_last(saved, bool)
+        followed.is_exhausted = saved.taken > 0 and not saved.digests
         followed.items.iterator()
         iterator, followed.held = followed.value, None
         return iterator

@@ -29,7 +29,7 @@ from seamark._torch import gpu
 from seamark._worker.hook_errors import contained
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import is_in_wrapped_function
-from seamark._worker.step_hooks import timed
+from seamark._worker.step_hooks import STEP_HOOKS, timed
 from seamark.integrations import found_trainings
 from seamark.integrations.attaching import Unsupported, reason_of
 from seamark.integrations.own_loops import unseen_updates
@@ -221,9 +221,13 @@ class Tracker:
         self._cold -= level.to_warm
         if training is None or not level.trains or training.pending:
             return
-        # A ValueError at the start names an invalid setting.
-        with self._with_other_ranks(*[ValueError] * (training.run is None)):
+        is_first = training.run is None
+        try:
             self._snapshot(training, level)
+        except BaseException:
+            # A ValueError at the start names an invalid setting.
+            with self._with_other_ranks(*[ValueError] * is_first):
+                raise
 
     @contextlib.contextmanager
     def _with_other_ranks(self, *passing: type[Exception]) -> Iterator[None]:
@@ -312,7 +316,6 @@ class Tracker:
 
     # --- the training --------------------------------------------------------------------------------------
 
-    @timed
     def before_update(self, optimizer: Any, *, has_closure: bool = False) -> None:
         """Call it before each step of any optimizer, also one that a GradScaler may skip."""
         if self._given_up or self._is_left_to_others():
@@ -324,6 +327,9 @@ class Tracker:
             unseen_updates.tell_of_capture()
             return
         levels = self._levels
+        if levels and levels[-1].trains and self._training and not STEP_HOOKS.observe:
+            self._has_updated, self._has_voted = True, False
+            return
         for level in levels:
             level.weights.clear()
         # With a closure, the forward pass is still to come.

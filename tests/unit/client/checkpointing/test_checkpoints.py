@@ -287,8 +287,8 @@ DAMAGES = {
     "digest wrong": (".done", marker(sha256="0" * 64), "SHA-256 differs"),
     "format newer": (
         ".done",
-        marker(format=2),
-        "its format is 2, and this version of Seamark reads format 1",
+        marker(format=3),
+        "its format is 3, and this version of Seamark reads format 1",
     ),
     "format a bool": (".done", marker(format=True), "its format is True"),
 }

@@ -90,7 +90,8 @@ def test_a_snapshot_and_its_write_to_the_disk_only_go_down_through_the_layers(me
 
     def record(frame, event, _):
         if event == "call" and is_recording and frame.f_back:
-            modules = [str(side.f_globals.get("__name__")).split(".") for side in (frame.f_back, frame)]
+            caller = frame.f_back.f_back if frame.f_back.f_code.co_name == "timed_hook" else frame.f_back
+            modules = [str(side.f_globals.get("__name__")).split(".") for side in (caller, frame)]
             # A thread begins in background.py, with the function that it was started for.
             if all(module[0] == "seamark" for module in modules) and modules[0][-1] != "background":
                 calls.add((modules[0][1], modules[1][1], frame.f_code.co_qualname))

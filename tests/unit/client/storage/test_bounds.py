@@ -26,7 +26,7 @@ from seamark._storage.memory.retention import Version
 from seamark._storage.memory.slots import Slots
 from seamark._worker.host_memory import HostMemory
 from seamark._worker.state_settings import StateSettings
-from seamark.checkpointing import files, saving
+from seamark.checkpointing import files, streams
 from support.one_rank import Call
 
 STATE = {"weights": torch.arange(10_000.0)}
@@ -34,15 +34,15 @@ STATE = {"weights": torch.arange(10_000.0)}
 
 @pytest.fixture(autouse=True)
 def _small_pieces(monkeypatch):
-    monkeypatch.setattr("seamark.checkpointing.streams.PIECE_BYTES", 4096)
+    monkeypatch.setattr(streams, "PIECE_BYTES", 4096)
     monkeypatch.setattr(mirror, "PIECE_BYTES", 4096)
 
 
 @pytest.mark.parametrize(
     ("name", "good", "bad"),
     [
-        ("max_overhead", {"": 0.02, "None": None, "0.1": 0.1}, ["0", "2", "2%"]),
-        ("save_every", {" ": 300, "0": 0, "never": math.inf}, ["-1", "nan", "5m"]),
+        ("max_overhead", {"": "auto", "Auto": "auto", "None": None, "0.1": 0.1}, ["0", "2", "2%"]),
+        ("save_every", {" ": None, "0": 0, "never": math.inf}, ["-1", "nan", "5m"]),
         ("kept_saves", {"": 3, "1": 1}, ["0", "1.5", "all"]),
         ("mirror_every", {"": None, "2.5": 2.5, "never": math.inf}, ["off"]),
         ("mirror_interface", {"": "", "lo": "lo"}, ["missing0"]),
@@ -78,7 +78,7 @@ def test_a_part_keeps_the_last_complete_step(wanted, complete, is_divided, kept)
 def test_one_kept_save_needs_room_for_two_and_outlasts_the_failures_of_another_part(tmp_path, monkeypatch):
     directory, parts, beside = Directory(str(tmp_path), kept=1), [(0,), (1,)], {}
     monkeypatch.setattr("seamark._storage.disk.disk_storage.gather", lambda own, _: [own, (3, "full"), (4, "full")])
-    monkeypatch.setattr(saving, "write_back", lambda *_: beside.update({step: directory.steps((0,))}))
+    monkeypatch.setattr(streams, "write_back", lambda *_: beside.update({step: directory.steps((0,))}))
     disk = DiskStorage(directory, Call(), parts, None)
     for step in range(1, 7):
         disk.begin_copy(step, lambda: STATE, parts)
@@ -88,7 +88,7 @@ def test_one_kept_save_needs_room_for_two_and_outlasts_the_failures_of_another_p
 
 def test_a_write_waits_for_all_but_its_last_pieces(tmp_path, monkeypatch):
     sizes = []
-    monkeypatch.setattr(saving, "write_back", lambda _, size: sizes.append(size))
+    monkeypatch.setattr(streams, "write_back", lambda _, size: sizes.append(size))
     Directory(str(tmp_path)).write((), 1, STATE, None)
     assert sizes == [0, *range(0, 9 * 4096, 4096)]
     seamark.checkpoints.verify(tmp_path / "step_00000001.pt")
@@ -114,7 +114,7 @@ def test_a_cancelled_write_leaves_no_file_and_no_warning(tmp_path, monkeypatch, 
     directory, has_begun = Directory(str(tmp_path)), threading.Event()
     disk = DiskStorage(directory, Call(), [()], None)
     with monkeypatch.context() as patch:
-        patch.setattr(saving, "write_back", until_cancelled)
+        patch.setattr(streams, "write_back", until_cancelled)
         disk.begin_copy(1, lambda: STATE, [()])
         has_begun.wait()
         disk.cancel()

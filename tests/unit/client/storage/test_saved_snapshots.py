@@ -161,7 +161,7 @@ class ThreeHosts:
             targets = [(rank, places.size, places.share), ((rank + 1) % 3, places.mirrored, None)]
             for host, size, share in targets[: 1 + is_mirrored]:
                 slot = Slots(self.memories[host].within("0"), rank).take(places.size, [version._replace(step=1)], 5)
-                entries = packed.entries(Copy(packed.tensors, places, slot, bool).finish().contents, places.offsets)
+                entries = packed.entries(Copy(packed.tensors, places, slot).finish().contents, places.offsets)
                 slot.publish(Description(version, rank, (), entries, size, places.mirrored, share))
         for rank in known_on:
             notes = SaveNotes(self.memories[rank].within("0"), rank)
