@@ -6,20 +6,21 @@ assumed.
 
 from __future__ import annotations
 
-import math
 from typing import NamedTuple
 
 import click
 import torch
 
-from harness.lost_time import DAY, HOUR, Costs, Kill
-from harness.lost_time_report import markdown_table, percent, rates_ahead
-from seamark._engine.cost import SnapshotCost
+from harness.lost_time import DAY, HOUR, Costs, Cycle, Kill
+from harness.lost_time_report import markdown_table, percent, span
+from seamark._engine.intervals import Failures
 from seamark._state.checksums import pieces
 from seamark._storage.memory.copying import gpu_piece_bytes
 from seamark._storage.memory.mirror import rest_after
 
-RANKS, MAX_OVERHEAD = 8, 0.02
+RANKS = 8
+HOOKS = 0.0003
+"""Seconds in each step, as on a slow processor. They count in full."""
 WIDTH, HIDDEN, KEYS, WORDS, LAYERS = 4096, 14336, 1024, 128256, 32
 """The shapes of Llama 3 8B."""
 PASSES_BEFORE_STEP, PASSES_BESIDE_STEP = 7, 9
@@ -42,27 +43,21 @@ class Speeds(NamedTuple):
     python: float = 0.5
 
 
-def costs(step: float, constant: float, save: float, kill: Kill, *, periodic: bool) -> Costs:
-    """With only the figures that `Costs.lost` needs."""
-    return Costs(step, 0.0, 0.0, 0.0, constant, 0.0, save, 0.0, [kill], periodic)
-
-
 def kernels(size: int, speeds: Speeds) -> tuple[float, float]:
     """The seconds that a snapshot of so many bytes takes on the training's stream, and beside it."""
     one_pass = size / 1e9 / speeds.gpu_memory
     return PASSES_BEFORE_STEP * one_pass, PASSES_BESIDE_STEP * one_pass
 
 
-def estimated(size: int, step: float, speeds: Speeds) -> tuple[Costs, Costs, float]:
-    """The costs of Seamark and of dcp.async_save for a rank's bytes, and the steps from one snapshot to the next."""
-    copy, cost = size / 1e9 / speeds.to_host, SnapshotCost()
-    cost.seconds, cost.step = sum(kernels(size, speeds)), step
-    every = cost.steps_per_snapshot(MAX_OVERHEAD)
-    repeated = (every - 1) / 2 + copy / step
-    ours = costs(step, cost.seconds / (every * step), speeds.python, Kill(0.0, 0, repeated * step), periodic=False)
-    # A save counts only when it is written.
-    peer = costs(step, 0.0, copy + speeds.python, Kill(0.0, 0, speeds.write), periodic=True)
-    return ours, peer, every
+def estimated(size: int, step: float, speeds: Speeds) -> tuple[Costs, Costs]:
+    """The costs of Seamark and of dcp.async_save for a rank's bytes."""
+    copy = size / 1e9 / speeds.to_host
+    # The optimizer waits for what is left of the copy. A snapshot or a save counts only when it is complete.
+    ours = Cycle(HOOKS / step, sum(kernels(size, speeds)) + max(0.0, copy - step), speeds.python)
+    return (
+        Costs(step, [ours], {"kill": Kill(0.0, 0, copy)}, is_peer=False),
+        Costs(step, [Cycle(0.0, copy, speeds.python)], {"kill": Kill(0.0, 0, speeds.write)}, is_peer=True),
+    )
 
 
 @click.command(context_settings={"show_default": True})
@@ -72,7 +67,7 @@ def estimated(size: int, step: float, speeds: Speeds) -> tuple[Costs, Costs, flo
 @click.option("--write", default=Speeds().write, help="Seconds in which the disk takes a host's state.")
 @click.option("--python", default=Speeds().python, help="Seconds that the thread of a save takes from either loop.")
 def main(network: float, **assumed: float) -> None:
-    """Estimates the time lost with seamark.track and with dcp.async_save. The restart is left out for both."""
+    """Estimates the time lost with Seamark and with dcp.async_save. The restart is left out for both."""
     speeds, tensors = Speeds(**assumed), state_of_a_rank()
     size = sum(tensor.nbytes for tensor in tensors)
     launches = LAUNCHES_OF_A_PIECE * len(list(pieces(tensors, gpu_piece_bytes(size))))
@@ -80,23 +75,17 @@ def main(network: float, **assumed: float) -> None:
     copy = size / 1e9 / speeds.to_host
     # The pauses between the pieces take half as long as these.
     mirror = 1.5 * RANKS * size * 8 / 1e9 / network
+    rest = rest_after(mirror, None, Failures(DAY).between_copies)
     click.echo(
         f"A rank has {size / 1e9:.0f} GB. A snapshot puts {launches} launches and {1e3 * before:.0f} ms on the "
         f"training's stream, and {1e3 * beside:.0f} ms of kernels beside it, which count in full. Its copy takes "
-        f"{copy:.1f} s. A lost host repeats {mirror + (mirror + rest_after(mirror, None)) / 2:.0f} s on average.\n"
+        f"{copy:.1f} s. A lost host repeats {mirror + (mirror + rest) / 2:.0f} s on average.\n"
     )
-    rows = []
-    for step in (1.0, 2.0, 5.0, 10.0, 30.0):
-        ours, peer, every = estimated(size, step, speeds)
-        lost = (f"{percent(ours.lost(time))} / {percent(peer.lost(time))}" for time in (7 * DAY, DAY, HOUR))
-        rows.append([f"{step:g} s", str(math.ceil(every)), *lost, rates_ahead(ours, peer)])
-    headings = [
-        "a step",
-        "steps repeated, at most",
-        "a fault every week",
-        "every day",
-        "every hour",
-        "Seamark is ahead",
+    ours, peer = estimated(size, 1.0, speeds)
+    headings = ["a kill every", "Seamark", "its interval of snapshots", "dcp.async_save"]
+    rows = [
+        [name, percent(ours.lost(time)), span(ours.intervals(time)[0]), percent(peer.lost(time))]
+        for name, time in {"week": 7 * DAY, "day": DAY, "hour": HOUR}.items()
     ]
     click.echo(markdown_table(headings, rows))
 

@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from statistics import fmean, median
+from statistics import median
 
 import click
 
@@ -164,17 +164,16 @@ def comparison(state: int, speeds: Speeds, ours: Costs, peer: Costs) -> str:
     """The estimate for this host's state, step and speeds, beside the measurement."""
 
     def column(ours: Costs, peer: Costs) -> dict[str, str]:
-        again = fmean(kill.repeated * ours.step + kill.afterwards for kill in ours.kills)
         return {
-            "Seamark: lost between the saves": percent(ours.constant),
-            "Seamark: one save": "in the row above" if ours.save is None else f"{ours.save:.2f} s",
-            "Seamark: a kill, without its pause": f"{again:.1f} s",
-            "dcp.async_save: one save": f"{peer.save:.2f} s",
+            "Seamark: a step between two snapshots": percent(ours.mean.constant),
+            "Seamark: one snapshot": f"{ours.mean.copy:.2f} s",
+            "Seamark: one save": f"{ours.mean.write:.2f} s",
+            "dcp.async_save: one save": f"{peer.mean.copy + peer.mean.write:.2f} s",
             "lost with a fault every day, Seamark / dcp": f"{percent(ours.lost(DAY))} / {percent(peer.lost(DAY))}",
             "the same every hour": f"{percent(ours.lost(HOUR))} / {percent(peer.lost(HOUR))}",
         }
 
-    guessed, measured = column(*estimated(state, ours.step, speeds)[:2]), column(ours, peer)
+    guessed, measured = column(*estimated(state, ours.step, speeds)), column(ours, peer)
     table = markdown_table(["", "estimated", "measured"], [[row, guessed[row], measured[row]] for row in measured])
     return (
         "### Beside the estimate\n\nThe model of `benchmarks/estimate.py` gets this host's speeds: "
@@ -223,8 +222,7 @@ def run_benchmark(report: Report, gpus: Record, work: Path, gigabytes: float | N
     step = median(each.seconds for each in trial["steps"][TRIAL.warm_up :])
     speed = disk_speed(work, min(ranks * state, 2e9))
     plan = (whole_run.QUICK_PLAN if quick else gpu_workload.plan_for(ranks, state, step, speed)).times(longer)
-    # Seamark's saves are further apart, because its cost between them is measured too.
-    settings |= {"save_every": round(2 * plan.interval * step, 1), "longest_step": 10.0 + 5 * step}
+    settings |= {"save_every": round((plan.interval - 1) * step, 1), "longest_step": 10.0 + 5 * step}
     seconds = len(SYSTEMS) * (trial["seconds"] + plan.steps * step)
     click.echo(
         f"Three runs of {plan.steps} steps take at least {span(seconds)}; a smaller --gigabytes makes them shorter"
@@ -235,7 +233,7 @@ def run_benchmark(report: Report, gpus: Record, work: Path, gigabytes: float | N
         runs[system] = train(report, system, plan, settings, work / system)
         if "error" in runs["nothing"]:
             break
-    workload = {"name": "gpus", "settings": settings, "plan": dataclasses.asdict(plan), "runs": runs}
+    workload = {"name": "gpus", "settings": settings, "rounds": [{"plan": dataclasses.asdict(plan), "runs": runs}]}
     systems, errors = whole_run.evaluate(workload)
     report.results["benchmark"] = "FAILED" if errors else "passed"
     tables = [whole_run.described(workload, systems, errors)]
@@ -251,7 +249,7 @@ def run_benchmark(report: Report, gpus: Record, work: Path, gigabytes: float | N
 @click.command(epilog=EXAMPLES, context_settings={"help_option_names": ["-h", "--help"]})
 @click.option("--gigabytes", type=click.FloatRange(0, min_open=True), help="At most so much state for each GPU.")
 @click.option("--longer", type=click.IntRange(1), default=1, help="So many times the steps, for less noise.")
-@click.option("--quick", is_flag=True, help="A benchmark of 7 steps and one kill; its figures mean nothing.")
+@click.option("--quick", is_flag=True, help="A benchmark of 9 steps and one kill; its figures mean nothing.")
 @click.option("--no-tests", is_flag=True, help="Leave out the tests.")
 @click.option(
     "--work-dir",

@@ -1,4 +1,4 @@
-"""The time that a whole run loses to protection and to faults: `seamark.track` beside its peers."""
+"""The time that a run loses to protection and faults: an unchanged script with ``--auto-resume``, and its peers."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from typing import Any
 import click
 
 from harness import command as options
-from harness.lost_time import Costs, Plan, Step, costs
+from harness.lost_time import KINDS, TIMEOUT_AS_RUN, Costs, Plan, Step, costs
 from harness.lost_time_report import NAMES, chart, paragraphs
-from harness.processes import Command, Job, SystemFailed
+from harness.processes import Command, Job, SystemFailed, end_descendants
 from harness.provenance import REPOSITORY
 from harness.replica_groups import STOP_DEADLINE, seamark_sources
 from harness.systems import TRAINING
@@ -30,25 +30,35 @@ Record = dict[str, Any]
 USUAL = {"ranks": 2, "longest_step": 10.0}
 """What a workload has unless it says otherwise. A run whose steps take longer, on average, has failed."""
 MODEL = "HuggingFaceTB/SmolLM2-135M"
-# The warm-up has two saves of a peer, which make its buffers. Each kill is halfway between two saves.
+# The warm-up has two saves of a peer, which make its buffers. Each fault is halfway between two saves.
 WORKLOADS: dict[str, tuple[Plan, Record]] = {
-    "finetuning": (
-        Plan(interval=4, warm_up=10, steady=28, after_kill=8, faults=2),
-        {"title": "SmolLM2-135M with FSDP2", "model": MODEL, "tokens": 64, "save_every": 35},
-    ),
     "large": (
-        Plan(interval=8, warm_up=20, steady=40, after_kill=8, faults=2),
-        {"title": "1 GB for each rank", "model": None, "megabytes": 1000, "sleep": 1.0, "save_every": 30},
+        Plan(interval=12, warm_up=30, steady=36, after_kill=12, faults=4),
+        {"title": "1 GB for each rank, steps of 1 s", "model": None, "megabytes": 1000, "sleep": 1.0, "save_every": 11},
+    ),
+    "short": (
+        Plan(interval=120, warm_up=300, steady=600, after_kill=120, faults=4),
+        {
+            "title": "100 MB for each rank, steps of 25 ms",
+            "model": None,
+            "megabytes": 100,
+            "sleep": 0.02,
+            "save_every": 2.5,
+        },
+    ),
+    "finetuning": (
+        Plan(interval=8, warm_up=20, steady=32, after_kill=8, faults=1),
+        {"title": "SmolLM2-135M with FSDP2", "model": MODEL, "tokens": 64, "save_every": 30},
     ),
 }
-QUICK_PLAN = Plan(interval=2, warm_up=1, steady=4, after_kill=2, faults=1)
+QUICK_PLAN = Plan(interval=2, warm_up=1, steady=6, after_kill=2, faults=1)
 # glibc then keeps freed memory, as torch does on a GPU. New pages for each step's gradients make it slow and uneven.
 KEEP_MEMORY = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(2**40)}
 EXAMPLES = """\b
 Examples:
   python benchmarks/whole_run.py --quick --workloads large       does it run here?
   python benchmarks/whole_run.py --json whole_run.json --svg whole_run.svg
-  python benchmarks/whole_run.py --systems seamark --longer 4    less noise
+  python benchmarks/whole_run.py --workloads short --rounds 6    less noise
   python benchmarks/whole_run.py --redraw whole_run.json --svg whole_run.svg
 """
 
@@ -66,13 +76,19 @@ def prepare_finetuning(model: str, directory: Path) -> str:
 
 def launch(system: str, python: str, plan: Plan, settings: Record) -> Command:
     """The command of one training."""
-    told = json.dumps({**settings, "interval": plan.interval, "steps": plan.steps, "kills": plan.kills})
+    faults = dict(zip(plan.kills, KINDS, strict=False))
+    told = json.dumps(
+        {**settings, "interval": plan.interval, "steps": plan.steps, "faults": faults, "timeout": TIMEOUT_AS_RUN}
+    )
     ranks = settings["ranks"]
     job = ["--standalone", "--nproc-per-node", str(ranks), "--max-restarts", str(ranks * plan.faults)]
     job += [str(TRAINING / "train_whole_run.py"), system, told]
     environment = KEEP_MEMORY if settings["model"] else {}
     if system == "seamark":
-        return Command([python, "-m", "seamarkd.cli", "run", *job], environment | seamark_sources())
+        # Both are shorter than by default, so that a run takes minutes. The results are computed for the defaults.
+        environment = environment | {"SEAMARK_SAVE_EVERY": str(settings["save_every"])}
+        environment |= {"SEAMARK_IDLE_TIMEOUT": str(TIMEOUT_AS_RUN)} if "hang" in faults.values() else {}
+        return Command([python, "-m", "seamarkd.cli", "run", "--auto-resume", *job], environment | seamark_sources())
     # With one store for all restarts, new workers may read the addresses of their predecessors, and hang.
     environment = environment | {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
     # lm-resiliency writes four states after SIGTERM, for which torchrun's usual 30 s can be too few.
@@ -84,25 +100,44 @@ def finished_steps(by_rank: Sequence[Sequence[Record]], launched: float, faults:
     """Joins the reports of the ranks. Raises SystemFailed if the run had other restarts than the planned ones."""
     restarts = max(len({line["pid"] for line in lines}) for lines in by_rank) - 1
     if restarts != faults or len({tuple(line["step"] for line in lines) for lines in by_rank}) > 1:
-        raise SystemFailed(f"not the planned run: {restarts} restarts for {faults} kills; --work-dir keeps the logs")
+        raise SystemFailed(f"not the planned run: {restarts} restarts for {faults} faults; --work-dir keeps the logs")
     return [
         Step(
             now[0]["step"],
             round(max(line["at"] for line in now) - max(line["at"] for line in before), 5),
             round(fmean(line["work"] for line in now), 5),
-            now[0]["written"] != before[0]["written"],
         )
-        for before, now in itertools.pairwise([[{"at": launched, "written": 0.0}], *zip(*by_rank, strict=True)])
+        for before, now in itertools.pairwise([[{"at": launched}], *zip(*by_rank, strict=True)])
     ]
+
+
+def wait_for_mark(job: Job, mark: Path, deadline: float) -> None:
+    """Waits until the training has come to a fault that takes its whole job."""
+    while not mark.exists():
+        job.check_alive()
+        if time.monotonic() > deadline:
+            raise SystemFailed(f"has not come to {mark.name} in time: {job.last_words()}")
+        time.sleep(0.1)
 
 
 def train(system: str, python: str, plan: Plan, settings: Record, directory: Path) -> Record:
     """One whole run: its steps and each rank's final bits, or its error."""
     settings = USUAL | settings
-    launched, job = time.monotonic(), Job([launch(system, python, plan, settings)], directory)
+    command, limit = (
+        launch(system, python, plan, settings),
+        120.0 * (1 + plan.faults) + settings["longest_step"] * plan.steps,
+    )
+    launched, job = time.monotonic(), Job([command], directory)
     try:
-        job.wait(120.0 * (1 + plan.faults) + settings["longest_step"] * plan.steps)
-        files = [(job.reports / f"{rank}.jsonl").read_text() for rank in range(settings["ranks"])]
+        for step, kind in zip(plan.kills, KINDS if system != "nothing" else (), strict=False):
+            if kind in ("preemption", "lost host"):
+                wait_for_mark(job, directory / f"failed-{step}", launched + limit)
+                job.stop(120.0) if kind == "preemption" else end_descendants()
+                environment = {**command.environment, "BENCHMARK_REPORTS": str(directory / "reports")}
+                again = Command(["env", "--chdir", str(directory), *command.arguments], environment)
+                job = Job([again], directory.with_name(f"{directory.name}-{step}"))
+        job.wait(limit)
+        files = [(directory / f"reports/{rank}.jsonl").read_text() for rank in range(settings["ranks"])]
         by_rank = [[json.loads(line) for line in file.splitlines()] for file in files]
         stepped = [[line for line in lines if "step" in line] for lines in by_rank]
         steps = finished_steps(stepped, launched, 0 if system == "nothing" else plan.faults)
@@ -111,7 +146,7 @@ def train(system: str, python: str, plan: Plan, settings: Record, directory: Pat
             "seconds": time.monotonic() - launched,
             "bits": [lines[-1]["bits"] for lines in by_rank],
             "gpu_bytes": max(lines[-1]["gpu_bytes"] for lines in by_rank),
-            "waits": sum(plan.warm_up <= step < plan.kills[0] for step in waits),
+            "waits": sum(plan.warm_up <= step < plan.warm_up + plan.steady for step in waits),
             "steps": steps,
         }
     except SystemFailed as error:
@@ -125,16 +160,21 @@ def train(system: str, python: str, plan: Plan, settings: Record, directory: Pat
 
 def evaluate(workload: Record) -> tuple[dict[str, Costs], list[str]]:
     """The costs of each system that has the right result, and what went wrong with the others."""
-    found, errors, plain = {}, [], workload["runs"].get("nothing", {})
-    for system, run in workload["runs"].items():
-        if "error" in run:
-            errors.append(f"{system}: {run['error']}")
-        elif run["bits"] != plain["bits"]:
-            errors.append(f"{system}: the final bits differ from those of the run without protection")
-        elif system != "nothing":
-            both = ([Step(*step) for step in each["steps"]] for each in (plain, run))
-            found[system] = costs(Plan(**workload["plan"]), *both, periodic=system != "seamark")
-    return found, errors
+    found, errors = {}, {}
+    for turn in workload["rounds"]:
+        plain = turn["runs"].get("nothing", {"error": "it has not run"})
+        for system, run in turn["runs"].items():
+            if error := run.get("error") or plain.get("error"):
+                errors[system] = error
+            elif run["bits"] != plain["bits"]:
+                errors[system] = "the final bits differ from those of the run without protection"
+            elif system != "nothing":
+                both = ([Step(*step) for step in each["steps"]] for each in (plain, run))
+                new = costs(Plan(**turn["plan"]), *both, is_peer=system != "seamark")
+                found[system] = found[system].joined(new) if system in found else new
+    return {system: each for system, each in found.items() if system not in errors}, list(
+        map(": ".join, errors.items())
+    )
 
 
 def described(workload: Record, systems: dict[str, Costs], errors: Sequence[str]) -> str:
@@ -143,14 +183,14 @@ def described(workload: Record, systems: dict[str, Costs], errors: Sequence[str]
     said = [f"### {settings['title']}"]
     if systems:
         said.append(
-            f"A step without protection takes {next(iter(systems.values())).step:.2f} s. As run, the peers save "
-            f"every {workload['plan']['interval']} steps, and Seamark every {settings['save_every']} s.\n"
+            f"A step without protection takes {next(iter(systems.values())).step:.3f} s. "
             "Each system in the tables ends with the bits of the run without protection."
         )
         said += paragraphs(systems)
     said += [
         f"{system} waited {run['waits']} times for the save before, which overstates its cost: use --longer."
-        for system, run in workload["runs"].items()
+        for turn in workload["rounds"]
+        for system, run in turn["runs"].items()
         if run.get("waits")
     ]
     return "\n\n".join([*said, *(f"FAILED {error}" for error in errors)])
@@ -173,9 +213,9 @@ def show(workloads: Sequence[Record], svg_path: Path | None) -> bool:
 @click.command(epilog=EXAMPLES)
 @options.names_option("--workloads", "names", tuple(WORKLOADS), "Workloads to run")
 @options.names_option("--systems", "chosen", tuple(NAMES), "Systems to run beside the one without protection")
-@click.option("--kills", type=click.IntRange(1), help="Kills in each run. Default: 2.")
+@click.option("--rounds", type=click.IntRange(1), default=2, help="Turns of all systems. Only the first has faults.")
 @click.option("--longer", type=click.IntRange(1), default=1, help="So many times the steps in each phase and interval.")
-@click.option("--quick", is_flag=True, help="7 steps and one kill; the figures mean nothing.")
+@click.option("--quick", is_flag=True, help="9 steps and one kill; the figures mean nothing.")
 @click.option("--svg", "svg_path", type=click.Path(dir_okay=False, path_type=Path), help="Draw the chart.")
 @click.option("--redraw", type=click.File(), help="Run nothing: make the tables and the chart from this result file.")
 @options.peer_env_option("lm-resiliency")
@@ -184,7 +224,7 @@ def show(workloads: Sequence[Record], svg_path: Path | None) -> bool:
 def main(
     names: tuple[str, ...],
     chosen: tuple[str, ...],
-    kills: int | None,
+    rounds: int,
     longer: int,
     quick: bool,
     svg_path: Path | None,
@@ -193,7 +233,7 @@ def main(
     json_path: Path | None,
     work_dir: Path | None,
 ) -> None:
-    """Time lost without faults and for each kill, and what follows for each rate of faults."""
+    """Time lost without faults and for each kind of them, and what follows for each rate of faults."""
     for path in (svg_path, json_path):
         if path is not None and not path.parent.is_dir():
             raise click.UsageError(f"there is no directory {path.parent}: make it, or choose another place")
@@ -216,17 +256,20 @@ def main(
         for name in dict.fromkeys(names):
             plan, settings = WORKLOADS[name]
             plan = (QUICK_PLAN if quick else plan).times(longer)
-            plan = dataclasses.replace(plan, faults=kills or plan.faults)
-            runs: dict[str, Record] = {}
-            workloads.append({"name": name, "settings": settings, "plan": dataclasses.asdict(plan), "runs": runs})
+            settings, turns = settings | {"save_every": settings["save_every"] * longer}, []
+            workloads.append({"name": name, "settings": settings, "rounds": turns})
             if settings["model"]:
                 versions["transformers"] = metadata.version("transformers")
                 settings = {**settings, "model": prepare_finetuning(settings["model"], work)}
-            for system, python in pythons.items():
-                runs[system] = done = train(system, python, plan, settings, work / f"{name}-{system}")
-                click.echo(f"{name}, {system}: " + (done.get("error") or f"{done['seconds']:.0f} s"), err=True)
-                if "error" in runs["nothing"]:
-                    break
+            for number in range(1 if quick else rounds):
+                turns.append({"plan": dataclasses.asdict(plan), "runs": (runs := {})})
+                # The order alternates, so that a drift of the machine meets all systems alike.
+                for system in list(pythons)[:: -1 if number % 2 else 1]:
+                    done = runs[system] = train(
+                        system, pythons[system], plan, settings, work / f"{name}-{system}-{number}"
+                    )
+                    click.echo(f"{name}, {system}: " + (done.get("error") or f"{done['seconds']:.0f} s"), err=True)
+                plan = dataclasses.replace(plan, faults=0)
     records = {"versions": run.facts["versions"] | versions, "workloads": workloads}
     run.finish("", records, failed=show(workloads, svg_path))
 

@@ -57,4 +57,4 @@ def plan_for(ranks: int, state: float, step: float, disk_speed: float) -> Plan:
     """The phases for steps of so many seconds. A save has ended before the next begins, so no system waits for one."""
     write = ranks * state / disk_speed + state / SAVED_BYTES_PER_SECOND
     half = max(4, math.ceil(max(10.0, 1.5 * write) / step / 2))
-    return Plan(interval=2 * half, warm_up=5 * half, steady=10 * half, after_kill=2 * half, faults=2)
+    return Plan(interval=2 * half, warm_up=5 * half, steady=10 * half, after_kill=2 * half, faults=1)

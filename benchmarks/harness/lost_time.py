@@ -7,22 +7,31 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from statistics import fmean
 from typing import NamedTuple
 
 from harness.intervals import estimate
+from seamark._engine.intervals import best_interval
 
-DEFAULT_SAVE_EVERY = 300.0
 HOUR, DAY = 3600.0, 86400.0
 RAREST, DENSEST = 30 * DAY, 600.0
 BETWEEN_FAULTS = [RAREST * (DENSEST / RAREST) ** (index / 200) for index in range(201)]
+KINDS = ("kill", "hang", "preemption", "lost host")
+KILLS = {"kill": 1.0}
+MIX = {"kill": 0.25, "hang": 0.3, "preemption": 0.3, "lost host": 0.15}
+"""The README of the benchmarks says where these shares come from."""
+TIMEOUT_AS_RUN, SEAMARK_TIMEOUT, PEER_TIMEOUT = 10.0, 60.0, 600.0
+"""After these seconds a hang is noticed: in the measurement, and by the defaults of Seamark and of torch with NCCL."""
 
 
 @dataclass(frozen=True)
 class Plan:
-    """The phases of a run, in steps. `steady` and `after_kill` are multiples of the peers' `interval` of saves."""
+    """The phases of a run, in steps. `steady` and `after_kill` are multiples of the `interval` of saves.
+
+    A run has the first `faults` of the `KINDS`, one after the other.
+    """
 
     interval: int
     warm_up: int
@@ -37,11 +46,11 @@ class Plan:
 
     @property
     def kills(self) -> list[int]:
-        """The steps in which a rank dies."""
+        """The steps with a fault."""
         return list(range(self.warm_up + self.steady, self.steps, self.after_kill))
 
     def times(self, factor: int) -> Plan:
-        """With longer phases, and as many kills."""
+        """With longer phases, and as many faults."""
         phases = (self.interval, self.warm_up, self.steady, self.after_kill)
         return Plan(*(steps * factor for steps in phases), faults=self.faults)
 
@@ -53,13 +62,11 @@ class Step(NamedTuple):
         number: from 0; a repeated step has its number again.
         seconds: since the end of the step before, or since the launch.
         work: the seconds that forward and backward pass have computed, or slept.
-        writing: whether the directory of the checkpoints has changed meanwhile.
     """
 
     number: int
     seconds: float
     work: float
-    writing: bool = False
 
 
 class Kill(NamedTuple):
@@ -70,106 +77,94 @@ class Kill(NamedTuple):
     afterwards: float
 
 
+class Cycle(NamedTuple):
+    """What was lost from one save to the next: a share of each step, the copy's stall, and the rest."""
+
+    constant: float
+    copy: float
+    write: float
+
+
 @dataclass(frozen=True)
 class Costs:
-    """What a run has measured.
+    """What the runs of a system have measured.
 
     Attributes:
         step: without protection.
-        start: lost once, from the launch to the end of the warm-up.
-        clock: the share that the steady phase lost by the clock alone, with the machine's drift in it.
-        steady: the same without the drift.
-        constant: the share that does not depend on the interval of the saves.
-        noise: half of the 95 % interval of `steady` for a peer, and of `constant` for Seamark.
-        save: the cost of one; None if it could not be told from the rest, and is in `constant`.
-        longest: step of the steady phase.
-        kills: what each has cost.
-        periodic: whether a fault goes back to the last save, as with the peers.
+        faults: by kind. The pause of a hang is without its timeout.
+        is_peer: whether it has one interval, which is the best for each rate. Seamark follows its own rule.
     """
 
     step: float
-    start: float
-    clock: float
-    steady: float
-    constant: float
-    noise: float
-    save: float | None
-    longest: float
-    kills: Sequence[Kill]
-    periodic: bool
+    cycles: Sequence[Cycle]
+    faults: Mapping[str, Kill]
+    is_peer: bool
+    timeout: float = 0.0
 
-    def interval(self, between_faults: float) -> float:
-        """Between two saves: Seamark's default, or the whole number of steps that is best by Young's formula."""
-        if not self.periodic:
-            return DEFAULT_SAVE_EVERY
-        below = max(1, int(math.sqrt(2 * max(0.0, self.save or 0.0) * between_faults) / self.step))
-        return min(below * self.step, (below + 1) * self.step, key=lambda each: self.lost(between_faults, each))
+    @property
+    def mean(self) -> Cycle:
+        """A cost that noise has made negative counts as none."""
+        return Cycle(*(max(0.0, fmean(values)) for values in zip(*self.cycles, strict=True)))
 
-    def lost(self, between_faults: float, interval: float | None = None) -> float:
-        """The share lost in a long run. A cost that noise has made negative counts as none."""
-        interval = interval or self.interval(between_faults)
-        pause, repeated, afterwards = map(fmean, zip(*self.kills, strict=True))
-        again = (interval - self.step) / 2 if self.periodic else repeated * self.step
-        fault = max(0.0, pause) + again + max(0.0, afterwards)
-        return max(0.0, self.constant) + max(0.0, self.save or 0.0) / interval + fault / between_faults
+    def intervals(self, between_faults: float, mix: Mapping[str, float] = KILLS) -> tuple[float, float]:
+        """The seconds between two copies, and between two writes, in a long run."""
+        _, copy, write = self.mean
+        # All systems save at SIGTERM, so a preemption repeats nothing.
+        between_rollbacks = between_faults / max(1 - mix.get("preemption", 0.0), 1e-9)
+        if self.is_peer:
+            return (max(self.step, math.sqrt(2 * (copy + write) * between_rollbacks)),) * 2
+        saves = best_interval(max(write, 1.0), between_faults / mix.get("lost host", 1e-9))
+        return max(self.step, min(best_interval(copy, between_rollbacks), saves)), saves
+
+    def lost(self, between_faults: float, mix: Mapping[str, float] = KILLS) -> float:
+        """The share of the time that a long run loses."""
+        (constant, copy, write), (copies, writes) = self.mean, self.intervals(between_faults, mix)
+        again = {"kill": copies / 2, "hang": self.timeout + copies / 2, "preemption": 0.0, "lost host": writes / 2}
+        fault = sum(
+            share * (max(0.0, self.faults[kind].pause) + max(0.0, self.faults[kind].afterwards) + again[kind])
+            for kind, share in mix.items()
+        )
+        return constant + copy / copies + write / writes + fault / between_faults
+
+    def noise(self, between_faults: float, mix: Mapping[str, float] = KILLS) -> float:
+        """Half of the 95 % interval of `lost`, from the differences between the cycles."""
+        copies, writes = self.intervals(between_faults, mix)
+        found = estimate([constant + copy / copies + write / writes for constant, copy, write in self.cycles])
+        return found.high - found.value
+
+    def joined(self, other: Costs) -> Costs:
+        """With the cycles of a further run."""
+        return replace(self, cycles=[*self.cycles, *other.cycles])
 
 
-def costs(plan: Plan, plain: Sequence[Step], run: Sequence[Step], *, periodic: bool) -> Costs:
+def costs(plan: Plan, plain: Sequence[Step], run: Sequence[Step], *, is_peer: bool) -> Costs:
     """Compares a run with the one without protection."""
     phase = slice(plan.warm_up, plan.warm_up + plan.steady)
     step = fmean(each.seconds for each in plain[phase])
+    # The work of a step shows how fast the machine was just then.
     seconds_for_work = step / fmean(each.work for each in plain[phase])
-
-    def share(steps: Sequence[Step]) -> float:
-        return sum(each.seconds for each in steps) / sum(each.work for each in steps) / seconds_for_work - 1
-
-    def noise(steps: Sequence[Step]) -> float:
-        found = estimate([share(steps[at : at + plan.interval]) for at in range(0, len(steps), plan.interval)])
-        return found.high - found.value
-
-    steady = share(run[phase])
-    quiet, saves = (run[phase], []) if periodic else split_at_saves(run[phase])
-    usual = share(quiet)
-    save = fmean((share(steps) - usual) * len(steps) * step for steps in saves) if saves else None
-    kills, numbers = [], [each.number for each in run]
-    own_step = fmean(each.work for each in run[phase]) * seconds_for_work
-    for killed in plan.kills:
-        # Both are first times: the end of the last step before the kill, and of the first new one.
-        last, new = numbers.index(killed - 1), numbers.index(killed)
-        pause = sum(each.seconds - own_step for each in run[last + 1 : new + 1])
-        later = run[new + 1 : new + plan.after_kill]
-        afterwards = (share(later) * len(later) - usual * plan.after_kill) * step
-        kills.append(Kill(pause, new - last - 1, afterwards))
-    start = sum(run[at].seconds - plain[at].seconds - usual * step for at in range(plan.warm_up))
-    return Costs(
-        step=step,
-        start=start,
-        clock=fmean(each.seconds for each in run[phase]) / step - 1,
-        steady=steady,
-        constant=0.0 if periodic else usual,
-        noise=math.hypot(noise(quiet), noise(plain[phase])),
-        save=steady * plan.interval * step if periodic else save,
-        longest=max(each.seconds for each in run[phase]),
-        kills=kills,
-        periodic=periodic,
-    )
+    excess = [each.seconds - each.work * seconds_for_work for each in run]
+    cycles = list(_cycles(excess[phase], plan.interval, step))
+    usual = fmean(constant * step + (copy + write) / plan.interval for constant, copy, write in cycles)
+    faults, numbers = {}, [each.number for each in run]
+    for kind, failed in zip(KINDS, plan.kills, strict=False):
+        # These are first times. After SIGTERM, a system may make further steps before it stops.
+        first, end = numbers.index(failed - 1) + 1, numbers.index(failed + plan.after_kill - 1) + 1
+        pause = max(excess[first:end])
+        afterwards = sum(excess[first:end]) - pause - usual * (end - first)
+        faults[kind] = Kill(pause - TIMEOUT_AS_RUN * (kind == "hang"), end - first - plan.after_kill, afterwards)
+    if is_peer:
+        # A peer does nothing between its saves, so what these steps show is noise.
+        cycles = [cycle._replace(constant=0.0) for cycle in cycles]
+    return Costs(step, cycles, faults, is_peer, PEER_TIMEOUT if is_peer else SEAMARK_TIMEOUT)
 
 
-def split_at_saves(steps: Sequence[Step]) -> tuple[Sequence[Step], list[list[Step]]]:
-    """The steps beside no save, and those of each whole save. Without a whole save, all steps count as the former.
-
-    A save also has the step before its first write and the step after its last, for the work that no file shows.
-    """
-    near = {each.number + offset for each in steps if each.writing for offset in (-1, 0, 1)}
-    groups = [list(group) for _, group in itertools.groupby(steps, lambda each: each.number in near)]
-    saves = [group for group in groups[1:-1] if group[0].number in near]
-    return [each for each in steps if not saves or each.number not in near], saves
-
-
-def ahead(ours: Costs, peer: Costs) -> tuple[float, float] | None:
-    """The longest and the shortest time between faults at which `ours` loses less.
-
-    There is no gap between them, because its loss is linear in the rate, and that of a peer is concave.
-    """
-    found = [between for between in BETWEEN_FAULTS if ours.lost(between) < peer.lost(between)]
-    return (found[0], found[-1]) if found else None
+def _cycles(excess: Sequence[float], interval: int, step: float) -> Iterator[Cycle]:
+    """The longest step of about each interval has the copy. The last third of the steps after it has no write."""
+    starts = [max(range(interval), key=excess.__getitem__)]
+    while starts[-1] + interval * 5 // 4 < len(excess):
+        near = range(starts[-1] + interval // 2 + 1, min(starts[-1] + interval * 3 // 2 + 1, len(excess)))
+        starts.append(max(near, key=excess.__getitem__))
+    for start, end in itertools.pairwise(starts):
+        quiet = fmean(excess[end - max(1, (end - start) // 3) : end])
+        yield Cycle(quiet / step, excess[start] - quiet, sum(each - quiet for each in excess[start + 1 : end]))

@@ -6,9 +6,9 @@ import dataclasses
 import math
 from collections.abc import Iterator, Mapping, Sequence
 
-from harness.lost_time import BETWEEN_FAULTS, DAY, DENSEST, HOUR, RAREST, Costs, ahead
+from harness.lost_time import BETWEEN_FAULTS, DAY, DENSEST, HOUR, KILLS, KINDS, MIX, RAREST, SEAMARK_TIMEOUT, Costs
 
-NAMES = {"seamark": "seamark.track", "dcp": "dcp.async_save", "lm-resiliency": "lm-resiliency"}
+NAMES = {"seamark": "Seamark", "dcp": "dcp.async_save", "lm-resiliency": "lm-resiliency"}
 TICKS = {"month": RAREST, "week": 7 * DAY, "day": DAY, "6 h": 6 * HOUR, "hour": HOUR, "10 min": DENSEST}
 # These colours have enough contrast on white and on black, so the chart needs to know nothing about its page.
 INK = "#777f88"
@@ -27,16 +27,6 @@ def span(seconds: float) -> str:
     return next((f"{seconds / size:.0f} {unit}" for size, unit in units if seconds >= 2 * size), f"{seconds:.0f} s")
 
 
-def rates_ahead(ours: Costs, peer: Costs) -> str:
-    """At which rates of faults Seamark loses less."""
-    if (found := ahead(ours, peer)) is None:
-        return "at no rate shown"
-    rarest, densest = found
-    if densest != BETWEEN_FAULTS[-1]:
-        return f"between a fault every {span(rarest)} and one every {span(densest)}"
-    return "at each rate shown" if rarest == RAREST else f"from a fault every {span(rarest)} on"
-
-
 def markdown_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """To paste into the page of the benchmarks."""
     first, *others = (f"| {' | '.join(cells)} |" for cells in (headings, *rows))
@@ -44,37 +34,37 @@ def markdown_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> st
 
 
 def _measured(costs: Costs) -> dict[str, str]:
-    noise = f" ± {percent(costs.noise)}" if math.isfinite(costs.noise) else " (too few steps for an interval)"
     return {
-        "lost at the start": f"{costs.start:.1f} s",
-        "lost without faults, as run": percent(costs.steady) + (noise if costs.periodic else ""),
-        "the same by the clock alone": percent(costs.clock),
-        "lost between the saves": "" if costs.periodic else percent(costs.constant) + noise,
-        "one save": "in the row above" if costs.save is None else f"{costs.save:.2f} s",
-        "longest step": f"{costs.longest:.2f} s",
-        "each kill: pause": ", ".join(f"{kill.pause:.1f} s" for kill in costs.kills),
-        "each kill: steps repeated": ", ".join(str(kill.repeated) for kill in costs.kills),
-        "each kill: lost afterwards": ", ".join(f"{kill.afterwards:.1f} s" for kill in costs.kills),
+        "a step between two copies": "" if costs.is_peer else percent(costs.mean.constant),
+        "one copy": f"{costs.mean.copy:.2f} s",
+        "lost beside its write": f"{costs.mean.write:.2f} s",
+        **{
+            f"a {kind}: pause + lost afterwards": f"{fault.pause:.1f} + {max(0.0, fault.afterwards):.1f} s"
+            for kind, fault in costs.faults.items()
+        },
     }
 
 
+def _computed(costs: Costs) -> dict[str, str]:
+    def lost(between: float, mix: Mapping[str, float], costs: Costs = costs) -> str:
+        noise = costs.noise(between, mix)
+        return percent(costs.lost(between, mix)) + f" ± {100 * noise:.2f}" * math.isfinite(noise)
+
+    rows = {f"a kill every {tick}": lost(between, KILLS) for tick, between in TICKS.items()}
+    if len(costs.faults) == len(KINDS):
+        rows |= {f"a {kind} every 6 h": lost(6 * HOUR, {kind: 1.0}) for kind in KINDS[1:]}
+        rows |= {f"the mix, every {tick}": lost(TICKS[tick], MIX) for tick in ("day", "6 h", "hour")}
+        alike = dataclasses.replace(costs, timeout=SEAMARK_TIMEOUT)
+        rows[f"the same, with a timeout of {SEAMARK_TIMEOUT:g} s for all"] = lost(HOUR, MIX, alike)
+    return rows
+
+
 def paragraphs(systems: Mapping[str, Costs]) -> Iterator[str]:
-    """For one workload: what was measured, what follows from it, and who is ahead."""
-    names, columns = [NAMES[system] for system in systems], [_measured(costs) for costs in systems.values()]
-    yield markdown_table(["measured", *names], [[what, *(column[what] for column in columns)] for what in columns[0]])
-    rows = [
-        [f"a fault every {tick}", *(f"{percent(c.lost(time))} ({span(c.interval(time))})" for c in systems.values())]
-        for tick, time in TICKS.items()
-    ]
-    yield markdown_table(["computed: time lost (interval of saves)", *names], rows)
-    if ours := systems.get("seamark"):
-        worst = dataclasses.replace(ours, constant=max(0.0, ours.constant) + ours.noise)
-        for system, peer in systems.items():
-            if peer.periodic:
-                yield (
-                    f"Seamark loses less than {NAMES[system]} {rates_ahead(ours, peer)}; "
-                    f"at the upper end of its noise, {rates_ahead(worst, peer)}."
-                )
+    """For one workload: what was measured, and what follows from it."""
+    for title, column_of in (("measured", _measured), ("computed: time lost", _computed)):
+        columns = list(map(column_of, systems.values()))
+        rows = [[what, *(column[what] for column in columns)] for what in columns[0]]
+        yield markdown_table([title, *map(NAMES.get, systems)], rows)
 
 
 def _text(x: float, y: float, words: str, anchor: str = "middle", more: str = "") -> str:
@@ -95,12 +85,11 @@ def _panel(title: str, systems: Mapping[str, Costs]) -> Iterator[str]:
     def y(share: float) -> float:
         return TOP + HEIGHT * math.log10(min(1.0, max(share, 10 ** powers[0]))) / powers[0]
 
-    def curve(costs: Costs, shift: float = 0.0) -> list[str]:
-        shifted = dataclasses.replace(costs, constant=max(0.0, costs.constant) + shift)
-        return [f"{x(between):.1f},{y(shifted.lost(between)):.1f}" for between in BETWEEN_FAULTS[::5]]
+    def curve(costs: Costs) -> list[str]:
+        return [f"{x(between):.1f},{y(costs.lost(between)):.1f}" for between in BETWEEN_FAULTS[::5]]
 
     yield _text(LEFT + WIDTH / 2, TOP - 12, title, more='font-weight="bold"')
-    yield _text(LEFT + WIDTH / 2, TOP + HEIGHT + 40, "a fault every")
+    yield _text(LEFT + WIDTH / 2, TOP + HEIGHT + 40, "a kill every")
     yield _text(-TOP - HEIGHT / 2, 14, "time lost (computed)", more='transform="rotate(-90)"')
     for power in powers:
         yield f'<path d="M{LEFT} {y(10**power):.0f}h{WIDTH}" stroke="{INK}" opacity="0.3"/>'
@@ -109,15 +98,11 @@ def _panel(title: str, systems: Mapping[str, Costs]) -> Iterator[str]:
         yield f'<path d="M{x(between):.0f} {TOP}v{HEIGHT}" stroke="{INK}" opacity="0.3"/>'
         yield _text(x(between), TOP + HEIGHT + 20, tick)
     for system, costs in systems.items():
-        # A band that is wider than the figure itself would cover the whole panel.
-        if not costs.periodic and costs.noise <= costs.constant:
-            band = " ".join(curve(costs, costs.noise) + curve(costs, -costs.noise)[::-1])
-            yield f'<polygon points="{band}" fill="{LINES[system][0]}" opacity="0.15"/>'
         yield _line(system, " ".join(curve(costs)))
 
 
 def chart(workloads: Mapping[str, Mapping[str, Costs]]) -> str:
-    """A panel for each title, with logarithmic axes. A band shows Seamark's noise, if that is below its cost."""
+    """A panel for each title, with logarithmic axes."""
     width, height = PANEL * max(1, len(workloads)), TOP + HEIGHT + 50
     size = f'width="{width}" height="{height}" viewBox="0 0 {width} {height}"'
     parts = [f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="13" fill="{INK}">']

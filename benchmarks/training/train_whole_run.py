@@ -1,8 +1,10 @@
-"""The trainings of `whole_run.py`: ``train_whole_run.py SYSTEM PLAN`` reports each step, and the bits at the end."""
+"""The trainings of `whole_run.py`: ``train_whole_run.py SYSTEM PLAN`` reports each step, and the bits at the end.
+
+For Seamark it is the plain loop, under ``--auto-resume``.
+"""
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import json
 import os
@@ -10,7 +12,8 @@ import shutil
 import signal
 import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
+from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -58,7 +61,7 @@ class Finetuning:
         began = time.thread_time()
         batch = self._batches[(step * ranks + rank) % len(self._batches)][None]
         loss = self.model(batch, labels=batch, use_cache=False).loss
-        die_if_planned(step)
+        fail_if_planned(step)
         loss.backward()
         return time.thread_time() - began
 
@@ -110,7 +113,7 @@ class OnGpus:
         numbers = torch.Generator("cuda").manual_seed(step * ranks + rank)
         inputs = torch.randn(1, plan.tokens, plan.width, generator=numbers, device="cuda", dtype=self._dtype)
         loss = self.model(inputs).float().square().mean()
-        die_if_planned(step)
+        fail_if_planned(step)
         loss.backward()
         return 1.0
 
@@ -120,7 +123,7 @@ class LargeState:
 
     def __init__(self) -> None:
         # After a kill it begins with other values, so the final bits are right only if each byte was restored.
-        first = rank + ranks * len(list(Path().glob("killed-*")))
+        first = rank + ranks * len(list(Path().glob("failed-*")))
         shape = (plan.megabytes * 2**18 // TENSORS,)
         self._large = nn.ParameterList(torch.full(shape, first + index / TENSORS) for index in range(TENSORS))
         self._small = nn.Linear(4, 1)
@@ -138,29 +141,32 @@ class LargeState:
         """Makes the gradients. Returns the time asleep."""
         self._small(torch.ones(4)).sum().backward()
         time.sleep(plan.sleep / 2)
-        die_if_planned(step)
+        fail_if_planned(step)
         time.sleep(plan.sleep / 2)
         dist.barrier()
         return plan.sleep
 
 
-def die_if_planned(step: int) -> None:
-    """The ranks take turns as the victim."""
-    mark = Path(f"killed-{step}")
-    if (
-        system != "nothing"
-        and step in plan.kills
-        and (plan.kills.index(step) + 1) % ranks == rank
-        and not mark.exists()
-    ):
+def fail_if_planned(step: int) -> None:
+    """The last rank is the victim. For a preemption or a lost host, the benchmark acts when it sees the mark."""
+    if system == "nothing" or str(step) not in plan.faults or (mark := Path(f"failed-{step}")).exists():
+        return
+    kind = plan.faults[str(step)]
+    if system == "dcp" and kind != "preemption":
+        # torchrun ends the other ranks with SIGTERM, and they can't save without the victim.
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    dist.barrier()
+    if rank == ranks - 1:
         mark.touch()
-        os.kill(os.getpid(), signal.SIGKILL)
-
-
-def with_seamark() -> Iterable[int]:
-    import seamark
-
-    return seamark.track(CHECKPOINTS, save_every=plan.save_every, model=model, optimizer=optimizer).steps(plan.steps)
+        if kind == "kill":
+            os.kill(os.getpid(), signal.SIGKILL)
+    if kind == "preemption":
+        # Meanwhile all ranks get the signal, so that a peer needs no collective to agree on it.
+        time.sleep(0.5)
+    elif rank == ranks - 1:
+        time.sleep(3600)
+    elif kind == "hang" and system != "seamark":
+        dist.monitored_barrier(timeout=timedelta(seconds=plan.timeout))
 
 
 def with_dcp() -> Iterator[int]:
@@ -181,6 +187,8 @@ def with_dcp() -> Iterator[int]:
         for old in complete()[:-2] if rank == 0 else ():
             shutil.rmtree(CHECKPOINTS / str(old), ignore_errors=True)
 
+    sigterms = []
+    signal.signal(signal.SIGTERM, lambda number, _: sigterms.append(number))
     is_sharded = not isinstance(workload, LargeState)
     group, saving = dist.new_group(backend="gloo"), None
     # A stager that is kept uses its memory again. Each of its options needs a GPU or another process.
@@ -200,6 +208,11 @@ def with_dcp() -> Iterator[int]:
             saving = dcp.async_save(state(), checkpoint_id=place, process_group=group, async_stager=stager)
             saving.add_done_callback(remove_old)
         yield step
+        if sigterms:
+            if saving is not None:
+                saving.result()
+            dcp.save(state(), checkpoint_id=CHECKPOINTS / str(step + 1), process_group=group)
+            sys.exit(128 + signal.SIGTERM)
     if saving is not None:
         saving.result()
 
@@ -218,13 +231,6 @@ def with_lm_resiliency() -> Iterator[int]:
     handle.close()
 
 
-def last_write() -> float:
-    """When something below the directory of the checkpoints has last changed."""
-    with contextlib.suppress(FileNotFoundError):
-        return max((path.stat().st_mtime for path in CHECKPOINTS.rglob("*")), default=0.0)
-    return time.time()
-
-
 def bits() -> str:
     """A digest of this rank's weights and of the optimizer's state."""
     digest = hashlib.sha256()
@@ -241,12 +247,12 @@ def report(**fields: object) -> None:
 
 workload = OnGpus() if on_gpus else Finetuning() if plan.model else LargeState()
 model, optimizer = workload.model, workload.optimizer
-loops = {"seamark": with_seamark, "dcp": with_dcp, "lm-resiliency": with_lm_resiliency}
-for step in range(plan.steps) if system == "nothing" else loops[system]():
+loops = {"dcp": with_dcp, "lm-resiliency": with_lm_resiliency}
+for step in loops[system]() if system in loops else range(plan.steps):
     work = workload.compute(step)
     optimizer.step()
     optimizer.zero_grad()
-    report(step=step, work=work, written=last_write())
+    report(step=step, work=work)
 report(bits=bits(), gpu_bytes=torch.cuda.max_memory_allocated() if on_gpus else 0)
 dist.barrier()
 dist.destroy_process_group()

@@ -23,6 +23,7 @@ PREFIXES = {
     "cpu": ("env", "CUDA_VISIBLE_DEVICES="),
     "gpu": ("env", "CUDA_VISIBLE_DEVICES=0,1", str(ROOT / "tests/gpu/simulator/run"), "2"),
 }
+IMPORTS = {"fsdp2": ",torch.distributed.fsdp", "accelerate": ",accelerate"}
 
 
 def ranks_of(recipe: Recipe) -> int:
@@ -47,6 +48,8 @@ class Runners:
         path = os.pathsep.join(filter(None, (str(home / "site-packages"), os.environ.get("PYTHONPATH"))))
         prefix = (*PREFIXES[recipe["device"]], "env", "--chdir", str(home / "work"), f"PYTHONPATH={path}")
         options, request = ("--nproc-per-node", str(ranks_of(recipe)), "--auto-resume"), home / "records/sigterm"
+        # One import for all processes of the job, where the default has one for each rank and each standby.
+        options += ("--preload", "numpy,torch,torch._dynamo" + IMPORTS.get(recipe["parallelism"], ""))
         more = {"name": f"job-{next(self._numbers)}", "script": home / "train.py", "prefix": prefix, "quiet": False}
         with closing(Run(home, *options, env=self._cluster.env, **more)) as run:
             try:

@@ -25,4 +25,5 @@ def check_that_steps_only_count(home: Path, loop: str, device: str, ranks: int) 
             calls.append(min(quiet))
             assert median_low(quiet) < 2 * min(quiet)
     print(f"{loop}: calls in a step without a snapshot: {calls}")
-    assert len(set(calls)) == 1, calls
+    # A walk would add at least 45 calls for the parameters, or 100 for the losses.
+    assert max(calls) - min(calls) < 10, calls

@@ -68,16 +68,17 @@ class Pacing:
     Attributes:
         is_asked: whether a snapshot should come soon, ahead of its interval.
         mean_cost: the mean of `own_cost` over the ranks.
+        is_provisional: whether the last snapshot has shared the host with the making of further slots.
         is_reported: whether the terminal has shown the cost.
         has_probed: whether the speed of the disk was measured.
     """
 
     def __init__(self, share: Overhead) -> None:
         self.share, self.failures = share, Failures()
-        self.is_asked = self.is_reported = self.has_probed = False
+        self.is_asked = self.is_reported = self.has_probed = self.is_provisional = False
         self.mean_cost = self._since_snapshot = 0.0
         self._credit, self._extras, self._snapshots = CREDIT, float(MOST_EXTRAS), 0
-        self._costs: deque[float] = deque(maxlen=5)
+        self._costs: deque[float] = deque(maxlen=3)
         self._stretches: deque[Stretch] = deque(maxlen=8)
         self._long_steps, self._checkpoints = Recurrence(), Recurrence()
         self._epochs = self._batches_left = self._votes_without_snapshot = 0
@@ -85,8 +86,8 @@ class Pacing:
 
     @property
     def own_cost(self) -> float:
-        """The seconds by which a snapshot delays this rank; 0 until two are timed, because the first takes longer."""
-        return median_low(self._costs) if len(self._costs) > 1 else 0.0
+        """The seconds by which a snapshot delays this rank; 0 until two are timed. Early ones take longer."""
+        return min(self._costs) if len(self._costs) > 1 else 0.0
 
     @property
     def cost(self) -> float:
@@ -118,6 +119,8 @@ class Pacing:
     @property
     def is_measured(self) -> bool:
         """Whether `overhead` is from steps like those of a long run."""
+        if self.is_provisional:
+            return False
         if self.interval <= self.step_seconds:
             return self._snapshots >= 12
         return self._votes_without_snapshot > len(self._stretches)

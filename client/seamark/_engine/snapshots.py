@@ -132,9 +132,11 @@ class Snapshots:
         STEP_HOOKS.without_vote = None
         if not own.loop_ends:
             self._clock.before_vote(step, state.batches_left() if state else None)
+            self._name_cost()
         is_wanted = self.is_planned(step) or self._is_wanted_for_disk(last)
         memory.copy, groups, check, numbers = None, len(nccl.groups()), None, dict[str, int]()
         if is_wanted:
+            is_crowded = memory.slots.are_being_made
             with self._clock.snapshot() as self._watch:
                 check, numbers = self._begin_copy(step, state, own)
                 if not self._is_overlapped():
@@ -142,7 +144,7 @@ class Snapshots:
             # Without room for a copy, the check alone is paced.
             if state and (memory.copy or not memory.has_room):
                 self._clock.watches.append(self._watch)
-                self.last_step = step
+                self.last_step, self._pacing.is_provisional = step, is_crowded
         if not own.loop_ends:
             own = self._with_plan(step, own, has_snapshot=is_wanted)
         own = own._replace(other_step=zlib.crc32(b"%d" % step) * (1 if self._rank else 1 - self._ranks))
@@ -188,8 +190,9 @@ class Snapshots:
         return bool(vote.disk_is_due and not vote.writing and not self._memory.kept.writing)
 
     def _with_plan(self, step: int, own: Vote, *, has_snapshot: bool) -> Vote:
+        if self._pacing.is_provisional and not self._pacing.is_reported and not self._memory.slots.are_being_made:
+            self._pacing.is_asked = True
         plan = self._pacing.plan(step, has_snapshot=has_snapshot, is_needed=self._memory.outlives and not has_failed())
-        self._name_cost()
         self._clock.keep()
         asks, self._asks = self._asks and not has_snapshot, False
         own = own._replace(asks=asks, microseconds=int(1e6 * self._pacing.own_cost))

@@ -21,6 +21,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 import seamark.tracking.tracked  # noqa: F401 - as a keeper does
 from seamark._base.environment import AUTO_RESUME, MEMORY_FD
 from seamark._base.system_calls import memfd_create
+from seamark._engine import pacing
 from seamark._storage.last_save import save_all
 from seamark._worker.host_memory import MEMFD_NAME, host_memory
 
@@ -45,10 +46,12 @@ def count_moments(kill_at):
     )
 
 
-def attempt(directory, command, resumes=True, kill_at=0, variables=None, ends_job=False):
+def attempt(directory, command, resumes=True, kill_at=0, variables=None, ends_job=False, rare=False):
     os.setpgid(0, 0)
     os.chdir(directory)
     os.environ.update({"SEAMARK_MAX_OVERHEAD": "none", **(variables or {})})
+    if rare:
+        pacing.CREDIT, os.environ["SEAMARK_MAX_OVERHEAD"] = 0.0, "auto"
     for number in (1, 2):
         os.dup2(os.open("terminal", os.O_WRONLY | os.O_APPEND | os.O_CREAT), number)
     if ends_job:

@@ -30,7 +30,7 @@ def test_the_scarcest_resource_limits_the_size(memory, disk, limit):
 def test_a_save_ends_before_the_next_and_each_kill_is_halfway_between_two(step):
     plan = plan_for(8, 12 * GB, step, disk_speed=2 * GB)
     assert plan.interval * step > 8 * 12 / 2
-    assert [kill % plan.interval for kill in plan.kills] == [plan.interval // 2] * 2
+    assert [kill % plan.interval for kill in plan.kills] == [plan.interval // 2]
 
 
 def test_programs_get_no_variable_that_looks_secret():

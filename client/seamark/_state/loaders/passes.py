@@ -59,7 +59,7 @@ def kind_of_loader(loader: Any) -> str:
 
 
 class Pass:
-    """The `data_loader.Watcher` of one pass. It keeps neither the loader nor its iterator alive.
+    """The `data_loader.Watcher` of one pass. It does not keep the iterator alive.
 
     Args:
         loader: is about to begin the pass.
@@ -85,6 +85,8 @@ class Pass:
         self._begin = {"random": get_random_numbers(), "counters": counters_of(loader), "running": running}
         self._packed_begin = b""
         self._loader, self._numbers = weakref.ref(loader), dict[str, Any]()
+        self._held = None if self.is_persistent else loader
+        """Until the first batch, for a script that keeps only the iterator."""
         self._in_this_process = Generators({} if workers.count else generators_in(loader.dataset))
         self._generators: dict[int, States] = dict(workers.latest)
         """By worker, before the batch `first_real`."""
@@ -140,7 +142,7 @@ class Pass:
         # A sampler shuffles at its first batch, and the restored script may have set a later epoch by now.
         set_numbers(loader, before | from_bytes(self._saved["begin"]).get("set", {}) if self._saved else {})
         self._begin["set"] = {path: value for path, value in numbers_of(loader).items() if before.get(path) != value}
-        self._packed_begin = b""
+        self._packed_begin, self._held = b"", None
 
     def next_indices(self, iterator: Any, original: Callable[[Any], Any]) -> Any:
         """See `data_loader.Watcher`."""

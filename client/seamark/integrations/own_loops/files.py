@@ -101,16 +101,20 @@ class ScriptFiles:
 
         patch(module, name, save_unless_it_is_there)
 
+    def before_load(self, f: Any = None, *_: object, **__: object) -> None:
+        """Call it with the arguments of ``torch.load``, or of another function that reads a checkpoint."""
+        if self._index.earlier.first_save and not self._has_trained:
+            with contextlib.suppress(OSError, TypeError, ValueError):
+                path = os.fspath(f.name if isinstance(f, io.BufferedReader) else f)
+                # A file system's clock is coarser.
+                if os.path.getmtime(path) > self._index.earlier.first_save - 2:
+                    self._own_checkpoints.append(path)
+
     @property
     def _protected(self) -> set[str]:
         return set() if self._has_gone_on else set(self._index.earlier.logs)
 
     def _open_file(self, original: Callable[..., Any], file: Any, mode: Any = "r", *more: Any, **named: Any) -> Any:
-        if mode == "rb" and self._index.earlier.first_save and not self._has_trained:
-            with contextlib.suppress(OSError, TypeError, ValueError):
-                # A file system's clock is coarser.
-                if os.path.getmtime(file) > self._index.earlier.first_save - 2 and _is_result(os.path.abspath(file)):
-                    self._own_checkpoints.append(os.fspath(file))
         is_writing = isinstance(mode, str) and ("w" in mode or "a" in mode)
         if not is_writing or not isinstance(file, str | os.PathLike) or os.getpid() != self._pid:
             return original(file, mode, *more, **named)

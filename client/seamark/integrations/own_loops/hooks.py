@@ -192,6 +192,7 @@ def _join_group(store: Any, ranks: int) -> None:
 
 def _watch_safetensors() -> None:
     FILES.watch_saves(sys.modules["safetensors.torch"], "save_file", "filename")
+    before_call(sys.modules["safetensors.torch"], "load_file", FILES.before_load)
 
 
 def _watch_torch() -> None:
@@ -226,6 +227,7 @@ def _watch_torch() -> None:
     after_call(torch.utils.data.DataLoader, "__init__", lambda _: _is_script() and tracker())
     after_each_default_group(_join_group)
     FILES.watch_saves(torch, "save", "f")
+    before_call(torch, "load", FILES.before_load)
 
 
 def _hide_own_frames() -> None:

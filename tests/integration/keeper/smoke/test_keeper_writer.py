@@ -111,3 +111,17 @@ def test_the_writer_of_a_drain_ends_if_the_job_goes_on(tmp_path: Path) -> None:
             assert (await session.printed("writer"))[2:] == ["saved"]
 
     play(scenario())
+
+
+def test_a_writer_that_makes_progress_gets_its_time_again(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with job(tmp_path, pause="100", timeout="0.2") as (session, worker):
+            writes = "    open(os.devnull, 'wb').write(bytes(2 << 20))\n    print(os.getpid()"
+            (tmp_path / "seamark/_storage/last_save.py").write_text(WRITER.replace("    print(os.getpid()", writes))
+            stop = asyncio.ensure_future(session.client.stop(20))
+            await session.printed("writer")
+            os.kill(worker, signal.SIGKILL)
+            await stop
+            assert "within 0.4 s" in session.client.unsaved
+
+    play(scenario())

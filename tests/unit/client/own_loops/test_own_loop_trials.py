@@ -466,3 +466,46 @@ def test_a_log_begins_again_with_its_training(trial, tmp_path: Path, script: Pat
     script.write_text("log = open('log', 'w')\n" + SCRIPT.replace("finish(model", line))
     shutil.rmtree(leave_on_disk(trial, out := tmp_path / "out", script) / "loop-1")
     assert (trial(out, script), read(out, "log")) == (0, "0\n1\n2\n3\n" * 3)
+
+
+@pytest.mark.parametrize("shape", ["two_loops_in_an_epoch", "folds", "shuffled_list", "own_checkpoint"])
+def test_rare_snapshots_leave_the_result_of_the_plain_script(trial, tmp_path: Path, shape: str) -> None:
+    command, plain, out = command_of(shape), tmp_path / "plain", tmp_path / "out"
+    assert trial(plain, *command, resumes=False) == 0
+    moments = len(read(plain, "moments"))
+    codes = [trial(out, *command, kill_at=moment, rare=True) for moment in (moments * 3 // 5, moments // 4, 0)]
+    assert codes == [KILLED, KILLED, 0], read(out)
+    assert (read(out, "result"), notes(out)) == (read(plain, "result"), [])
+
+
+FROZEN = """
+base = torch.nn.Embedding(1 << 20, 4).requires_grad_(False)
+base.register_buffer("scales", torch.rand(1 << 18))
+base.late = torch.nn.Parameter(torch.zeros(4), requires_grad=False)
+total = 0.0"""
+WITH_FROZEN = SCRIPT.replace("total = 0.0", FROZEN).replace("torch.randn(4, 4)", "base.weight[:4] + base.late")
+
+
+def test_frozen_weights_are_in_no_snapshot_until_they_change(trial, tmp_path: Path, script: Path) -> None:
+    script.write_text(WITH_FROZEN.replace("finish(model,", "    base.late.data.add_(1)\nfinish(model,"))
+    assert trial(plain := tmp_path / "plain", script, resumes=False) == 0
+    directory = leave_on_disk(trial, out := tmp_path / "out", script)
+    assert 0 < sum(path.stat().st_size for path in directory.rglob("rank-0.share")) < 200_000
+    assert [trial(out, script, kill_at=9), trial(out, script)] == [KILLED, 0]
+    assert read(out, "result") == read(plain, "result")
+
+
+@pytest.mark.parametrize(("keeps", "code"), [("", ABORTED), ("1", 0)])
+def test_other_frozen_weights_are_refused_unless_they_are_kept(trial, tmp_path, script, keeps, code) -> None:
+    script.write_text(WITH_FROZEN.replace("base = ", "torch.seed()\nbase = "))
+    variables = {"SEAMARK_KEEP_FROZEN": keeps}
+    assert [trial(tmp_path, script, kill_at=moment, variables=variables) for moment in (13, 0)] == [KILLED, code]
+    assert ("start again with SEAMARK_KEEP_FROZEN=1" in read(tmp_path)) == bool(code)
+
+
+def test_an_iterator_from_the_set_up_keeps_the_order_of_its_epoch(trial, tmp_path: Path, script: Path) -> None:
+    begin = """sampler = torch.utils.data.DistributedSampler(rows := torch.randn(48, 4), 1, 0)
+batches, total = iter(torch.utils.data.DataLoader(rows, 4, sampler=sampler)), 0.0"""
+    text = SCRIPT.replace("torch.randn(4, 4)", "next(batches)").replace("total = 0.0", begin)
+    script.write_text(text.replace("    for step", "    sampler.set_epoch(epoch)\n    for step"))
+    check_same_after_kill(trial, tmp_path, script, 13)

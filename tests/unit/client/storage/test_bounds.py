@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import hashlib
 import math
 import os
 import threading
@@ -168,3 +169,17 @@ def test_snapshots_of_different_sizes_arrive_and_then_the_ranks_rest(receivers, 
             assert copies.is_resting
             copies.is_urgent = True
             assert not copies.is_resting
+
+
+def test_a_save_computes_no_sha256_and_the_public_functions_still_give_it(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.delattr(hashlib, "sha256")
+        patch.delattr(hashlib, "file_digest")
+        Directory(str(tmp_path)).write((), 1, STATE, None)
+    found = seamark.checkpoints.latest(tmp_path)
+    data = found.path.read_bytes()
+    assert found.sha256 == hashlib.sha256(data).hexdigest()
+    assert torch.load(found.path)["weights"].equal(STATE["weights"])
+    found.path.write_bytes(data[:9000] + bytes([data[9000] ^ 1]) + data[9001:])
+    with pytest.raises(seamark.checkpoints.CheckpointError, match="its checksum differs"):
+        seamark.checkpoints.verify(found.path)

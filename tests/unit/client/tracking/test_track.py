@@ -481,3 +481,13 @@ def test_a_progress_bar_knows_the_length_and_a_break_ends_the_loop() -> None:
         if step == 1:
             break
     assert (state.step, len(held), len(state.epoch(range(7)))) == (2, 3, 7)
+
+
+def test_a_later_job_knows_the_failures_of_an_earlier_one(memory, tmp_path, monkeypatch) -> None:
+    for fault in (3, 2):
+        with pytest.raises(Fault):
+            result(simple(8), seamark.track, fault, tmp_path)
+    result(simple(8), seamark.track, directory=tmp_path)
+    monkeypatch.delenv("SEAMARK_MEMORY_FD")
+    result(simple(12), seamark.track, directory=tmp_path)
+    assert torch.load(tmp_path / "step_00000012.pt")[" failures"][1:4] == (2, 0, 0)
