@@ -9,7 +9,7 @@ After a fault of any rank, this loop goes on at the step that was interrupted:
 Start the script with ``seamark run --standalone --nproc-per-node 4 train.py``. The README has a complete example.
 
     help(...)                        what it is for
-    seamark.track                    a loop that loses at most one step; it returns a seamark.Tracked
+    seamark.track                    a loop that resumes from snapshots; it returns a seamark.Tracked
     seamark.Wrapper                  restarts a function in the same process after faults and hangs
     seamark.unwrapped                the same function for --restart-policy any-failed
     seamark.CallWrapper              what the training function receives: rank, store, ping()

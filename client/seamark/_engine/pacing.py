@@ -108,13 +108,18 @@ class Pacing:
         return 0.0 if self.share is None else self.cost / self.share
 
     @property
+    def snapshot_share(self) -> float:
+        """The share of the time that snapshots take. The coordinator derives their interval from it."""
+        return self.cost / (self.cost + max(self.interval, self.step_seconds))
+
+    @property
     def overhead(self) -> float:
         """The share of the time that snapshots and hooks take at this interval."""
         seconds, in_hooks = (
             sum(each.seconds for each in self._stretches),
             sum(each.in_hooks for each in self._stretches),
         )
-        return self.cost / (self.cost + max(self.interval, self.step_seconds)) + in_hooks / max(seconds, 1e-6)
+        return self.snapshot_share + in_hooks / max(seconds, 1e-6)
 
     @property
     def is_measured(self) -> bool:

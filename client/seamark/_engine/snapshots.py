@@ -216,7 +216,7 @@ class Snapshots:
         self._plan = StepPlan(next_vote, next_snapshot)
         if self._rank == 0:
             cost = pacing.cost if memory.has_room else 0.0
-            self._call.show_snapshots(memory.summary(cost, cost and pacing.overhead))
+            self._call.show_snapshots(memory.summary(cost, cost and pacing.snapshot_share))
 
     def _name_cost(self) -> None:
         pacing, memory = self._pacing, self._memory

@@ -128,7 +128,7 @@ class NodeRange(click.ParamType[tuple[int, int]]):
 @click.option(
     "--auto-resume",
     is_flag=True,
-    help="An unchanged script loses about one step in a fault, and saves its step at SIGTERM: with a loop of its own "
+    help="An unchanged script resumes from memory after a fault, and saves at SIGTERM: with a loop of its own "
     "(docs/train/own-loops.md), or with the trainer of transformers, TRL, Lightning or torchtitan.",
 )
 @click.option(
