@@ -27,7 +27,7 @@ from seamark._state.encoding import from_bytes, to_bytes
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.loaders.counters import counters_of, generators_in, numbers_of, set_numbers
 from seamark._state.loaders.workers import Generators, States, Workers
-from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
+from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers, set_state, state_of
 from seamark._state.variables.kinds import attributes_of
 from seamark._torch import data_loader
 from seamark._worker.step_hooks import STEP_HOOKS
@@ -139,9 +139,15 @@ class Pass:
     def _keep_early_settings(self) -> None:
         """A callback may set up the data set for an epoch whose pass has begun already, as in Lightning."""
         loader, before, self._numbers = self._loader(), self._numbers, {}
-        # A sampler shuffles at its first batch, and the restored script may have set a later epoch by now.
-        set_numbers(loader, before | from_bytes(self._saved["begin"]).get("set", {}) if self._saved else {})
+        begin = from_bytes(self._saved["begin"]) if self._saved else {}
+        # A sampler shuffles at its first batch. By now, a restore may have given it a later epoch or RNG state.
+        set_numbers(loader, before | begin.get("set", {}) if begin else {})
         self._begin["set"] = {path: value for path, value in numbers_of(loader).items() if before.get(path) != value}
+        if not self.workers.count:
+            generators = generators_in(loader)
+            for path in generators.keys() & begin.get("first generators", {}):
+                set_state(generators[path], begin["first generators"][path])
+            self._begin["first generators"] = {path: state_of(generator) for path, generator in generators.items()}
         self._packed_begin, self._held = b"", None
 
     def next_indices(self, iterator: Any, original: Callable[[Any], Any]) -> Any:

@@ -503,9 +503,11 @@ def test_other_frozen_weights_are_refused_unless_they_are_kept(trial, tmp_path, 
     assert ("start again with SEAMARK_KEEP_FROZEN=1" in read(tmp_path)) == bool(code)
 
 
-def test_an_iterator_from_the_set_up_keeps_the_order_of_its_epoch(trial, tmp_path: Path, script: Path) -> None:
-    begin = """sampler = torch.utils.data.DistributedSampler(rows := torch.randn(48, 4), 1, 0)
-batches, total = iter(torch.utils.data.DataLoader(rows, 4, sampler=sampler)), 0.0"""
+@pytest.mark.parametrize("order", ["sampler=sampler", "shuffle=True, generator=generator"])
+def test_an_iterator_from_the_set_up_keeps_its_order(trial, tmp_path: Path, script: Path, order: str) -> None:
+    begin = f"""generator = torch.Generator()
+sampler = torch.utils.data.DistributedSampler(rows := torch.randn(48, 4), 1, 0)
+batches, total = iter(torch.utils.data.DataLoader(rows, 4, {order})), 0.0"""
     text = SCRIPT.replace("torch.randn(4, 4)", "next(batches)").replace("total = 0.0", begin)
-    script.write_text(text.replace("    for step", "    sampler.set_epoch(epoch)\n    for step"))
+    script.write_text(text.replace("    for step", "    sampler.set_epoch(epoch); generator.device\n    for step"))
     check_same_after_kill(trial, tmp_path, script, 13)
