@@ -67,6 +67,7 @@ class Pacing:
 
     Attributes:
         is_asked: whether a snapshot should come soon, ahead of its interval.
+        is_in_last_epoch: as in ``LoopState``.
         mean_cost: the mean of `own_cost` over the ranks.
         is_provisional: whether the last snapshot has shared the host with the making of further slots.
         is_reported: whether the terminal has shown the cost.
@@ -75,7 +76,7 @@ class Pacing:
 
     def __init__(self, share: Overhead) -> None:
         self.share, self.failures = share, Failures()
-        self.is_asked = self.is_reported = self.has_probed = self.is_provisional = False
+        self.is_asked = self.is_in_last_epoch = self.is_reported = self.has_probed = self.is_provisional = False
         self.mean_cost = self._since_snapshot = 0.0
         self._credit, self._extras, self._snapshots = CREDIT, float(MOST_EXTRAS), 0
         self._costs: deque[float] = deque(maxlen=3)
@@ -153,7 +154,7 @@ class Pacing:
         if batches_left is not None:
             used, self._batches_left = self._batches_left - batches_left, batches_left
             self._epochs += used < 0
-            if used > 0 and self._epochs <= FOLLOWED_EPOCHS:
+            if used > 0 and (self._epochs <= FOLLOWED_EPOCHS or self.is_in_last_epoch):
                 last = step + batches_left * stretch.steps // used
                 self._end_of_epoch = last, last + 1
 

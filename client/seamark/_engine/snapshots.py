@@ -26,6 +26,7 @@ from seamark._torch.hooks import before_each_update
 from seamark._worker.call import Call
 from seamark._worker.hook_errors import contained, has_failed
 from seamark._worker.notices import print_line
+from seamark._worker.preemption import has_sigterm
 from seamark._worker.step_hooks import STEP_HOOKS
 
 LEAD = 5
@@ -45,7 +46,7 @@ class Snapshots:
     Attributes:
         voting: the thread that holds the votes.
         failed_step: the one in which the last attempt has failed. It gets a snapshot, so no step is repeated twice.
-        last_step: the last one that has got a snapshot.
+        last_step: the last one for which the ranks have tried a snapshot.
         has_replicas: whether other ranks keep the state through a fault, so that few faults need a snapshot.
     """
 
@@ -62,7 +63,7 @@ class Snapshots:
         self.has_replicas = self._has_hooks = self._asks = False
 
     def last_vote(self) -> Vote:
-        """Waits for the vote on the last step. Raises `BadStep` or `RestartAbort` if that step was bad."""
+        """Waits for the last vote. Raises `BadStep` or `RestartAbort` if it has found a bad step."""
         vote = self.voting.result() if self.voting else None
         self._guard.raise_if_refused()
         return vote or Vote()
@@ -72,7 +73,7 @@ class Snapshots:
         has_saved, plan = self._clock.before_step(step), self._plan
         self._asks |= has_saved and self._rank > 0 and self._pacing.share == "auto"
         # A single rank need not wait for the step on which the ranks have agreed.
-        has_vote = step >= plan.vote or self._is_needed(step) or (has_saved and self._ranks == 1)
+        has_vote = step >= plan.vote or self._is_needed(step) or (self._ranks == 1 and (has_saved or has_sigterm()))
         # Any vote may show SIGTERM, and so lead to a snapshot in the next step.
         STEP_HOOKS.observe = has_vote or plan.snapshot - step <= LEAD or self._is_needed(step + 1)
         if not has_vote and self._ranks > 1:
@@ -131,12 +132,13 @@ class Snapshots:
         last = self.last_vote()
         STEP_HOOKS.without_vote = None
         if not own.loop_ends:
+            self._pacing.is_in_last_epoch = state is not None and state.is_in_last_epoch
             self._clock.before_vote(step, state.batches_left() if state else None)
             self._name_cost()
         is_wanted = self.is_planned(step) or self._is_wanted_for_disk(last)
         memory.copy, groups, check, numbers = None, len(nccl.groups()), None, dict[str, int]()
         if is_wanted:
-            is_crowded = memory.slots.are_being_made
+            self.last_step, is_crowded = step, memory.slots.are_being_made
             with self._clock.snapshot() as self._watch:
                 check, numbers = self._begin_copy(step, state, own)
                 if not self._is_overlapped():
@@ -144,7 +146,7 @@ class Snapshots:
             # Without room for a copy, the check alone is paced.
             if state and (memory.copy or not memory.has_room):
                 self._clock.watches.append(self._watch)
-                self.last_step, self._pacing.is_provisional = step, is_crowded
+                self._pacing.is_provisional = is_crowded
         if not own.loop_ends:
             own = self._with_plan(step, own, has_snapshot=is_wanted)
         own = own._replace(other_step=zlib.crc32(b"%d" % step) * (1 if self._rank else 1 - self._ranks))

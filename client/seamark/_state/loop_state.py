@@ -15,6 +15,8 @@ class LoopState(ABC):
     state: TrainingState
     failures: tuple[Any, ...] = ()
     """As ``Metadata.failures``. The engine keeps it up to date."""
+    is_in_last_epoch = False
+    """A loop that can't keep its final state sets it, so that its last step gets a snapshot."""
 
     @abstractmethod
     def packed(self) -> PackedState:

@@ -248,6 +248,7 @@ class Tracker:
             self._open(training)
         if level.has_inner:
             level.top = training.moment()
+            training.state.is_in_last_epoch = level.items.taken == level.items.length
         if self._has_updated:
             self._has_updated = self._has_voted = False
             training.snapshot()
@@ -327,7 +328,7 @@ class Tracker:
             unseen_updates.tell_of_capture()
             return
         levels = self._levels
-        if levels and levels[-1].trains and self._training and not STEP_HOOKS.observe:
+        if levels and levels[-1].trains and not levels[-1].has_inner and self._training and not STEP_HOOKS.observe:
             self._has_updated, self._has_voted = True, False
             return
         for level in levels:
@@ -351,7 +352,7 @@ class Tracker:
                 level.items.count(max(level.counted, level.items.taken))
                 level.trains, level.has_inner = True, level.has_inner or inner is not None
                 self._training_sites.add(level.site.name)
-        if self._cold and (training.run is None or training.has_snapshot):
+        if self._cold and (training.run is None or training.has_snapshot or own[-1].has_inner):
             own[-1].to_warm |= self._cold_sites_around()
         training.before_update(optimizer, own[-1])
 
