@@ -187,8 +187,9 @@ class Pacing:
         disk = f"saves up to {_size(saves * state)} of disk" if saves else "no disk"
         fault = "the loss of all replicas" if has_replicas else "a fault"
         return (
-            f"the state has {_size(state)}; snapshots take {_size(memory)} of a host's memory, and {disk}; one costs "
-            f"{1e3 * self.cost:.1f} ms, in all {100 * self.overhead:.1f} % of the time, hooks included; "
+            f"the state has {_size(state)}; snapshots take {_size(memory)} of a host's memory, and {disk}. A snapshot "
+            f"costs {1e3 * self.cost:.1f} ms. Seamark takes {100 * self.overhead:.1f} % of the time in all, of which "
+            f"{100 * (self.overhead - self.snapshot_share):.1f} % is for its hooks in each step. At the present pace, "
             f"{fault} repeats up to {steps} step{'s' * (steps > 1)} ({steps * self.step_seconds:.1f} s)"
             + ". Snapshots get rarer while nothing fails"
             * (self.share == "auto")

@@ -78,4 +78,5 @@ def test_the_summary_counts_the_hooks():
     pacing = simulate(400, share=0.02, seconds=lambda _: 0.125)[0]
     line = pacing.summary(state=1000, memory=3000, saves=0, has_replicas=False)
     assert pacing.is_measured
-    assert line.endswith("500.0 ms, in all 2.8 % of the time, hooks included; a fault repeats up to 200 steps (25.0 s)")
+    assert "500.0 ms. Seamark takes 2.8 % of the time in all, of which 0.8 % is for its hooks" in line
+    assert line.endswith("a fault repeats up to 200 steps (25.0 s)")
