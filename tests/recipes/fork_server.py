@@ -16,11 +16,15 @@ import socket
 import socketserver
 import sys
 import time
+import warnings
 from pathlib import Path
 
-import accelerate  # noqa: F401
 import torch._dynamo
 import torch.distributed.fsdp  # noqa: F401
+
+# It would silence the warnings of LR schedulers for all scripts.
+with warnings.catch_warnings():
+    import accelerate  # noqa: F401
 
 PREEMPTED, ABORTED, RESTARTS = 143, 130, 3
 

@@ -64,7 +64,7 @@ class Runners:
     def _fork(self, home: Path, recipe: Recipe, *, resumes: bool) -> int:
         with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rw") as stream:
             connection.connect(self._fork_server(recipe["device"]))
-            print(json.dumps([str(home / "work"), ranks_of(recipe), resumes, TIMEOUT / 4]), file=stream, flush=True)
+            print(json.dumps([str(home / "work"), ranks_of(recipe), resumes, TIMEOUT]), file=stream, flush=True)
             return int(stream.readline())
 
     def _fork_server(self, device: str) -> str:

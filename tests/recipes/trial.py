@@ -21,9 +21,9 @@ from recipes.script import script_of, statements, with_calls
 PREEMPTED = 143
 PROGRESS = re.compile(
     r"auto-resume is attached|the training continues from step \d+, which is saved in \S+$|an earlier run has left"
-    r"|step \d+: (continued|the state is saved)|a snapshot in each step would take more"
+    r"|step \d+: (continued|the state is saved)|shares GPU|the script is started again"
 )
-"""The notes that only say what Seamark does."""
+"""The notes that only say what Seamark does. The last one follows a failure in the set-up."""
 
 
 class Limit(NamedTuple):

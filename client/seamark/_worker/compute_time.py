@@ -170,6 +170,9 @@ class _TimedMethod:
         skip_frames_of(_TimedMethod.__get__)
 
     def __get__(self, instance: Any, kind: type | None = None) -> Any:
+        # torch.compile traces this with the forward pass of DDP, and would compile that again for a measured step.
+        if torch.compiler.is_compiling():
+            return self._method.__get__(instance, kind)
         method, step = self._method.__get__(instance, kind), self._timer.step
         # For a subclass in Python, torch's C++ would take any other function for an override, and call it without end.
         if step is None or step.is_invalid or type(instance) is not self._owner:

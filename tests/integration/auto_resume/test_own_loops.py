@@ -7,6 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from recipes.choices import PLAIN
+from recipes.runners import started
+from recipes.trial import Verdict, try_recipe
 from support.checkout import PROGRAMS
 from support.proofs import size
 from support.standalone import standalone
@@ -79,3 +82,10 @@ def test_a_bug_in_the_snapshot_of_one_rank_holds_up_no_other(tmp_path: Path) -> 
     terminal = train_with_faults(tmp_path, "none", with_line_after_update(tmp_path, bug))
     assert (terminal.count("has had an internal error"), terminal.count("note:")) == (1, 2), terminal
     assert check_same_training(tmp_path / "out", train_plainly(tmp_path / "plain", [SCRIPT, "ddp"])) == []
+
+
+@pytest.mark.timeout(400)
+def test_the_timing_of_steps_adds_no_compilation_to_ddp(tmp_path: Path) -> None:
+    recipe = PLAIN | {"parallelism": "ddp", "compile": "yes", "batch_norm": "yes"}
+    with started(tmp_path) as cluster:
+        assert try_recipe(cluster, tmp_path / "trial", recipe, 0) == Verdict()
