@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeVar
 
@@ -28,6 +29,19 @@ def enable_step_hooks(optimizer: Any) -> None:
     """Lets an optimizer that was made without its constructor call hooks. Accelerate's wrapper has none."""
     if "_optimizer_step_pre_hooks" in vars(optimizer):
         optimizer._patch_step_function()
+
+
+def mark_as_scheduled(optimizer: Any) -> None:
+    """Gives such an optimizer the ``step`` that an LR scheduler had wrapped, without which the scheduler warns."""
+    own = weakref.ref(optimizer)
+
+    def step(*arguments: Any, **named: Any) -> Any:
+        found: Any = own()
+        found._opt_called = True
+        return type(found).step(found, *arguments, **named)
+
+    vars(step)["_wrapped_by_lr_sched"] = True
+    vars(optimizer).setdefault("step", step)
 
 
 def before_each_update(optimizer: Any, function: Callable[[Any], object]) -> Any:

@@ -33,7 +33,7 @@ from seamark._state.variables.kinds import ATOMS, ITEMS, SCALARS, SEQUENCE, Kind
 from seamark._state.variables.watches import LongWatch
 from seamark._state.variables.writer import FACTORIES, class_name
 from seamark._torch import gpu
-from seamark._torch.hooks import enable_step_hooks
+from seamark._torch.hooks import enable_step_hooks, mark_as_scheduled
 from seamark._torch.tensors import has_memory, is_sharded, local
 
 BIT_GENERATORS: dict[str, Any] = {kind.__name__: kind for kind in np.random.BitGenerator.__subclasses__()}
@@ -240,6 +240,8 @@ class VariableReader:
             raise
         if not is_there and issubclass(kind, torch.optim.Optimizer):
             enable_step_hooks(thing)
+            if "step" in parts[kinds.ATTRIBUTES][0]:
+                mark_as_scheduled(thing)
         return thing
 
     def _callable(self, name: tuple[str, ...], parts: Mapping[str, Any], detail: Any) -> Any:

@@ -57,7 +57,7 @@ class ScriptFiles:
         self._rewritten: list[str] = []
         self._in_loop: tuple[int, int] | None = None
         """The process and the thread, while a training runs."""
-        self._own_checkpoints: list[str] = []
+        self.own_checkpoints: list[str] = []
         """The files that this process has read, and an earlier one has saved."""
         self.has_later_weights = self.is_training = self._has_trained = False
 
@@ -108,7 +108,7 @@ class ScriptFiles:
                 path = os.fspath(f.name if isinstance(f, io.BufferedReader) else f)
                 # A file system's clock is coarser.
                 if os.path.getmtime(path) > self._index.earlier.first_save - 2:
-                    self._own_checkpoints.append(path)
+                    self.own_checkpoints.append(path)
 
     @property
     def _protected(self) -> set[str]:
@@ -201,9 +201,9 @@ class ScriptFiles:
                 log.seek(size)
                 log.truncate(os.pwrite(log.fileno(), log.readall(), 0))
         self._has_gone_on = True
-        if self._own_checkpoints:
+        if self.own_checkpoints:
             tell_user(
-                f"the failure came before the first snapshot, and the script has loaded {self._own_checkpoints[0]}, "
+                f"the failure came before the first snapshot, and the script has loaded {self.own_checkpoints[0]}, "
                 "which it had saved before that. Unless that checkpoint is complete, with the RNG state, the result "
                 "differs from that of an undisturbed run"
             )

@@ -181,6 +181,9 @@ class OwnTraining:
                     f"missing or damaged. Put that file back, or remove {INDEX.directory} to start again"
                 )
             self._is_of_earlier_run = found is not None and run.continues_earlier_run
+            if found and FILES.own_checkpoints:
+                # These are the checkpoint's settings, and no edit of the script that a note should name.
+                self.state.state.settings.first = {}
             self.pending = found and PendingState(found, self.state, run)
             if self.pending and not self.pending.saved.get("levels"):
                 raise does_not_fit(directory, "it is not of a loop of --auto-resume")

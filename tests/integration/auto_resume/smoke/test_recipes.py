@@ -18,6 +18,7 @@ SMALL = [
     "optimizer=SparseAdam accumulation=across_epochs zero_grad=in_place",
     "accumulation=in_epoch zero_grad=first skipped_batches=yes",
     "parallelism=fsdp2 stages=in_a_loop optimizer=Adam log=reopened",
+    "stages=in_a_loop scheduler=StepLR",
     "loop=next workers=persistent",
     "split=unseeded failure=sigterm",
     "compile=yes evaluation=end scheduler=StepLR failure=no",
