@@ -41,6 +41,7 @@ from seamark._storage.interface import Storage
 from seamark._storage.memory.index import SnapshotIndex
 from seamark._storage.memory.memory_storage import MemoryStorage
 from seamark._storage.memory.retention import Vote
+from seamark._torch.background import EXIT_PATIENCE
 from seamark._torch.group import gather, on_all_ranks, own_rank, world_size
 from seamark._worker.call import Call
 from seamark._worker.hook_errors import contained, has_failed
@@ -318,6 +319,9 @@ class TrainingRun:
     def let_go_of_state(self) -> None:
         """After the loop, so that the script can free its models. Only the next method may follow."""
         self._voting, self._guard = self.snapshots.voting, None
+        if self._voting:
+            # A `while` loop ends right after a vote has begun, and the script may destroy the process group next.
+            self._voting.ends_within(EXIT_PATIENCE)
         del self.snapshots
 
     def postpone_newest_snapshot(self) -> None:

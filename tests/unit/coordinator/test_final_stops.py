@@ -40,7 +40,7 @@ def test_the_last_save_of_a_job_that_is_ending_can_be_skipped() -> None:
 
 
 @pytest.mark.parametrize(
-    ("tracked", "after", "state"), [(True, 125, "STOPPING"), (True, 240, "CANCELLED"), (False, 21, "CANCELLED")]
+    ("tracked", "after", "state"), [(True, 125, "STOPPING"), (True, 1140, "CANCELLED"), (False, 21, "CANCELLED")]
 )
 def test_only_a_job_with_snapshots_waits_longer_for_its_nodes(tracked: bool, after: int, state: str) -> None:
     bench = running(tracked=tracked)

@@ -272,7 +272,7 @@ class OwnTraining:
             return self.moment()
 
     def close(self) -> None:
-        """Call it when the outermost loop is left, in whatever way. It waits for no other rank."""
+        """Call it when the outermost loop is left, in whatever way. It waits for other ranks only briefly."""
         if self._meeting and not self.run:
             self._meeting.cancel()
         self._running.close()
