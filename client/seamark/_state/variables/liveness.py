@@ -84,8 +84,8 @@ def _uses(instruction: dis.Instruction, code: CodeType) -> tuple[frozenset[str],
     if name in ("LOAD_NAME", "LOAD_GLOBAL") and value in READING_ALL:
         return frozenset({EVERYTHING}), frozenset()
     if name == "LOAD_CONST" and isinstance(value, CodeType) and code.co_name == "<module>":
-        # A comprehension or a lambda reads the module's variables as global ones.
-        return globals_of(value) if value.co_name.startswith("<") else frozenset(), frozenset()
+        # A comprehension, or a function that the loop defines, reads the module's variables as global ones.
+        return globals_of(value), frozenset()
     scopes = ("_FAST", "_DEREF", "_CLOSURE", "_NAME", *(["_GLOBAL"] if code.co_name == "<module>" else []))
     if not name.startswith(("LOAD", "STORE", "DELETE")) or not any(scope in name for scope in scopes):
         return frozenset(), frozenset()

@@ -120,7 +120,12 @@ class Level:
         Such a loop goes through optimizers, or the forward pass came before it. And no optimizer steps in two turns.
         """
         follows_forward = parent is not None and parent._nodes_at_entry != self._nodes_at_entry == autograd_nodes()
-        if self.trains or self.items.has_data_loader or not (self._yields_optimizers or follows_forward):
+        # Only the first optimizer decides, because a hook of its step may make nodes too, and on some ranks only.
+        if (
+            self.trains
+            or self.items.has_data_loader
+            or not (self._yields_optimizers or follows_forward or self.stepped)
+        ):
             return False
         turn = max(self.counted, self.items.taken)
         return self.stepped.setdefault(id(optimizer), turn) == turn

@@ -511,3 +511,24 @@ batches, total = iter(torch.utils.data.DataLoader(rows, 4, {order})), 0.0"""
     text = SCRIPT.replace("torch.randn(4, 4)", "next(batches)").replace("total = 0.0", begin)
     script.write_text(text.replace("    for step", "    sampler.set_epoch(epoch); generator.device\n    for step"))
     check_same_after_kill(trial, tmp_path, script, 13)
+
+
+def test_a_variable_that_only_a_function_of_the_loop_reads_is_restored(trial, tmp_path: Path, script: Path) -> None:
+    function = "        def scaled(loss): return scale * loss\n        total += update(optimizer, scaled(1) *"
+    text = SCRIPT.replace("        total += update(optimizer,", function).replace("finish(m", "    scale = 2\nfinish(m")
+    script.write_text("scale = 1\n" + text)
+    check_same_after_kill(trial, tmp_path, script, 13)
+
+
+def test_a_hook_that_uses_autograd_does_not_split_a_step(trial, tmp_path: Path, script: Path) -> None:
+    loop = """both = [optimizer, torch.optim.SGD(model.parameters())]
+optimizer.register_step_pre_hook(lambda *_: torch.autograd.graph.get_gradient_edge(model[0].bias) and None)
+for step in range(3):
+    model(torch.randn(4, 4)).sum().backward()
+    for number in range(2):
+        both[number].step()
+"""
+    script.write_text(SCRIPT.partition("total")[0] + loop)
+    assert trial(tmp_path, script, kill_at=7) == KILLED
+    assert trial(tmp_path, script) == 0
+    assert "step 2: continued" in read(tmp_path)
