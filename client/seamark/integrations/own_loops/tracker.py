@@ -71,7 +71,7 @@ class Tracker:
         self._reached: set[tuple[str, int]] = set()
         self._given_up: Level | None = None
         self._has_updated = self._has_voted = False
-        self._unnoticed = 0
+        self._unnoticed = self._updates_alone = 0
         self._unsaid = ""
         """A warning that waits for the next update. If the missing rank has failed, the restart comes first."""
 
@@ -320,7 +320,9 @@ class Tracker:
     def before_update(self, optimizer: Any, *, has_closure: bool = False) -> None:
         """Call it before each step of any optimizer, also one that a GradScaler may skip."""
         if self._given_up or self._is_left_to_others():
-            if reason := self._unsaid:
+            # With a closure, the step's collectives come after this hook.
+            self._updates_alone += bool(self._unsaid)
+            if (reason := self._unsaid) and self._updates_alone > has_closure:
                 self._unsaid = ""
                 found_trainings.leave_alone(reason, is_trainer=False)
             return
