@@ -153,7 +153,7 @@ def _save(folder: Path, path: Path, payload: object, guard: SaveGuard | None, st
     try:
         make_directory(folder)
         unfinished = place_for_saving(folder) / f"{path.name}.tmp"
-        with _new_file(unfinished, streaming) as content, _new_file(marker_of(unfinished)) as marker:
+        with _new_file(unfinished, streaming) as content, _new_file(marker_of(unfinished), streaming) as marker:
             _torch_save(payload, content)
             if guard is not None:
                 guard.check(f"{path} is not saved")

@@ -54,9 +54,9 @@ def preemption_grace(env: Mapping[str, str], announced: float) -> float:
     return max(announced, save_timeout(env)) if announced > PREEMPTION_GRACE else announced
 
 
-def longest_stop(env: Mapping[str, str]) -> float:
+def longest_stop(env: Mapping[str, str], periods: int = SAVE_PERIODS) -> float:
     """The most seconds from SIGTERM to the end of a job: first its workers have the time to save, then its writer."""
-    return (1 + SAVE_PERIODS) * save_timeout(env) + STOP_MARGIN
+    return (1 + periods) * save_timeout(env) + STOP_MARGIN
 
 
 def discarded_cause(status: int) -> Cause:

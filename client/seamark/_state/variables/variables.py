@@ -97,7 +97,8 @@ class Variables:
         for number, tensor in sorted(saved["tensors"].items(), key=lambda entry: entry[1].nbytes):
             if (room := room - tensor.nbytes) < 0:
                 large[number] = saved["tensors"].pop(number)
-        saved["initial"] = list(self._initial_numbers(saved["changes"]))
+        if initial := list(self._initial_numbers(saved["changes"])):
+            saved["initial"] = initial
         return entries(variables=saved) | ({LARGE_VARIABLES: large} if large else {})
 
     def small(self, *, looks: bool = True) -> dict[str, Any]:

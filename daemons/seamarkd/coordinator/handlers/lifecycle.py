@@ -395,7 +395,8 @@ class Lifecycle:
         deadline = job.stop_deadline + (longest_stop(job.spec.env) if _may_write(job) else 0.0)
         if job.nodes_to_stop and now >= deadline:
             # The workers of a node that drains keep the time to save that their agent gave them.
-            nodes, may_save = self._cluster.nodes, now < deadline + max(LONGEST_GRACE, longest_stop(job.spec.env))
+            grace = max(LONGEST_GRACE, longest_stop(job.spec.env, periods=1))
+            nodes, may_save = self._cluster.nodes, now < deadline + grace
             late |= {name for name in job.nodes_to_stop if not (may_save and name in nodes and nodes[name].draining)}
         if not late:
             return []
