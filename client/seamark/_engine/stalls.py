@@ -17,7 +17,7 @@ STALL_SECONDS = 2.0
 
 
 class Stalls:
-    """Those of one training. ``attempt`` is the same on all ranks."""
+    """Reports and finds the stalled ranks of one training. ``attempt`` is the same on all ranks."""
 
     def __init__(self, attempt: str) -> None:
         self.attempt, self._key = attempt, f"seamark/stalled/{attempt}"

@@ -24,7 +24,7 @@ class LoopState(ABC):
 
     @abstractmethod
     def for_snapshot(self) -> PackedState:
-        """The same with all else that a new process of this rank needs."""
+        """The packed objects, and everything else that a new process of this rank needs to resume."""
 
     def after_step(self) -> None:  # noqa: B027 - not every state needs it
         """Takes note of what a step has done."""

@@ -64,7 +64,7 @@ class Background(Generic[T]):
         return self._done.locked() and not self._outcome
 
     def ends_within(self, seconds: float) -> bool:
-        """Waits for the function, but no longer than this."""
+        """Waits at most so many seconds for the function, and returns whether it has ended."""
         if self.is_busy and self._done.acquire(timeout=seconds):
             self._done.release()
         return not self.is_busy

@@ -304,7 +304,7 @@ class Batches(Generic[Batch]):
             STEP_HOOKS.seconds += time.perf_counter() - entered - self._only_pass.last_seconds
             return unobserved
         with self._passes.taking():
-            # The generators at the begin of an epoch are kept in any case. Later, a loader may draw at any batch.
+            # The RNG state at the start of an epoch is always kept. Later, a loader may draw at any batch.
             may_draw = self._seed is None and type(self._batches) not in _WITHOUT_DRAWS
             generators, began = get_random_numbers() if may_draw else {}, time.perf_counter()
             batch = self._begin_epoch() if self._batches is None else self._take(self._batches)

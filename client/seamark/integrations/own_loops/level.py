@@ -143,9 +143,9 @@ class Level:
         }
 
     def packed_at_end(self, final: dict[str, Any] | None) -> bytes:
-        """The same for a loop that has ended, of which a new process repeats the last turn.
+        """The saved state of a loop that has ended. A new process repeats its last iteration.
 
-        If that turn gets older variables, ``final`` has those for the code after the loop.
+        If that iteration gets older variables, ``final`` has those for the code after the loop.
         """
         try:
             return to_bytes(self.packed() | {"variables": self.variables, "final variables": final})
