@@ -43,7 +43,7 @@ WORKLOADS: dict[str, tuple[Plan, Record]] = {
             "model": None,
             "megabytes": 100,
             "sleep": 0.02,
-            "save_every": 2.5,
+            "save_every": 2.8,
         },
     ),
     "finetuning": (

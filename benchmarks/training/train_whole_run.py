@@ -129,17 +129,14 @@ class LargeState:
         self._small = nn.Linear(4, 1)
         self.model = nn.ModuleList([self._large, self._small])
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.01)
-        # lm-resiliency copies the state in a later hook, so the step has to be complete by then.
-        self.optimizer.register_step_post_hook(self._change)
-
-    @torch.no_grad()
-    def _change(self, *_: object) -> None:
-        for weights in self._large:
-            weights[0] += 1
 
     def compute(self, step: int) -> float:
         """Makes the gradients. Returns the time asleep."""
         self._small(torch.ones(4)).sum().backward()
+        # Each tensor changes between two saves. To change all in each step would take 10 ms, and add noise.
+        with torch.no_grad():
+            for index in range(step % plan.interval, TENSORS, plan.interval):
+                self._large[index][0] += 1
         time.sleep(plan.sleep / 2)
         fail_if_planned(step)
         time.sleep(plan.sleep / 2)
