@@ -3,7 +3,7 @@
 # set is installed into a copy of .venv, which is removed afterwards.
 #
 #   scripts/test-frameworks.sh                       all sets
-#   scripts/test-frameworks.sh trl oldest            some of them: trl, deepspeed, torchtitan, megatron, oldest
+#   scripts/test-frameworks.sh trl oldest            some of them: trl, deepspeed, torchtitan, megatron, loggers, oldest
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -30,7 +30,7 @@ on_gpus() { # how many, the command...
     fi
 }
 
-(($#)) || set -- trl deepspeed torchtitan megatron oldest
+(($#)) || set -- trl deepspeed torchtitan megatron loggers oldest
 for name; do
     echo "== $name"
     case $name in
@@ -56,6 +56,10 @@ for name; do
         PIP_CONSTRAINT=<(echo torch==2.15.0) install torchtitan==0.4.0 torch==2.15.0
         on_gpus 2 python -m pytest tests/gpu/test_auto_resume_torchtitan.py
         ;;
+    loggers)
+        install wandb mlflow-skinny sqlalchemy alembic optuna
+        python -m pytest tests/integration/auto_resume/test_loggers_and_sweeps.py
+        ;;
     megatron)
         # This release needs torch.jit.script at its import, and torch 2.16 has removed that.
         PIP_CONSTRAINT=<(echo 'torch==2.14.*') install megatron-core==0.16.1 'torch==2.14.*'
@@ -72,7 +76,7 @@ for name; do
             python -m pytest tests/integration/frameworks/test_auto_resume_transformers.py -k change_no_step
         ;;
     *)
-        echo "test-frameworks.sh: no set is called $name: give trl, deepspeed, torchtitan, megatron or oldest" >&2
+        echo "test-frameworks.sh: no set is called $name: give trl, deepspeed, torchtitan, megatron, loggers or oldest" >&2
         exit 2
         ;;
     esac

@@ -36,7 +36,8 @@ class Report(TrainerCallback):
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         global protection
         line = {"rank": args.process_index, "pid": os.getpid(), "at": time.monotonic(), "step": state.global_step}
-        with open(f"{os.environ['BENCHMARK_REPORTS']}/{os.getpid()}.jsonl", "a") as file:
+        # With an opener, --auto-resume does not take the file for a log, and leaves the repeated steps in it.
+        with open(f"{os.environ['BENCHMARK_REPORTS']}/{os.getpid()}.jsonl", "a", opener=os.open) as file:
             file.write(json.dumps(line | {"began": began, "imports": imports, "protection": protection}) + "\n")
         protection = 0.0
 

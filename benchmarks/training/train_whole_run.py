@@ -154,7 +154,8 @@ def fail_if_planned(step: int) -> None:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
     dist.barrier()
     if rank == ranks - 1:
-        mark.touch()
+        # Unlike touch(), this is no output that --auto-resume would hide from the next set-up.
+        os.mknod(mark)
         if kind == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
     if kind == "preemption":
@@ -238,7 +239,8 @@ def bits() -> str:
 
 
 def report(**fields: object) -> None:
-    with open(f"{os.environ['BENCHMARK_REPORTS']}/{rank}.jsonl", "a") as file:
+    # With an opener, --auto-resume does not take the file for a log, and leaves the repeated steps in it.
+    with open(f"{os.environ['BENCHMARK_REPORTS']}/{rank}.jsonl", "a", opener=os.open) as file:
         print(json.dumps({"pid": os.getpid(), "at": time.monotonic(), **fields}), file=file)
 
 

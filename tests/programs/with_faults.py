@@ -49,7 +49,8 @@ def after_update(optimizer, *_):
     digest = hashlib.sha256(b"".join(tensor.reshape(-1).view(torch.uint8).numpy().tobytes() for tensor in tensors))
     seen.add(digest.hexdigest())
     steps_of_process += 1
-    with REPORTS.open("a") as file:
+    # With an opener, --auto-resume does not take the file for a log, and leaves the repeated steps in it.
+    with open(REPORTS, "a", opener=os.open) as file:
         line = {"event": "step", "sha256": digest.hexdigest(), "pid": PID, "at": time.monotonic()}
         print(json.dumps(line), file=file)
     reach("update")
@@ -64,7 +65,8 @@ def reach(moment, before=lambda: None):
         is_victim = (0 if moment == "save" else (number + 1) % RANKS) == RANK and os.getpid() == PID
         if is_victim and planned == moment and len(seen) >= int(steps) and steps_of_process:
             before()
-            done.write_text(str(time.monotonic()))
+            with open(done, "a", opener=os.open) as file:
+                file.write(str(time.monotonic()))
             if moment not in ("term", "pause"):
                 os.kill(PID, signal.SIGKILL)
             if moment == "term":

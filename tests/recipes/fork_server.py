@@ -92,13 +92,14 @@ def run_ranks(ranks, resumes, timeout):
 
 def run_job(ranks, timeout):
     import seamark.tracking.tracked  # noqa: F401 - as a keeper does
-    from seamark._base.environment import AUTO_RESUME, MEMORY_FD
+    from seamark._base.environment import AUTO_RESUME, GENERATION, MEMORY_FD
     from seamark._base.system_calls import memfd_create
     from seamark._storage.last_save import save_all
     from seamark._worker.host_memory import MEMFD_NAME, host_memory
 
     os.environ.update({AUTO_RESUME: str(os.getpid()), MEMORY_FD: str(memfd_create(MEMFD_NAME))})
-    for _ in range(1 + RESTARTS):
+    for restarts in range(1 + RESTARTS):
+        os.environ[GENERATION] = str(restarts)
         if (code := run_ranks(ranks, True, timeout)) in (0, PREEMPTED, ABORTED):
             break
     if code:

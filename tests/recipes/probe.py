@@ -29,7 +29,8 @@ def _append(name, text):
 
 
 def visit(line):
-    _append("lines", f"{line}\n")
+    """Notes a line, and the number of updates before it."""
+    _append("lines", f"{line} {_append('updates', '') // 2}\n")
 
 
 def fail(number, kind, *, rank, visit):
@@ -42,9 +43,10 @@ def fail(number, kind, *, rank, visit):
     if kind == "exception":
         raise RuntimeError(f"the planned failure {number}")
     from seamark import preemption
+    from seamark._worker.script_handlers import stop_request
 
-    (RECORDS / "sigterm").touch()
-    while not preemption.has_sigterm():
+    os.mknod(RECORDS / "sigterm")
+    while not preemption.has_sigterm() and not stop_request():
         time.sleep(0.01)
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import torch
+from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
 
 from recipes import probe
 from recipes.choices import PLAIN, Recipe, is_valid
@@ -19,9 +20,10 @@ from recipes.runners import Runners, ranks_of
 from recipes.script import script_of, statements, with_calls
 
 PREEMPTED = 143
+APPENDED = ("csv", "jsonl", "tensorboard")
 PROGRESS = re.compile(
     r"auto-resume is attached|the training continues from step \d+, which is saved in \S+$|an earlier run has left"
-    r"|step \d+: (continued|the state is saved)|shares GPU|the script is started again"
+    r"|step \d+: (continued|the state is saved)|shares GPU|the run keeps its output|the script is started again"
 )
 """The notes that only say what Seamark does. The last one follows a failure in the set-up."""
 
@@ -36,9 +38,6 @@ class Limit(NamedTuple):
 LIMITS = {
     "the start of an epoch runs again with later weights": Limit(
         lambda recipe: recipe["evaluation"] == "start", "later weights"
-    ),
-    "the script loads its own checkpoint, and there is no snapshot yet": Limit(
-        lambda recipe: recipe["checkpoints"] == "resumed", "before the first snapshot"
     ),
 }
 
@@ -70,11 +69,12 @@ def try_recipe(runners: Runners, home: Path, recipe: Recipe, seed: int) -> Verdi
     elif not code:
         # With another split, the script may take other branches.
         assert len(_records(job, "failures-*")) == len(failures), "a planned failure has not happened"
-    if code:
-        return Verdict("the job fails", f"exit code {code}: {_last_error(job)}")
-    verdict = next(_differences(plain, job, recipe), Verdict())
+    failure = Verdict("the job fails", f"exit code {code}: {_last_error(job)}")
+    verdict = failure if code else next(_differences(plain, job, recipe), Verdict())
+    # Of a failed job, only the reason for its end counts.
+    said = re.findall("the run has not finished.*", (job / "terminal").read_text()) if code else _warnings(job)
     for name, limit in LIMITS.items():
-        if verdict.is_failure and limit.applies(recipe) and any(limit.warning in note for note in _warnings(job)):
+        if verdict.is_failure and limit.applies(recipe) and any(limit.warning in note for note in said):
             return Verdict("documented limit", f"{name} ({verdict.kind})")
     return verdict
 
@@ -104,14 +104,22 @@ def _planned_failures(script: str, plain: Path, recipe: Recipe, seed: int) -> di
     for number, kind in enumerate(kind for kind in (recipe["failure"], recipe["second_failure"]) if kind != "no"):
         chance = random.Random(f"{seed} {number}")
         share, rank = chance.random(), chance.randrange(2) % ranks_of(recipe)
-        visits = Counter(map(int, _records(plain, f"lines-{rank}")))
+        lines = [tuple(map(int, record.split())) for record in _records(plain, f"lines-{rank}")]
+        # As docs/train/same-run.md says, a job that is stopped before its first step leaves no run.
+        needs_run = recipe["output"] != "no" or recipe["handler"] != "no" or recipe["log"] in APPENDED
+        early = Counter(
+            line for line, updates in lines if kind == "sigterm" and needs_run and updates < min(5, lines[-1][1])
+        )
+        visits = Counter(line for line, _ in lines) - early
         lots = {
             line: random.Random(f"{seed} {number} {texts[line]}").expovariate(min(count, 8))
             for line, count in visits.items()
             if line not in calls
         }
         line = min(lots, key=lots.get)
-        calls[line] = f'probe.fail({number}, "{kind}", rank={rank}, visit={1 + int(share * visits[line])})'
+        calls[line] = (
+            f'probe.fail({number}, "{kind}", rank={rank}, visit={1 + early[line] + int(share * visits[line])})'
+        )
     return calls
 
 
@@ -145,11 +153,18 @@ def _results(home: Path) -> dict[str, str]:
 
 def _files(home: Path) -> dict[str, str]:
     def content(path: Path) -> object:
+        if path.name.startswith("board-"):
+            events = (event for file in sorted(path.iterdir()) for event in LegacyEventFileLoader(str(file)).Load())
+            return [(event.step, str(event.summary)) for event in events if event.HasField("summary")]
         if path.is_dir():
             return "a directory"
         return torch.load(path, map_location="cpu") if path.suffix == ".pt" else path.read_bytes().split(b"\n")
 
-    return probe.digests({path.name: content(path) for path in sorted((home / "work").iterdir())})
+    tree = {}
+    for path in sorted((home / "work").rglob("*")):
+        if ".tfevents." not in path.name:
+            tree.setdefault(re.sub(r"\d{19}", "TIME", str(path.relative_to(home))), []).append(content(path))
+    return probe.digests(tree)
 
 
 def _warnings(home: Path) -> set[str]:

@@ -131,6 +131,8 @@ class Metadata(TypedDict, total=False):
     """The script's own loops that are running, from the outside in (``integrations/own_loops``)."""
     logs: dict[str, int]
     """The sizes of the text files that the script is writing."""
+    taken_at: float
+    """The time of the snapshot, which tells the script's earlier files from its later ones."""
     position_in_the_epoch: PackedPosition | None
     """That of the loader whose batches are the steps."""
     place: tuple[Any, ...]

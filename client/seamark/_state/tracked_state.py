@@ -51,6 +51,9 @@ class TrackedState(LoopState):
         TypeError: one of them can't be saved.
     """
 
+    is_cut_short = False
+    """Whether the script has left out the rest of an epoch because of a signal."""
+
     def __init__(
         self, given: Mapping[str, Any], position: Callable[[], PackedState], left_out: Collection[int] = ()
     ) -> None:
@@ -130,7 +133,7 @@ class TrackedState(LoopState):
     @property
     def is_mid_step(self) -> bool:
         """Whether the step in progress has state that no snapshot would have."""
-        return self.gradients.are_hidden or bool(self.state.scaler_stages())
+        return self.is_cut_short or self.gradients.are_hidden or bool(self.state.scaler_stages())
 
     def before_snapshot(self) -> None:
         """All ranks call this together, before each vote."""

@@ -79,6 +79,29 @@ class Area(NamedTuple):
             fd, _PREAMBLE.pack(next(counts), len(data), zlib.crc32(data)) + data, next(places)
         )
 
+    def append(self, data: bytes) -> None:
+        """Adds to the data of an area that is used as a log, inside of `locked`. The header has its size."""
+        size = int(self.read_header() or 0)
+        if os.pwrite(self.fd, data, self.start + _DATA + size) == len(data):
+            self.write_header(b"%d" % (size + len(data)))
+
+    def read_appended(self, start: int) -> bytes:
+        """That log from a position on."""
+        return os.pread(self.fd, max(0, int(self.read_header() or 0) - start), self.start + _DATA + start)
+
+    def table(self) -> tuple[int, int]:
+        """The descriptor and the position of further room beside that log."""
+        return self.fd, self.start + _DATA + _DATA // 2
+
+    @contextlib.contextmanager
+    def locked(self) -> Iterator[None]:
+        """Keeps other processes out. Unlike `held`, it may be nested, and a forked child does not inherit it."""
+        fcntl.lockf(self.fd, fcntl.LOCK_EX, 1, self.start)
+        try:
+            yield
+        finally:
+            fcntl.lockf(self.fd, fcntl.LOCK_UN, 1, self.start)
+
     def allocated(self) -> int:
         """The size of the data."""
         return int.from_bytes(os.pread(self.fd, 8, self.start + _DATA - 8), "little")

@@ -33,6 +33,8 @@ from seamark.protocol import legacy
 RLIMIT_LOCKS = 10
 """This limit has the mark that all processes below a worker inherit (``keeper/base/marks.py``)."""
 SETS = "launched ranks"
+RECORD = "record "
+"""With the number of a set and a space, it begins the name of the area that has the record of its run."""
 TOKEN_KEY = "seamark/launched ranks"
 TOO_MANY = f"more than {progress.MOST_LAUNCHED} ranks were started below one worker"
 IN_TURN = "a fault starts the whole command again, with its earlier trainings: start a job for each training"
@@ -105,6 +107,14 @@ def rank_memory() -> HostMemory | None:
     return _memory_of_set(worker, number) if number else None
 
 
+def job_memory() -> HostMemory | None:
+    """The memory that a worker and all processes below it share; None if this process can't reach it."""
+    with contextlib.suppress(OSError):
+        worker = Worker.read()
+        return HostMemory(_open(worker.pid, worker.memory, MEMFD_NAME)) if worker else host_memory()
+    return None
+
+
 def set_number() -> int:
     """That of the set which this process belongs to, or would. It is 1 for Seamark's own ranks, and 0 for no rank."""
     if is_launched_rank() or _process.refusal:
@@ -170,6 +180,9 @@ def _join(worker: Worker) -> str:
         number = known[0].number
         for earlier in before.outdated(number, command) if number != before.number else ():
             for area in _memory_of_set(worker, earlier).areas().values():
+                area.free()
+            records = HostMemory(_open(worker.pid, worker.memory, MEMFD_NAME)).areas(f"{RECORD}{earlier} ")
+            for area in records.values() if earlier < number else ():
                 area.free()
         _process.memory, _process.number = _memory_of_set(worker, number), number
         os.environ[PROGRESS_FD] = str(own_page := progress.create())

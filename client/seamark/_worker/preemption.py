@@ -79,11 +79,11 @@ def take_sigterm_back() -> None:
 def end_at_sigterm() -> None:
     """Undoes ``preempted()``: SIGTERM ends this process at once again, also one that it has received already.
 
-    If the script has called ``on_preemption``, nothing changes.
+    If the script has called ``on_preemption``, nothing changes. Its own handler does not get the signal again.
     """
     if _save is None and _handler_installed and threading.current_thread() is threading.main_thread():
         _remove_handler()
-        if _sigterm_received:
+        if _sigterm_received and _handler_before is None:
             os.kill(os.getpid(), signal.SIGTERM)
 
 

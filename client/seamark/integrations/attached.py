@@ -28,6 +28,7 @@ import contextlib
 import dataclasses
 import functools
 import itertools
+import math
 import os
 import re
 import shlex
@@ -42,7 +43,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from seamark._base.environment import TRAINER_DIR, VERIFY_SEED
+from seamark._base.environment import TRAINER_DIR
 from seamark._base.user_code import is_users_class
 from seamark._engine.save_schedule import FOR_AUTO_RESUME
 from seamark._engine.training_run import TrainingRun, explained
@@ -56,7 +57,7 @@ from seamark._state.variables.kinds import CONTAINERS
 from seamark._state.variables.scopes import Scopes
 from seamark._state.variables.variables import Variables
 from seamark._torch.group import gather, own_rank
-from seamark._worker import launched
+from seamark._worker import launched, script_handlers
 from seamark._worker.hook_errors import contained
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import current_call, why_no_rank
@@ -66,10 +67,11 @@ from seamark.integrations import found_trainings
 from seamark.integrations.attaching import Unsupported, reason_of, refuse
 from seamark.integrations.attributes import AttributeState, Holder
 from seamark.integrations.frozen import FrozenWeights
+from seamark.integrations.runs.names import DIRECTORY
+from seamark.integrations.runs.run import RUN
+from seamark.integrations.runs.trainings import RecordedTraining, describe, packed_files
 from seamark.tracking.pending_state import PendingState
 
-DIRECTORY = "_seamark"
-"""Its name in the framework's output directory. transformers does not upload what begins with an underscore."""
 ATTRIBUTES = "attributes"
 """The name of the `AttributeState` among the objects."""
 DATE = re.compile(r"20\d\d[-_./]?[01]\d[-_./]?[0-3]\d|1\d{9}")
@@ -94,6 +96,7 @@ class AttachedTraining:
         run: that of ``fit`` or ``train``, which also use it for the framework's checkpoints.
 
     Attributes:
+        recorded: its place in the record of the run; None without ``output``.
         saved: after `begin`, what the framework has added to the state that was found; None if there is none.
         has_ended: whether that state is from after the last step.
     """
@@ -109,12 +112,18 @@ class AttachedTraining:
         self.run = run or TrainingRun(self._call, FOR_AUTO_RESUME(settings.save_every))
         # A later training must not take the state of the first one for its own.
         is_first = output is not None and not _has_ended and launched.set_number() == 1
-        chosen = os.environ.get(TRAINER_DIR) if is_first else None
-        directory = gather("" if output is None else os.path.join(chosen or output, name))[0]
-        self._was_interrupted = os.path.isdir(directory) and os.path.abspath(directory) not in _has_ended
         with explained():
+            self.recorded = None if output is None else RecordedTraining(None, str(output), name, is_first=is_first)
+            directory = self.recorded.directory if self.recorded else ""
+            self._was_interrupted = (
+                self.recorded is not None and self.recorded.was_there and os.path.abspath(directory) not in _has_ended
+            )
             self.run.open(directory, "the trainer")
-        if is_first and not chosen and own_rank() == 0 and (advice := about_later_runs(self.directory, sys.argv)):
+            if self.recorded:
+                self.recorded.open(has_begun=self.has_begun)
+        # With the flag, the run's record leads a later job to the directory.
+        is_lost = is_first and not RUN.pid and not os.environ.get(TRAINER_DIR)
+        if is_lost and own_rank() == 0 and (advice := about_later_runs(self.directory, sys.argv)):
             tell_user(advice)
         self.run.look_for_snapshot()
         self.saved: dict[str, Any] | None = None
@@ -147,6 +156,7 @@ class AttachedTraining:
                 if not isinstance(error[1], SystemExit):
                     self.run.leave()
             self._state = self._pending = self._position.epoch = None
+            RUN.end_training()
 
     def begin(
         self,
@@ -159,6 +169,7 @@ class AttachedTraining:
         left_out: Iterable[int] = (),
         managed: Sequence[object] = (),
         shard: tuple[int, ...] = (),
+        loader: object = None,
     ) -> None:
         """Looks for a saved state, when the framework has made its objects and is about to train.
 
@@ -172,6 +183,7 @@ class AttachedTraining:
             left_out: the ids of further parameters that the models need not save, because another object does.
             managed: objects that are left alone, whichever attribute leads to them.
             shard: this rank's part of the model, if its parameters are divided but are no DTensors.
+            loader: has the batches. Its length is a part of the fingerprint.
 
         Raises:
             Unsupported: an object can't be saved. The other methods then do nothing.
@@ -180,10 +192,18 @@ class AttachedTraining:
             self._beside, self._frozen = beside, FrozenWeights(frozen)
             self._attributes = AttributeState(holders, [*objects.values(), *managed])
             state, run = self._tracked(objects, {*self._frozen.ids, *left_out}), self.run
+            # A checkpoint that the framework has loaded has changed the objects.
+            built = (
+                describe(objects, state.state.settings.first, {"the loader": loader}) if RUN.pid and not step else {}
+            )
+        RUN.end_set_up()
         if shard:
             state.state.shard, state.state.is_sharded = shard, True
         with explained():
-            if found := run.restore(state, max_overhead=self._max_overhead, loaded_step=step):
+            found = run.restore(state, max_overhead=self._max_overhead, loaded_step=step)
+            if self.recorded:
+                self.recorded.accept(built, has_state=found is not None)
+            if found:
                 saved = metadata(found.state)
                 self._frozen.check(saved.get("frozen_weights"), found.step, self.directory)
                 self.has_ended, self.saved = saved["loop"]
@@ -197,7 +217,9 @@ class AttachedTraining:
                 )
         self._state, state.epoch = state, self._position.present_epoch
         self._running.enter_context(run.running(state))
-        state.keep_variables(Variables(_baseline_of(state, self._attributes, managed)))
+        state.keep_variables(Variables(baseline := _baseline_of(state, self._attributes, managed)))
+        script_handlers.WATCHERS.add(baseline)
+        script_handlers.WATCHERS.add(self._attributes)
         self._note_end(has_ended=False)
         if name and own_rank() == 0:
             tell_user(f"auto-resume is attached to {name}")
@@ -229,7 +251,11 @@ class AttachedTraining:
             with explained():
                 self._pending.load()
             self._call.stamp("state_ready")
+            if RUN.outputs.is_replaying and not is_last:
+                RUN.outputs.begin_later_weights(self._pending.saved.get("taken_at", math.inf))
             if is_last:
+                if self.recorded:
+                    self.recorded.resume(self._pending.saved, self.run.step)
                 self._attributes.name_losses()
                 self._pending = None
 
@@ -287,8 +313,15 @@ class AttachedTraining:
         """Around the writing of the framework's own checkpoint."""
         return self._call.saving()
 
-    def end(self) -> None:
-        """Keeps the final state, so that a fault in the rest of the script does not repeat the training."""
+    def end(self, *, is_early: bool = False) -> None:
+        """Keeps the final state, so that a fault in the rest of the script does not repeat the training.
+
+        Args:
+            is_early: whether the trainer has stopped before its last step. After a signal, that is no end.
+        """
+        if self._state and RUN.pid and any(gather(is_early and script_handlers.stop_request())):
+            return
+        script_handlers.forget_requests()
         if self._state and self.directory:
             with contained(RuntimeError), explained():
                 if not self.has_ended:
@@ -303,12 +336,15 @@ class AttachedTraining:
 
     def _packed_loop(self) -> dict[str, Any]:
         own = entries(loop=(self.has_ended, self._beside()), frozen_weights=self._frozen.packed())
-        return own | self._position.packed_epoch()
+        return own | self._position.packed_epoch() | (packed_files() if RUN.pid else {})
 
     def _note_end(self, *, has_ended: bool) -> None:
         if self.directory:
             _has_ended[os.path.abspath(self.directory)] = has_ended
-            _remove_at_exit(os.getpid())
+            if RUN.pid:
+                RUN.is_unfinished = not all(_has_ended.values())
+            else:
+                _remove_at_exit(os.getpid())
 
 
 def about_later_runs(directory: str, command: Sequence[str]) -> str:
@@ -317,8 +353,7 @@ def about_later_runs(directory: str, command: Sequence[str]) -> str:
     dates = DATE.findall(os.path.relpath(output))
     # The user's own words are the same in the next run, but a launcher's command may make new ones each time.
     is_typed = not launched.is_below_launcher() and all(date in " ".join(command) for date in dates)
-    # No run follows those of ``seamark verify``, whose directories are temporary.
-    if not dates or is_typed or VERIFY_SEED in os.environ:
+    if not dates or is_typed:
         return ""
     # Lightning's directory has a checksum of the arguments in its name.
     also = "" if os.path.basename(directory) == DIRECTORY else "keep the script's arguments the same, and "

@@ -121,6 +121,18 @@ class AttributeState:
                 attributes = vars(self._holders[owner].thing)
                 attributes[name] = decoded(saved, attributes.get(name))
 
+    def before_handler(self, handler: Any) -> Callable[[], list[Callable[[], bool]]]:
+        """See ``script_handlers.Watcher``. The scalars that the handler sets count as first values from then on."""
+        before = {path: value for path, _, value in self._attributes()}
+
+        def after() -> list[Callable[[], bool]]:
+            now = {path: value for path, _, value in self._attributes() if type(value) in SCALARS}
+            flags = {path: value for path, value in now.items() if before.get(path) is not value}
+            self._first |= {path: _read(value) for path, value in flags.items()}
+            return [lambda: any(flags.get(path, self) is value for path, _, value in self._attributes())] * bool(flags)
+
+        return after
+
     def name_losses(self) -> None:
         """Tells the user what the loaded state does not have."""
         if self._lost:

@@ -6,6 +6,7 @@ import sys
 
 from seamark._worker.hook_errors import has_failed
 from seamark._worker.notices import tell_user
+from seamark.integrations.runs.run import RUN
 
 NOTHING = (
     "--auto-resume has found no training, so the script runs as without it. It needs a Trainer of transformers, "
@@ -30,6 +31,7 @@ def has_found_trainer() -> bool:
 def leave_alone(reason: str, *, is_trainer: bool = True) -> None:
     """Tells the user why a training gets no snapshots."""
     note_found(is_trainer=is_trainer)
+    RUN.leave_unprotected()
     tell_user(f"this training runs as without auto-resume, because {reason}")
 
 

@@ -1,8 +1,8 @@
 """Lets a Lightning training that continues write the files of an undisturbed one.
 
 A new trainer would log to a new ``version_N``, overwrite its ``metrics.csv``, and add ``-v1`` to the name of a
-checkpoint that a repeated step writes again. It needs to know better before a snapshot can be loaded, so a small file
-beside the saved state has what is needed.
+checkpoint that a repeated step writes again. It needs to know better before a snapshot can be loaded, so the
+run's record has what is needed.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import csv
 import json
-import logging
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -18,11 +17,13 @@ from typing import Any
 from seamark._base.patching import replaced, wrapped
 from seamark._torch.group import gather, own_rank
 from seamark._worker.notices import tell_user
+from seamark.integrations import auto_resume
+from seamark.integrations.attached import AttachedTraining
 from seamark.integrations.lightning_loop import open_without_deleting, package_of, set_version, trained_batches
 
-log = logging.getLogger("seamark")
-
-NOTE = "lightning.json"
+OLD_NOTE = "lightning.json"
+"""Up to release 0.4.0, this file had what the record has now."""
+CONTINUED = ("WandbLogger", "MLFlowLogger")
 
 
 class Files:
@@ -30,15 +31,18 @@ class Files:
 
     Args:
         trainer: is about to fit.
-        directory: of the saved state.
+        training: has the record.
         continues: whether an earlier process has begun this training.
     """
 
-    def __init__(self, trainer: Any, directory: str, *, continues: bool) -> None:
-        self._trainer, self._path, self._continues = trainer, Path(directory, NOTE), continues
-        self._earlier: dict[str, Any] = gather(self._read() if continues and own_rank() == 0 else {})[0]
-        self._names: dict[str, int] = dict(self._earlier.get("names", {}))
-        """The names that ModelCheckpoint has found free, each with the number of trained batches at that moment."""
+    def __init__(self, trainer: Any, training: AttachedTraining, *, continues: bool) -> None:
+        assert training.recorded is not None
+        self._trainer, self._recorded, self._continues = trainer, training.recorded, continues
+        self._note = f"lightning {training.run.training.number}"
+        self._earlier: dict[str, Any] = gather(self._read(training.directory) if continues and own_rank() == 0 else {})[
+            0
+        ]
+        """Under "names", those that ModelCheckpoint has found free, with the trained batches at that moment."""
         self._checkpoint: str | None = None
         self._tables: list[_Table] = []
 
@@ -55,6 +59,8 @@ class Files:
                     writer = open_without_deleting(trainer, logger) if has_state else logger.experiment
                     self._tables.append(table := _Table(writer))
                     stack.enter_context(wrapped(writer, save=table.save))
+                elif auto_resume.is_on() and type(logger).__name__ in CONTINUED:
+                    continue
                 elif has_state and logger not in self._numbered_loggers():
                     tell_user(f"the training goes on, but {type(logger).__name__} may begin a new run: give it an id")
             for callback in trainer.checkpoint_callbacks:
@@ -74,16 +80,9 @@ class Files:
 
     def write(self) -> None:
         """Call it when the training begins."""
-        if own_rank() != 0:
-            return
-        versions = [logger.version for logger in self._numbered_loggers()]
-        note = json.dumps({"versions": versions, "checkpoint": self._checkpoint, "names": self._names})
-        try:
-            self._path.parent.mkdir(parents=True, exist_ok=True)
-            (new := self._path.with_suffix(".new")).write_text(note)
-            new.replace(self._path)
-        except OSError as error:
-            log.warning("after a fault, logs and checkpoints will get new names: %s", error)
+        if own_rank() == 0:
+            versions = [logger.version for logger in self._numbered_loggers()]
+            self._recorded.note(self._note, {"versions": versions, "checkpoint": self._checkpoint})
 
     def packed(self) -> list[Any]:
         """How far the logs are."""
@@ -94,12 +93,15 @@ class Files:
         for table, (count, waiting) in zip(self._tables, packed, strict=False):
             table.go_back(count, waiting)
 
-    def _read(self) -> dict[str, Any]:
-        try:
-            return dict(json.loads(self._path.read_text()))
-        except (OSError, ValueError) as error:
-            tell_user(f"the training goes on, but its logs and checkpoints may get new names: {error}")
-            return {}
+    def _read(self, directory: str) -> dict[str, Any]:
+        notes, found, prefix = self._recorded.notes, {}, f"{self._note} "
+        with contextlib.suppress(OSError, ValueError):
+            found = dict(json.loads(Path(directory, OLD_NOTE).read_text()))
+        if not (found := found | notes.get(self._note, {})):
+            tell_user("the training goes on, but its record lacks the names of its logs, so these may get new names")
+        names = {self._recorded.portable(path): batches for path, batches in found.get("names", {}).items()}
+        names |= {name.removeprefix(prefix): batches for name, batches in notes.items() if name.startswith(prefix)}
+        return found | {"names": names}
 
     def _numbered_loggers(self) -> list[Any]:
         kinds = package_of(self._trainer).loggers
@@ -108,11 +110,11 @@ class Files:
 
     def _exists(self, file_exists: Callable[[str, Any], bool], path: str, trainer: Any) -> bool:
         """A file does not count if it is from a step that is repeated."""
-        batches, _ = trained_batches(trainer)
-        if self._earlier.get("names", {}).pop(path, -1) < batches and file_exists(path, trainer):
+        (batches, _), name = trained_batches(trainer), self._recorded.portable(path)
+        if self._earlier.get("names", {}).pop(name, -1) < batches and file_exists(path, trainer):
             return True
-        self._names[path] = batches
-        self.write()
+        if own_rank() == 0:
+            self._recorded.note(f"{self._note} {name}", batches)
         return False
 
 

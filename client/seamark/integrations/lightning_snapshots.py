@@ -27,11 +27,12 @@ from seamark._torch.group import own_rank, world_size
 from seamark._worker.notices import some, tell_user
 from seamark.integrations import auto_resume, found_trainings
 from seamark.integrations import lightning_loop as inside
-from seamark.integrations.attached import DIRECTORY, AttachedTraining, refused_together
+from seamark.integrations.attached import AttachedTraining, refused_together
 from seamark.integrations.attaching import Unsupported, attaching, refuse, release_in, with_limits
 from seamark.integrations.attributes import SCALARS, Holder
 from seamark.integrations.lightning_data import Loaders
 from seamark.integrations.lightning_files import Files
+from seamark.integrations.runs.names import DIRECTORY
 
 OLDEST, NEWEST = (2, 5), (2, 6)
 """The releases between which this module is tested."""
@@ -192,7 +193,7 @@ class FitLoop:
             objects, holders = self._objects(), self._holders()
         # Outside of a step, the parameters of FSDP1 are plain tensors with this rank's part.
         shard = (own_rank(),) if _is_a(trainer.strategy, "FSDPStrategy") else ()
-        training.begin(name, step, objects, holders, self._beside, shard=shard)
+        training.begin(name, step, objects, holders, self._beside, shard=shard, loader=trainer.train_dataloader)
         if self._left_out and training.saved is None:
             cure = f"remove {training.directory}" if training.directory else "start the job again"
             with explained():
@@ -260,7 +261,7 @@ class FitLoop:
 
     def _end(self, on_train_end: Callable[[], None]) -> None:
         # The final state is from before these hooks, so that they can run again as they did the first time.
-        self._training.end()
+        self._training.end(is_early=self._trainer.should_stop)
         on_train_end()
 
     # --- the state -----------------------------------------------------------------------------------------
@@ -357,7 +358,7 @@ class AsWithoutSeamark(FitLoop):
 
     def __init__(self, trainer: Any, training: AttachedTraining) -> None:
         super().__init__(trainer, training)
-        self._files = Files(trainer, training.directory, continues=self._has_state or training.has_begun)
+        self._files = Files(trainer, training, continues=self._has_state or training.has_begun)
         self._batches: Iterator[Any] | None = None
         self._first_index = 0
         """That of the epoch's first batch. It is above 0 if Lightning has continued from its own checkpoint."""

@@ -11,6 +11,7 @@ from seamark._base.after_import import AfterImport
 from seamark._base.environment import AUTO_RESUME
 
 _rank: object = None
+_adopted = ""
 
 
 def seed_as_at_first(rank: object) -> None:
@@ -25,10 +26,11 @@ def seed_as_at_first(rank: object) -> None:
 
 def adopt_seed(of_job: str) -> None:
     """Seeds this process again, as in the earlier job whose training it resumes. Call it before the script."""
-    if of_job and of_job != os.environ.get(AUTO_RESUME):
-        os.environ[AUTO_RESUME] = of_job
+    global _adopted
+    if of_job and of_job != (_adopted or os.environ.get(AUTO_RESUME)):
+        _adopted = of_job
         seed_as_at_first(_rank)
 
 
 def _seed() -> int:
-    return zlib.crc32(f"{os.environ.get(AUTO_RESUME)} {_rank}".encode(errors="replace"))
+    return zlib.crc32(f"{_adopted or os.environ.get(AUTO_RESUME)} {_rank}".encode(errors="replace"))

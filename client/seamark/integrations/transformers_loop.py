@@ -185,7 +185,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
 
     # --- callbacks -----------------------------------------------------------------------------------------
 
-    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+    def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         """Called when the model and the optimizer are ready."""
         trainer, training = self._trainer, self._training
         try:
@@ -196,7 +196,16 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
                         trainer.deepspeed, objects["schedule"], holders, frozen
                     )
                 name = self._name() if self._is_named else ""
-            training.begin(name, state.global_step, objects, holders, self._beside, frozen, left_out)
+            training.begin(
+                name,
+                state.global_step,
+                objects,
+                holders,
+                self._beside,
+                frozen,
+                left_out,
+                loader=given.get("train_dataloader"),
+            )
         except Unsupported as reason:
             found_trainings.leave_alone(str(reason))
             return
@@ -234,7 +243,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         """Called when the trainer has loaded its best model."""
         if self._saved is not None:
             self._load(is_last=True)
-        self._training.end()
+        self._training.end(is_early=self._trainer.state.global_step < self._trainer.state.max_steps)
 
     # --- the loop ------------------------------------------------------------------------------------------
 

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING
 from seamark._base.after_import import AfterImport
 from seamark.integrations import auto_resume
 from seamark.integrations.own_loops import hooks
-from seamark.integrations.own_loops.index import INDEX
 from seamark.verifying.guard import FileGuard
 from seamark.verifying.records import RunFiles
 
@@ -45,7 +44,7 @@ def main(directory: str, script: str, *arguments: str) -> None:
     sys.argv = [script, *arguments]
     if auto_resume.is_on():
         # Otherwise the name of its directory would come from this module's arguments, and differ from run to run.
-        INDEX.open(sys.argv)
+        hooks.begin_script(sys.argv)
     # The script stays ``__main__`` after its end, as under Python: its files may refer to its classes.
     module = sys.modules["__main__"] = ModuleType("__main__")
     try:

@@ -18,6 +18,8 @@ PREEMPTION_GRACE = DEFAULT_SAVE_TIMEOUT
 """Seconds that workers have for an emergency checkpoint when their host is taken away, unless the job sets them."""
 LONGEST_GRACE = 300.0
 """The most seconds that they get when a cloud announces this earlier. Until then they go on with their work."""
+TIME_TO_FINISH_FILES = 30.0
+"""The most seconds that a restart waits for a healthy rank which writes a checkpoint."""
 STOP_MARGIN = 15.0
 """Seconds that a stop may need for processes that can't be killed."""
 

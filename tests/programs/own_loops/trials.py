@@ -19,7 +19,7 @@ import torch._dynamo
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import seamark.tracking.tracked  # noqa: F401 - as a keeper does
-from seamark._base.environment import AUTO_RESUME, MEMORY_FD
+from seamark._base.environment import AUTO_RESUME, GENERATION, MEMORY_FD
 from seamark._base.system_calls import memfd_create
 from seamark._engine import pacing
 from seamark._storage.last_save import save_all
@@ -62,7 +62,7 @@ def attempt(directory, command, resumes=True, kill_at=0, variables=None, ends_jo
         from seamark.integrations import auto_resume
         from seamark.integrations.own_loops import hooks
 
-        os.environ[AUTO_RESUME] = "trial"
+        os.environ[AUTO_RESUME] = host_memory().id
         auto_resume.install()
         around = hooks.running_script(command)
     sys.argv, sys.path[0] = command, os.path.dirname(command[0])
@@ -86,10 +86,10 @@ def run(order):
 
 torch.set_num_threads(1)
 memories = {}
-for line in sys.stdin:
+for restarts, line in enumerate(sys.stdin):
     order = json.loads(line)
     memory = memories[order["directory"]] = memories.get(order["directory"]) or memfd_create(MEMFD_NAME)
-    os.environ[MEMORY_FD] = str(memory)
+    os.environ.update({MEMORY_FD: str(memory), GENERATION: str(restarts)})
     if (child := os.fork()) == 0:
         try:
             os._exit(run(order))

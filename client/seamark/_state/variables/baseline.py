@@ -6,6 +6,7 @@ in the baseline of another process.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import sys
 import types
@@ -178,6 +179,10 @@ class Baseline:
         """The objects of a class, the nearest first."""
         return ((node, thing) for node in self.nodes.values() if issubclass(type(thing := node.get()), kind))
 
+    def holders(self) -> list[Contents]:
+        """The scopes, and the parts of all objects."""
+        return [*self.roots.values(), *(holder for node in self.nodes.values() for holder in node.holders.values())]
+
     def resolve(self, path: Path) -> Node | None:
         """The object at a path; None if this baseline has none there."""
         node: Any = self.roots[path[0]].node if path[0] in self.roots else None
@@ -314,6 +319,39 @@ class Baseline:
         for node in filter(None, map(self.node_of, things)):
             if (holder := node.holders.get(ATTRIBUTES)) and name not in holder.ignored:
                 holder.ignored = merged.setdefault(id(holder.ignored), {*holder.ignored, name})
+
+    def before_handler(self, handler: Any) -> Callable[[], list[Callable[[], bool]]]:
+        """See ``script_handlers.Watcher``. The scalars that the handler sets count as first values from then on."""
+        # The signal may have interrupted a read of the frames, so local variables are read through the closure.
+        closure = getattr(handler, "__closure__", None)
+        cells = dict(zip(handler.__code__.co_freevars, closure, strict=True)) if closure else {}
+        modules = {root: self.scopes.globals_of(scope) for scope, root in self.roots.items()}
+
+        def read(holder: Contents) -> dict[Any, Any]:
+            if holder not in modules:
+                return kinds.contents(holder.node.get(), holder.part)
+            own = {name: kinds.contents(cell, kinds.SLOTS) for name, cell in cells.items() if name in holder.first}
+            return dict(modules[holder]) or {name: slots.get("cell_contents") for name, slots in own.items()}
+
+        def still_has(holder: Contents, key: Any, value: Any) -> bool:
+            return read(holder).get(key) is value
+
+        before = {
+            holder: read(holder) for holder in self.holders() if holder in modules or holder.node.get() is not None
+        }
+
+        def after() -> list[Callable[[], bool]]:
+            flags: list[Callable[[], bool]] = []
+            for holder, old in before.items():
+                for key, value in read(holder).items():
+                    was = old.get(key, MISSING)
+                    if type(value) in SCALARS and was is not value and not _differs(holder.first_value(key), was):
+                        holder.first[key] = value
+                        holder.always.discard(key)
+                        flags.append(functools.partial(still_has, holder, key, value))
+            return flags
+
+        return after
 
     def forget(self, number: int) -> None:
         """From now on, the object with this id counts as one that the loop has made."""

@@ -79,6 +79,11 @@ class Scopes:
             for scope, variables in found.items()
         }
 
+    def globals_of(self, scope: str) -> Variables:
+        """The variables of a module's scope, without a look at any frame; none for a function."""
+        module = sys.modules.get(scope.removeprefix("module ")) if scope.startswith("module ") else None
+        return self._modules[scope][0] if scope in self._modules else vars(module) if module else {}
+
     def assign(self, scope: str, values: Mapping[str, Any]) -> None:
         """Sets variables. A function that does not run, or has no such variable any more, gets nothing."""
         frame = dict(self._frames()).get(scope)

@@ -5,9 +5,7 @@ original_code   hides these calls from libraries that read bytecode
 tracker         follows the loops that run, each as a ``level``, until an optimizer steps in them
 meeting         finds out whether all ranks train in that loop
 training        takes the snapshots, and leads a new process back through the loops
-index           tells that process which loops to stop at
 iterators       follows ``next()``
-files           keeps the script's logs and checkpoints
 replay_check    compares a repeated step with its first time
 unseen_updates  warns of a loop that trains without an optimizer's hooks
 """

@@ -21,12 +21,13 @@ from seamark._base.after_import import AfterImport
 from seamark._base.environment import STARTUP_DIRECTORY, WORKER
 from seamark._base.patching import after_call, before_call, patch
 from seamark._base.user_code import SEAMARK, is_users_file
+from seamark._worker import script_handlers
 from seamark._worker.hook_errors import contained
 from seamark._worker.step_hooks import timed
 from seamark.integrations.own_loops import original_code
-from seamark.integrations.own_loops.files import FILES
-from seamark.integrations.own_loops.index import INDEX
 from seamark.integrations.own_loops.rewriting import Site, rewritten
+from seamark.integrations.runs import file_hooks, loggers
+from seamark.integrations.runs.run import RUN
 from seamark.integrations.seeding import adopt_seed
 
 if TYPE_CHECKING:
@@ -118,12 +119,15 @@ def install() -> None:
     AfterImport("multiprocessing.process", _watch_processes).install()
     AfterImport("safetensors.torch", _watch_safetensors).install()
     original_code.install()
+    loggers.install()
+    script_handlers.install()
 
 
 def with_hooks(code: CodeType, source: bytes, module: str) -> CodeType:
     """The rewritten code of one of the user's files."""
     if not is_users_file(code.co_filename):
         return code
+    RUN.add_source(code.co_filename, source)
     # The file may have changed meanwhile, or be nested too deeply.
     with contained(), contextlib.suppress(SyntaxError, ValueError, RecursionError):
         new, found = rewritten(source, code.co_filename, module)
@@ -135,9 +139,9 @@ def with_hooks(code: CodeType, source: bytes, module: str) -> CodeType:
 
 def begin_script(command: Sequence[str]) -> None:
     """Call it before a script. The Python programs that it starts get the hooks too, since they may be ranks."""
-    INDEX.open(command)
-    adopt_seed(INDEX.first_seed())
-    FILES.watch(INDEX)
+    RUN.open(command)
+    adopt_seed(RUN.seed)
+    file_hooks.install()
     startup, paths = os.path.dirname(SEAMARK) + STARTUP_DIRECTORY, os.environ.get("PYTHONPATH", "")
     if WORKER in os.environ and startup not in paths.split(os.pathsep):
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (startup, paths)))
@@ -158,11 +162,12 @@ def running_script(command: Sequence[str]) -> Iterator[None]:
     try:
         yield
     except BaseException as error:
-        if isinstance(error, SystemExit) and not error.code:
-            INDEX.remove_at_exit()
-        _hide_own_frames()
-        raise
-    INDEX.remove_at_exit()
+        if not isinstance(error, SystemExit) or error.code:
+            RUN.is_unfinished = True
+            _hide_own_frames()
+            raise
+    if code := RUN.exit_code():
+        sys.exit(code)
 
 
 def _watch_processes() -> None:
@@ -173,8 +178,10 @@ def _watch_processes() -> None:
     def run_and_remove_state(*arguments: Any, **named: Any) -> Any:
         code = run(*arguments, **named)
         # A child of mp.spawn ends with 0 also when it is interrupted, because its parent has died.
-        if code == 0 and _script and _script[0] == os.getpid() and module.parent_process().is_alive():
-            INDEX.remove()
+        RUN.is_unfinished |= code != 0 or not module.parent_process().is_alive()
+        if RUN.trainings and not RUN.is_unfinished:
+            code = RUN.exit_code()
+            RUN.finish()
         return code
 
     patch(module.BaseProcess, name, run_and_remove_state)
@@ -186,13 +193,14 @@ def _join_group(store: Any, ranks: int) -> None:
     if _script and _script[0] != os.getpid() and WORKER in os.environ:
         _script, _tracker = (os.getpid(), threading.get_ident()), None
         cold.clear()
-        FILES.follow_fork()
-    INDEX.offer(store, ranks)
+        RUN.follow_fork()
+    if RUN.pid:
+        RUN.offer(store, ranks)
 
 
 def _watch_safetensors() -> None:
-    FILES.watch_saves(sys.modules["safetensors.torch"], "save_file", "filename")
-    before_call(sys.modules["safetensors.torch"], "load_file", FILES.before_load)
+    file_hooks.watch_saves(sys.modules["safetensors.torch"], "save_file", "filename")
+    before_call(sys.modules["safetensors.torch"], "load_file", file_hooks.before_load)
 
 
 def _watch_torch() -> None:
@@ -226,8 +234,8 @@ def _watch_torch() -> None:
     # The tracker watches all loaders, also those that begin a pass before the first loop.
     after_call(torch.utils.data.DataLoader, "__init__", lambda _: _is_script() and tracker())
     after_each_default_group(_join_group)
-    FILES.watch_saves(torch, "save", "f")
-    before_call(torch, "load", FILES.before_load)
+    file_hooks.watch_saves(torch, "save", "f")
+    before_call(torch, "load", file_hooks.before_load)
 
 
 def _hide_own_frames() -> None:

@@ -90,7 +90,7 @@ class Level:
         self.items: Epoch[Any] = Epoch(self.source, 0, own_rank(), f"the loop at {site}")
         self.number_in_parent = self.counted = 0
         self.start: Start | None = None
-        self.trains = self.has_inner = self.has_older_variables = False
+        self.trains = self.has_inner = self.has_older_variables = self.is_exhausted = False
         self.entry: bytes | None = None
         self.top: bytes | None = None
         self.variables: dict[str, Any] | None = None

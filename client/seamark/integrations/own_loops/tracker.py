@@ -26,18 +26,19 @@ from seamark._state.encoding import from_bytes
 from seamark._state.loaders.passes import taking_passes
 from seamark._state.loaders.process_loaders import watch_loaders
 from seamark._torch import gpu
-from seamark._worker.hook_errors import contained
-from seamark._worker.notices import tell_user
+from seamark._worker import script_handlers
+from seamark._worker.hook_errors import contained, has_failed
 from seamark._worker.running_calls import is_in_wrapped_function
 from seamark._worker.step_hooks import STEP_HOOKS, timed
 from seamark.integrations import found_trainings
 from seamark.integrations.attaching import Unsupported, reason_of
 from seamark.integrations.own_loops import unseen_updates
-from seamark.integrations.own_loops.index import INDEX
 from seamark.integrations.own_loops.iterators import ScriptIterators
 from seamark.integrations.own_loops.level import Level, Saved
 from seamark.integrations.own_loops.rewriting import Site
 from seamark.integrations.own_loops.training import OwnTraining, Start
+from seamark.integrations.runs import time_stamps
+from seamark.integrations.runs.run import RUN
 
 TRIES = 3
 """A site is cold after so many executions without an update, until an optimizer steps in it."""
@@ -106,10 +107,12 @@ class Tracker:
         self._executions[site.name] += 1
         self._count_in_parent(level)
         if is_candidate:
-            INDEX.agree()
+            RUN.agree()
             # A saved training must not begin again as if there were none.
-            with contained(*[Exception] * ((site.name, level.number) in INDEX.earlier.trainings)):
-                level.start = Start(self._optimizers, is_first=not INDEX.is_used)
+            with contained(*[Exception] * ((site.name, level.number) in RUN.saved_loops)):
+                level.start = Start(self._optimizers, is_first=not RUN.trainings)
+                if time_stamps.put_back(level.start.baseline, (site.name, level.number)):
+                    level.start = Start(self._optimizers, is_first=not RUN.trainings)
         return level
 
     def _inner_level(self, site: Site, iterable: Callable[[], Any]) -> Level | None:
@@ -151,7 +154,7 @@ class Tracker:
 
     def _is_left_to_others(self) -> bool:
         return (
-            found_trainings.has_found_trainer() or is_in_wrapped_function() or (has_trainings() and not INDEX.is_used)
+            found_trainings.has_found_trainer() or is_in_wrapped_function() or (has_trainings() and not RUN.trainings)
         )
 
     def _count_idle(self, site: Site) -> None:
@@ -186,6 +189,7 @@ class Tracker:
                     self._look_for_unseen_updates(level)
                 self._at_top(level)
                 yield item
+            level.is_exhausted = True
             self._at_end(level)
         finally:
             self._leave(level)
@@ -246,11 +250,15 @@ class Tracker:
     def _snapshot(self, training: OwnTraining, level: Level) -> None:
         if training.run is None:
             self._open(training)
+        if training.state.is_cut_short:
+            training.state.is_cut_short = script_handlers.stop_request() > 0
         if level.has_inner:
             level.top = training.moment()
             training.state.is_in_last_epoch = level.items.taken == level.items.length
         if self._has_updated:
             self._has_updated = self._has_voted = False
+            if has_failed():
+                RUN.leave_unprotected()
             training.snapshot()
             done = training.run.step - training.run.first_step if training.run else 0
             # A generator for the evaluation may begin much later than the training.
@@ -281,6 +289,8 @@ class Tracker:
                     # The script may destroy the process group next, which the vote still uses.
                     training.run.wait_for_vote()
                     training.run.check(training.state)
+                    if not training.state.is_cut_short:
+                        script_handlers.forget_requests()
 
     def _leave(self, level: Level) -> None:
         if level not in self._levels:
@@ -295,17 +305,11 @@ class Tracker:
             self._count_idle(level.site)
         elif training and level is training.outermost:
             self._training, self._last_run = None, training.run or self._last_run
-            if training.pending:
-                # Neither a break nor a return can be stopped by an exception.
-                INDEX.is_used = False
-                tell_user(
-                    f"the script has left the loop at {level.site} before it came to the saved step, so its result "
-                    "differs from that of an undisturbed run. The code at the begin of the interrupted turn runs again "
-                    "with the later weights: if it decides by them when to stop, move that to the end of the turn"
-                )
             with contained():
                 training.close()
         elif training and not training.pending and self._levels:
+            has_break = not level.is_exhausted and ": while" not in level.site.name
+            training.state.is_cut_short |= has_break and script_handlers.stop_request() > 0
             with contained():
                 final = training.small_variables() if level.has_older_variables else None
                 self._levels[-1].ended.append(level.packed_at_end(final))
@@ -320,6 +324,8 @@ class Tracker:
     def before_update(self, optimizer: Any, *, has_closure: bool = False) -> None:
         """Call it before each step of any optimizer, also one that a GradScaler may skip."""
         if self._given_up or self._is_left_to_others():
+            if not RUN.trainings:
+                RUN.leave_unprotected()
             # With a closure, the step's collectives come after this hook.
             self._updates_alone += bool(self._unsaid)
             if (reason := self._unsaid) and self._updates_alone > has_closure:
@@ -365,11 +371,12 @@ class Tracker:
             self._cold -= warmed
             self._training_sites |= warmed
             self._unnoticed += 1
-            if self._unnoticed > UNNOTICED_UPDATES and not INDEX.is_used:
+            if self._unnoticed > UNNOTICED_UPDATES and not RUN.trainings:
                 found_trainings.tell_that_nothing_is_found()
+                RUN.leave_unprotected()
             return
         try:
-            if len(INDEX.own.trainings) >= MOST_TRAININGS:
+            if len(RUN.trainings) >= MOST_TRAININGS:
                 raise Unsupported(f"the script has made {MOST_TRAININGS} trainings, and a restart passes through each")
             self._training = OwnTraining(self._levels, owner, optimizer, self.iterators)
         except Exception as error:
@@ -386,9 +393,9 @@ class Tracker:
         if not training.have_all_ranks_come():
             self._unsaid = f"not all ranks train in the loop at {training.outermost.site}"
             raise Unsupported("")
-        if (earlier := INDEX.earlier.trainings) and earlier[-1] not in self._reached:
+        if (earlier := RUN.saved_loops) and earlier[-1] not in self._reached:
             raise RestartAbort(
-                f"the saved state in {INDEX.directory} does not fit this script: it is of the loop '{earlier[-1][0]}', "
+                f"the saved state in {RUN.directory} does not fit this script: it is of the loop '{earlier[-1][0]}', "
                 f"and the script trains at {training.outermost.site} without having come to that one. Continue with "
                 "the script that has saved it, or remove that directory to start again"
             )
@@ -417,17 +424,13 @@ class Tracker:
 
     def _go_back(self, level: Level) -> list[Any]:
         """Returns the item with which a saved loop goes on; nothing for any other loop."""
-        if (
-            self._training is None
-            and level.start
-            and (key := (level.site.name, level.number)) in INDEX.earlier.trainings
-        ):
+        if self._training is None and level.start and (key := (level.site.name, level.number)) in RUN.saved_loops:
             self._reached.add(key)
             self._put_last_run_away()
             try:
                 self._training = OwnTraining(self._levels, level, None, self.iterators)
             except Unsupported as reason:
-                raise RestartAbort(f"the training in {INDEX.directory} can't go on, because {reason}") from None
+                raise RestartAbort(f"the training in {RUN.directory} can't go on, because {reason}") from None
             found_trainings.note_found(is_trainer=False)
             level.trains, self._has_updated = True, False
             if plan := self._training.open(is_at_begin=True):
@@ -454,7 +457,7 @@ class Tracker:
     def _not_passed(self, level: Level) -> str:
         inner = "".join(f" '{site}'" for site, _ in list(level.planned)[-1:])
         return (
-            f"the saved state in {INDEX.directory} does not fit this script: a turn of the loop at {level.site} has "
+            f"the saved state in {RUN.directory} does not fit this script: a turn of the loop at {level.site} has "
             f"ended without coming to the saved turn of the inner loop{inner}. Continue with the script that has saved "
             "it, or remove that directory to start again"
         )

@@ -9,14 +9,15 @@ At the innermost loop the whole state is loaded, so nothing counts twice.
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
 import torch
 from torch import nn
+from torch.utils.data import DataLoader
 
-from seamark._base.exceptions import RestartAbort
 from seamark._engine.save_schedule import FOR_AUTO_RESUME
 from seamark._engine.training_run import TrainingRun, explained
 from seamark._state import megatron
@@ -31,18 +32,21 @@ from seamark._state.variables.scopes import Scopes
 from seamark._state.variables.variables import Variables
 from seamark._torch.group import gather, own_rank
 from seamark._torch.modules import all_buffers
+from seamark._worker import script_handlers
 from seamark._worker.hook_errors import contained
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import current_call, why_no_rank
 from seamark._worker.state_settings import StateSettings
 from seamark._worker.step_hooks import timed
 from seamark.integrations.attaching import Unsupported, refuse
-from seamark.integrations.own_loops.files import FILES
-from seamark.integrations.own_loops.index import INDEX
 from seamark.integrations.own_loops.iterators import ScriptIterators
 from seamark.integrations.own_loops.level import Level, Saved
 from seamark.integrations.own_loops.meeting import Meeting
 from seamark.integrations.own_loops.replay_check import ReplayCheck
+from seamark.integrations.runs import time_stamps
+from seamark.integrations.runs.record import DamagedRecord
+from seamark.integrations.runs.run import RUN
+from seamark.integrations.runs.trainings import RecordedTraining, describe, packed_files
 from seamark.tracking.pending_state import PendingState
 
 UNKNOWN_MODULES = {"FullyShardedDataParallel": "FSDP1", "DeepSpeedEngine": "DeepSpeed without a Trainer"}
@@ -53,6 +57,7 @@ class Start:
 
     Attributes:
         objects: its models, optimizers and gradient scalers, by the names that the script has for them.
+        built: as in ``Fingerprint``.
         frozen: only for the script's first training. A later one may freeze what an earlier one has trained, which a
             restart need not repeat bit for bit.
     """
@@ -66,6 +71,13 @@ class Start:
         self._is_lazy = any(map(nn.parameter.is_lazy, self._named(nn.Parameter).values()))
         self.frozen = sample_frozen(models.values()) if is_first and not self._is_lazy else {}
         self._settings = Settings(self.objects) if self.objects and not self._is_lazy else None
+        is_compared = RUN.record.rank == 0
+        self.built = (
+            describe(self.objects, self._settings.first, self._named(DataLoader))
+            if self._settings and is_compared
+            else {}
+        )
+        script_handlers.WATCHERS.add(self.baseline)
 
     def has_weights_of(self, optimizer: Any) -> bool:
         """Whether an optimizer trains something that was there."""
@@ -149,17 +161,18 @@ class OwnTraining:
         self.pending: PendingState | None = None
         self._running = contextlib.ExitStack()
         self._replay_check: ReplayCheck | None = None
-        self._number = 0
         self._has_new_loop = self._is_of_earlier_run = False
         self._meeting = Meeting(f"{outermost.site.name}/{outermost.number}") if optimizer is not None else None
-        FILES.is_training = True
+        time_stamps.record(self.start.baseline, (outermost.site.name, outermost.number))
+        RUN.is_in_custom_loop = True
+        RUN.end_set_up()
 
     def levels(self) -> Iterator[Level]:
         """Those that train, from the outside in."""
         return (level for level in self._levels if level.trains)
 
     def _position(self) -> PackedState:
-        return entries(levels=[level.packed() for level in self.levels()], logs=FILES.sizes())
+        return entries(levels=[level.packed() for level in self.levels()]) | packed_files()
 
     def have_all_ranks_come(self) -> bool:
         """Only rank 0 may train a probe, and then no collective must wait for the others."""
@@ -168,36 +181,32 @@ class OwnTraining:
     def open(self, *, is_at_begin: bool) -> list[Saved]:
         """Looks for a saved state. Returns its loops, if there is one."""
         settings, key = StateSettings.read(), (self.outermost.site.name, self.outermost.number)
-        known = INDEX.own.trainings
-        self._number = known.index(key) if key in known else len(known)
-        INDEX.directory, INDEX.is_used = gather(INDEX.directory)[0], True
         self.run = run = TrainingRun(current_call(), FOR_AUTO_RESUME(settings.save_every))
+        around = self._levels[: self._levels.index(self.outermost)]
+        turns = {f"the iteration of '{each.site.name}'": str(max(each.counted, each.items.taken)) for each in around}
         with explained():
-            run.open(directory := INDEX.directory_of(self._number), "the loop")
+            self._recorded = recorded = RecordedTraining(key)
+            run.open(directory := recorded.directory, "the loop")
+            recorded.open(has_begun=is_at_begin)
             found = run.restore(self.state, max_overhead=settings.max_overhead)
             if found and not is_at_begin:
-                raise RestartAbort(
-                    f"{directory} has a saved state, but the file rank-0.json beside it, which names its loop, is "
-                    f"missing or damaged. Put that file back, or remove {INDEX.directory} to start again"
-                )
+                raise DamagedRecord(RUN.directory, f"it does not name the loop that has saved {directory}")
             self._is_of_earlier_run = found is not None and run.continues_earlier_run
-            if found and FILES.own_checkpoints:
+            if found and RUN.outputs.own_checkpoints:
                 # These are the checkpoint's settings, and no edit of the script that a note should name.
                 self.state.state.settings.first = {}
+            recorded.accept(self.start.built | turns, has_state=found is not None)
             self.pending = found and PendingState(found, self.state, run)
             if self.pending and not self.pending.saved.get("levels"):
                 raise does_not_fit(directory, "it is not of a loop of --auto-resume")
-        FILES.begin_training()
-        INDEX.own.trainings = [*known, key] if key not in known else known
-        INDEX.write()
         self._running.enter_context(run.running(self.state))
         self._replay_check = ReplayCheck(run.training.memory, compares=not run.repeats_bad_step)
         if own_rank() == 0 and self._is_of_earlier_run:
-            tell_user(f"an earlier run has left that state: to start again, remove {INDEX.directory}")
+            tell_user(
+                f"an earlier run has left that state: to start again, remove {RUN.directory} or use --from-scratch"
+            )
         if not self.pending:
             run.begin_step(self.state)
-            if len(INDEX.own.trainings) == 1:
-                FILES.start_over()
             return []
         if not self.pending.saved["levels"][0]["top"]:
             self.pending.go_back_to_start()
@@ -208,7 +217,7 @@ class OwnTraining:
         if own_rank() == 0:
             *outer, inner = self.levels()
             around = f", inside of that at {outer[0].site}" if outer else ""
-            where = os.path.relpath(INDEX.directory)
+            where = os.path.relpath(RUN.directory)
             tell_user(f"auto-resume is attached to the loop at {inner.site}{around}, and saves to {where}")
 
     # --- the steps -----------------------------------------------------------------------------------------
@@ -276,7 +285,7 @@ class OwnTraining:
         if self._meeting and not self.run:
             self._meeting.cancel()
         self._running.close()
-        FILES.end_training()
+        RUN.end_training()
         if self.run:
             self.run.leave()
             self.run.let_go_of_state()
@@ -288,7 +297,7 @@ class OwnTraining:
         """Prepares the code that runs again before the next inner loop."""
         assert self.pending is not None
         if moment or variables:
-            FILES.has_later_weights = True
+            RUN.outputs.begin_later_weights(self.pending.saved.get("taken_at", math.inf))
         if moment:
             self.pending.go_back_to(from_bytes(moment))
         elif variables:
@@ -304,8 +313,7 @@ class OwnTraining:
         assert self.pending is not None
         assert self.run is not None
         pending, self.pending = self.pending, None
-        is_newest = self._number == len(INDEX.own.trainings) - 1
-        FILES.go_on(pending.saved.get("logs", {}) if is_newest else None)
+        self._recorded.resume(pending.saved, self.run.step)
         with explained():
             pending.load()
         current_call().stamp("state_ready")

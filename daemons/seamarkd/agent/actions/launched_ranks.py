@@ -18,6 +18,7 @@ from seamark._base.shortening import shortened
 from seamark._base.system_calls import pidfd_open, pidfd_send_signal
 from seamark._worker.progress import ListedRank, ProgressPage
 from seamarkd.agent.actions.worker_watch import Hang, WorkerWatch
+from seamarkd.agent.host.open_checkpoints import being_written
 from seamarkd.agent.host.processes import exit_status
 from seamarkd.agent.keeper.base.marks import mark_on, marked
 from seamarkd.agent.rules.hang import Verdict, of_all_ranks
@@ -134,7 +135,9 @@ class LaunchedRanks:
             self.failure = listed, status
         if self.failure and not self._is_ending():
             # The snapshots are in the host's memory, and a launcher would give the other ranks many seconds.
-            for pidfd in (self._pidfd, *(other.pidfd for other in self.living())):
+            living = [other.pidfd for other in self.living() if not being_written([other.listed.pid])]
+            # The stop of the job ends a rank that writes a checkpoint.
+            for pidfd in (self._pidfd, *living):
                 _send(pidfd, signal.SIGKILL)
         elif self.failure and not self.living():
             _send(self._pidfd, signal.SIGTERM)

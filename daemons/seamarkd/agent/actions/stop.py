@@ -16,6 +16,7 @@ from seamarkd.agent.actions.hang_stacks import NO_ANSWER, HangFinder
 from seamarkd.agent.actions.keeper_answers import KeeperError
 from seamarkd.agent.actions.orphans import Orphan
 from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob
+from seamarkd.agent.host.open_checkpoints import wait_for_checkpoints
 from seamarkd.agent.keeper.base.memory import has_save_order
 from seamarkd.agent.rules.effects import StopJobHere, ToCoordinator
 from seamarkd.common.worker_exits import STOP_MARGIN
@@ -81,6 +82,10 @@ class Stopper:
                 running.emptied.clear()
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(running.emptied.wait(), order.patience)
+            if not order.final and not order.grace:
+                workers = running.workers.values()
+                launched = [rank.listed.pid for worker in workers for rank in worker.launched.living()]
+                await wait_for_checkpoints([*launched, *(worker.handle.process.pid for worker in workers)])
             await self.end_job(order.job, running, order.grace, final=order.final)
             if order.final:
                 self._jobs.remove(order.job)

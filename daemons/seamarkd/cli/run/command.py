@@ -18,7 +18,15 @@ import click
 import msgspec
 from click.core import ParameterSource
 
-from seamark._base.environment import AUTO_RESUME, COMMAND, JOB_SECRET, LEAVE_SLOW_HOSTS, SEPARATE_STDERR, VERIFY_SEED
+from seamark._base.environment import (
+    AUTO_RESUME,
+    COMMAND,
+    FROM_SCRATCH,
+    JOB_SECRET,
+    LEAVE_SLOW_HOSTS,
+    SEPARATE_STDERR,
+    VERIFY_SEED,
+)
 from seamark.protocol.messages import CpuBinding, FailurePattern, GpuBinding, JobSpec, Policy, Resume
 from seamark.runtime_config import RuntimeConfig
 from seamarkd.agent.keeper.imports.preload import PRELOAD
@@ -132,6 +140,12 @@ class NodeRange(click.ParamType[tuple[int, int]]):
     "(docs/train/own-loops.md), or with the trainer of transformers, TRL, Lightning or torchtitan.",
 )
 @click.option(
+    "--from-scratch",
+    is_flag=True,
+    help="With --auto-resume: delete the state that an earlier job of this command has left, and start from step 0. "
+    "The script's own files stay. A job that Slurm has requeued resumes nevertheless.",
+)
+@click.option(
     "--leave-slow-hosts",
     type=click.FloatRange(min=1, max=1e9),
     metavar="SECONDS",
@@ -241,6 +255,7 @@ def run(
     worker_group: str,
     max_restarts: int,
     auto_resume: bool,
+    from_scratch: bool,
     leave_slow_hosts: float | None,
     name: str | None,
     resume: bool | None,
@@ -365,6 +380,10 @@ def run(
         variables[COMMAND] = "1"
     if auto_resume:
         variables[AUTO_RESUME] = os.environ.get(VERIFY_SEED) or secrets.token_hex(8)
+    elif from_scratch:
+        raise click.UsageError("--from-scratch concerns the state of --auto-resume: add that option, or leave this out")
+    if from_scratch and os.environ.get("SLURM_RESTART_COUNT", "0") == "0":
+        variables[FROM_SCRATCH] = "1"
     if leave_slow_hosts:
         variables[LEAVE_SLOW_HOSTS] = str(leave_slow_hosts)
     if separate:

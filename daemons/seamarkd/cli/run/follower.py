@@ -326,10 +326,11 @@ class Follower:
         self._print(result if has_failed else "")
         if status.unsaved not in self._notes and status.unsaved not in status.saved:
             self._print(status.unsaved)
-        command = command_line(sys.argv) if self._continue_hint else ""
+        command = command_line([word for word in sys.argv if word != "--from-scratch"]) if self._continue_hint else ""
         for text in saved_lines(status, command, terminated=self._signals.terminated):
             self._print(text)
             if text.startswith(GOES_ON):
+                self._print("leave out --from-scratch, which would delete that state" * ("--from-scratch" in sys.argv))
                 # The same command is not enough for a script that names its directory by the time.
                 self._print(next((note for note in status.notes if f"{TRAINER_DIR}=" in note), ""))
         # SIGTERM may have come after all ranks had completed.

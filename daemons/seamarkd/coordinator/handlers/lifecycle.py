@@ -30,7 +30,7 @@ from seamark.protocol.messages import (
 from seamarkd.common.detectors import hangs_with_its_job
 from seamarkd.common.hardware_signs import UNCHECKED
 from seamarkd.common.jobs import ENDED
-from seamarkd.common.worker_exits import LONGEST_GRACE, longest_stop
+from seamarkd.common.worker_exits import LONGEST_GRACE, TIME_TO_FINISH_FILES, longest_stop
 from seamarkd.coordinator.handlers.job_details import in_use, out_of_use
 from seamarkd.coordinator.handlers.node_history import NodeHistory
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
@@ -335,7 +335,7 @@ class Lifecycle:
         cluster = self._cluster
         job.request = cluster.next_request()
         job.roster_request = 0
-        job.stop_deadline = now + _grace(job) + NODE_SILENT
+        job.stop_deadline = now + (_grace(job) or TIME_TO_FINISH_FILES) + NODE_SILENT
         nodes = {slot.node for slot in job.slots}
         job.nodes_to_stop = {node for node in nodes if self._may_answer(now, node)}
         effects: list[Effect] = []

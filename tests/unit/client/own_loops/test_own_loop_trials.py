@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import json
 import os
 import random
 import shutil
-import subprocess
-import sys
 import textwrap
 from pathlib import Path
 
 import pytest
 
-from support.checkout import PROGRAMS
 from support.proofs import size
+from support.trials import ABORTED, KILLED, SCRIPT, SCRIPTS, leave_on_disk, notes, read
 
-SCRIPTS = PROGRAMS / "own_loops"
-KILLED, ABORTED = -9, 130
 SHAPES = [
     "epochs", "persistent_workers", "curriculum", "teacher", "by_hand", "two_loops_in_an_epoch", "folds",
     "new_optimizer_in_each_epoch", "shuffled_list", "own_checkpoint", "wrapped_optimizer", "late_first_update",
@@ -25,33 +20,8 @@ SHAPES = [
 ]  # fmt: skip
 
 
-@pytest.fixture(scope="module")
-def trial():
-    """Runs a script once, and returns its exit code."""
-    command = [sys.executable, str(SCRIPTS / "trials.py")]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as server:
-
-        def run(directory: Path, *words: str | Path, **order) -> int:
-            directory.mkdir(exist_ok=True)
-            order |= {"directory": str(directory), "command": list(map(str, words))}
-            print(json.dumps(order), file=server.stdin, flush=True)
-            return int(server.stdout.readline())
-
-        yield run
-
-
-def read(directory: Path, name: str = "terminal") -> str:
-    return (directory / name).read_text()
-
-
 def command_of(shape: str) -> list:
     return [SCRIPTS / "at_top_level.py"] if shape == "at_top_level" else [SCRIPTS / "shapes.py", shape]
-
-
-def notes(directory: Path) -> list[str]:
-    usual = ("auto-resume is attached", "step ", "seamark: the state has", "seamark: going back to")
-    lines = read(directory).splitlines()
-    return [line for line in lines if not line.startswith(usual) and "Warning" not in line and not line.startswith(" ")]
 
 
 @pytest.mark.proof
@@ -88,26 +58,6 @@ def test_what_cannot_be_restored_is_said(trial, tmp_path: Path, shape, kill_at, 
     assert after in read(tmp_path)
 
 
-SCRIPT = """\
-import torch
-from parts import build, finish, update
-
-model, optimizer = build()
-total = 0.0
-for epoch in range(3):
-    for step in range(4):
-        total += update(optimizer, model(torch.randn(4, 4)).square().mean())
-finish(model, total)
-"""
-
-
-@pytest.fixture
-def script(tmp_path: Path) -> Path:
-    shutil.copy(SCRIPTS / "parts.py", tmp_path)
-    (tmp_path / "train.py").write_text(SCRIPT)
-    return tmp_path / "train.py"
-
-
 def test_a_temporary_file_at_the_begin_of_an_epoch_is_no_output(trial, tmp_path: Path, script: Path) -> None:
     script.write_text(
         "import tempfile\n" + SCRIPT.replace("    for step", "    tempfile.TemporaryFile()\n    for step")
@@ -122,14 +72,6 @@ def test_a_kill_takes_no_finished_step_out_of_a_log(trial, tmp_path: Path, scrip
     script.write_text(f"log = open({name!r}, {mode!r})\n" + SCRIPT.replace("finish(model", end))
     assert (trial(tmp_path, script, kill_at=13), trial(tmp_path, script)) == (KILLED, 0)
     assert set(map(int, read(tmp_path, name).split())) == set(range(12))
-
-
-def leave_on_disk(trial, out: Path, script: Path) -> Path:
-    assert trial(out, script, kill_at=13) == KILLED
-    assert trial(out, script, ends_job=True) == 0
-    (out / "moments").unlink()
-    (directory,) = out.glob("_seamark-*")
-    return directory
 
 
 def test_a_later_run_goes_on_from_the_disk_with_an_edited_script(trial, tmp_path: Path, script: Path) -> None:
@@ -166,7 +108,7 @@ def test_a_script_of_another_shape_is_told_how_to_begin_again(trial, tmp_path, s
 def test_a_cut_or_damaged_file_never_gives_another_result(trial, tmp_path: Path, script: Path) -> None:
     assert trial(plain := tmp_path / "plain", script, resumes=False) == 0
     directory = leave_on_disk(trial, tmp_path / "out", script)
-    whole = {path: path.read_bytes() for path in directory.rglob("rank-0*")}
+    whole = {path: path.read_bytes() for name in ("rank-0*", "record-*") for path in directory.rglob(name)}
     for seed in range(size(6, 300)):
         numbers = random.Random(seed)
         path, data = numbers.choice(sorted(whole.items()))
@@ -183,7 +125,7 @@ def test_a_cut_or_damaged_file_never_gives_another_result(trial, tmp_path: Path,
 def test_a_script_that_ends_with_an_error_keeps_its_state(trial, tmp_path: Path, script: Path) -> None:
     script.write_text(SCRIPT.replace("finish(model, total)", "raise SystemExit(2)"))
     assert trial(tmp_path / "out", script) == 2
-    assert list(tmp_path.glob("out/_seamark-*/rank-0.json"))
+    assert list(tmp_path.glob("out/_seamark-*/record-*.jsonl"))
 
 
 def test_a_traceback_is_that_of_the_plain_script_and_no_pyc_has_hooks(trial, tmp_path: Path, script: Path) -> None:
@@ -256,8 +198,8 @@ finish(model)
 
 def test_a_stop_that_the_later_weights_decide_is_said(trial, tmp_path: Path, script: Path) -> None:
     script.write_text(SCRIPT.replace("    for step", "    if model[1].num_batches_tracked > 4: break\n    for step"))
-    assert [trial(tmp_path / "out", script, kill_at=moment) for moment in (14, 0)] == [KILLED, 0]
-    assert "so its result differs from that of an undisturbed run" in read(tmp_path / "out")
+    assert [trial(tmp_path / "out", script, kill_at=moment) for moment in (14, 0)] == [KILLED, ABORTED]
+    assert "it runs again with later weights" in read(tmp_path / "out")
 
 
 LOGS = {
@@ -292,7 +234,7 @@ def test_a_log_that_is_closed_at_the_faults_has_each_line_once(trial, tmp_path: 
     assert (logs[0], notes(out)) == (logs[1], [])
 
 
-def test_a_log_that_the_restored_step_does_not_know_is_named(trial, tmp_path: Path, script: Path) -> None:
+def test_a_log_that_the_restored_step_does_not_know_is_cut_too(trial, tmp_path: Path, script: Path) -> None:
     script.write_text(SCRIPT.partition("total")[0] + LOGS["opened again now and then"].replace("% 10 == 0", "== 7"))
     directory = leave_on_disk(trial, out := tmp_path / "out", script)
     shutil.copytree(directory / "loop-1", tmp_path / "older")
@@ -300,7 +242,7 @@ def test_a_log_that_the_restored_step_does_not_know_is_named(trial, tmp_path: Pa
     shutil.rmtree(directory / "loop-1")
     (tmp_path / "older").rename(directory / "loop-1")
     assert trial(out, script) == 0
-    assert f"{out}/log0 may have some lines twice" in read(out)
+    assert read(out, "log0") == "header\n7\n"
 
 
 def test_the_log_of_the_script_and_a_late_generator_get_no_notes(trial, tmp_path: Path, script: Path) -> None:
@@ -327,13 +269,6 @@ def test_a_step_that_is_repeated_because_it_was_bad_may_differ(trial, tmp_path: 
     assert [trial(out := tmp_path / "out", script), trial(out, script)] == [1, 0]
     assert "but not when it was computed again" in read(out)
     assert "differ from the first time" not in read(out)
-
-
-def test_a_second_output_directory_is_named(trial, tmp_path: Path, script: Path) -> None:
-    script.write_text("import os\nos.makedirs(f'runs/{os.getpid()}')\n" + SCRIPT)
-    assert [trial(tmp_path / "out", script, kill_at=moment) for moment in (9, 0)] == [KILLED, 0]
-    for directory in (tmp_path / "out/runs").iterdir():
-        assert str(directory) in read(tmp_path / "out").partition("the script has begun again, and writes to")[2]
 
 
 @pytest.mark.parametrize(
@@ -433,12 +368,11 @@ def test_a_while_loop_resumes_in_an_epoch_that_its_checkpoint_has_passed(trial, 
     check_same_after_kill(trial, tmp_path, script, 5)
 
 
-def test_an_own_checkpoint_before_the_first_snapshot_is_named(trial, tmp_path: Path, script: Path) -> None:
+def test_an_own_checkpoint_before_the_first_snapshot_is_not_loaded(trial, tmp_path: Path, script: Path) -> None:
     load = "if os.path.exists('last.pt'): model.load_state_dict(torch.load('last.pt'))\ntotal = 0.0"
     save = "        torch.save(model.state_dict(), 'last.pt'); torch.no_grad()(model)(torch.ones(4, 4))\nfinish(model,"
     script.write_text("import os\n" + SCRIPT.replace("total = 0.0", load).replace("finish(model,", save))
-    assert [trial(tmp_path, script, kill_at=3), trial(tmp_path, script)] == [KILLED, 0]
-    assert "before the first snapshot, and the script has loaded last.pt" in read(tmp_path)
+    check_same_after_kill(trial, tmp_path, script, 3)
 
 
 def test_a_new_object_that_shares_its_attributes_still_does(trial, tmp_path: Path, script: Path) -> None:

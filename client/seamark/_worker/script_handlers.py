@@ -1,0 +1,97 @@
+"""Watches the script's own handlers for signals that ask it to stop. This module imports no torch.
+
+A flag that a handler sets must be in no snapshot, or the resumed script would stop at once. And a script that returns
+because of that flag has not finished.
+"""
+
+from __future__ import annotations
+
+import signal
+import weakref
+from collections.abc import Callable
+from dataclasses import dataclass
+from types import FrameType
+from typing import Any, NamedTuple, Protocol
+
+from seamark._base.patching import patch
+from seamark._worker.step_hooks import STEP_HOOKS
+
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+PATIENCE = 100
+"""If a handler sets no flag that can be seen, and so many steps follow, its signal was no request to stop."""
+
+Flag = Callable[[], bool]
+"""Returns whether a variable still has the value that a handler has given it."""
+
+
+class Watcher(Protocol):
+    """Decides which of the script's variables a snapshot has."""
+
+    def before_handler(self, handler: Any) -> Callable[[], list[Flag]]:
+        """Returns a function for afterwards, which keeps the handler's changes out of snapshots and returns them."""
+
+
+class Request(NamedTuple):
+    """The last signal of a number: the step in which it came, and what its handler has set."""
+
+    step: int
+    flags: list[Flag]
+
+
+WATCHERS: weakref.WeakSet[Watcher] = weakref.WeakSet()
+_requests: dict[int, Request] = {}
+
+
+def install() -> None:
+    """From now on, the handlers that the script sets are watched. It still gets its own functions back."""
+    set_handler, get_handler = signal.signal, signal.getsignal
+
+    def watching_signal(signalnum: int, handler: Any) -> Any:
+        # Seamark's handler calls the one that it has replaced.
+        if str(getattr(handler, "__module__", "")).startswith("seamark."):
+            return set_handler(signalnum, handler)
+        is_watched = signalnum in STOP_SIGNALS and callable(handler) and handler is not signal.default_int_handler
+        return _unwrapped(set_handler(signalnum, _Watched(handler) if is_watched else handler))
+
+    patch(signal, "signal", watching_signal)
+    patch(signal, "getsignal", lambda signalnum: _unwrapped(get_handler(signalnum)))
+
+
+def stop_request() -> int:
+    """The signal because of which the script may be stopping; 0 if there is none."""
+    if signal.SIGTERM in _requests:
+        return signal.SIGTERM
+    for number, (step, flags) in _requests.items():
+        if any(is_set() for is_set in flags) if flags else STEP_HOOKS.step - step <= PATIENCE:
+            return number
+    return 0
+
+
+def forget_requests() -> None:
+    """Call it when a training has come to its last step, so that no signal but SIGTERM can mean a stop."""
+    for number in _requests.keys() - {signal.SIGTERM}:
+        del _requests[number]
+
+
+@dataclass(frozen=True)
+class _Watched:
+    handler: Callable[[int, FrameType | None], object]
+
+    def __call__(self, number: int, frame: FrameType | None, /) -> None:
+        # Slurm and the agent both send it, and many handlers take a second one for an order to exit at once.
+        if number == signal.SIGTERM and self in _got_sigterm:
+            return
+        _got_sigterm.extend([self] * (number == signal.SIGTERM))
+        afterwards = [watcher.before_handler(self.handler) for watcher in list(WATCHERS)]
+        _requests[number] = request = Request(STEP_HOOKS.step, _requests[number].flags if number in _requests else [])
+        try:
+            self.handler(number, frame)
+        finally:
+            request.flags.extend(flag for after in afterwards for flag in after())
+
+
+_got_sigterm: list[_Watched] = []
+
+
+def _unwrapped(handler: Any) -> Any:
+    return handler.handler if isinstance(handler, _Watched) else handler

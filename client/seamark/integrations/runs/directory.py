@@ -1,0 +1,155 @@
+"""Finds, locks and removes the directory of a run.
+
+Jobs with the same identity that run at the same time get ``NAME``, ``NAME.2`` and so on. Each process of a job holds a
+shared lock on one byte of the file ``lock``, whose position stands for the job.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import itertools
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+from seamark._base.exceptions import RestartAbort
+from seamark.integrations.runs.fingerprint import Sources
+from seamark.integrations.runs.names import DIRECTORY, checksum
+from seamark.integrations.runs.record import DamagedRecord, Event, Record, Training, Wrote, only, read_events
+
+LOCK = "lock"
+MOST_NEIGHBOURS = 50
+
+_locks: dict[str, int] = {}
+
+
+def find(name: str, old_name: str, record: Record, sources: Sources, *, discards: bool) -> str:
+    """Locks and returns the directory of the run that this job continues; empty if there is none.
+
+    Args:
+        name, old_name: the path for this identity, and the one that release 0.4.0 has used for this command.
+        discards: whether what earlier jobs have left in it is deleted.
+
+    Raises:
+        RestartAbort: the record is damaged, or a running job has the same run.
+    """
+    parent, identity = os.path.split(name)
+    paths = dict.fromkeys([name, *sorted(map(str, Path(parent).glob(f"{identity}.[0-9]*"))), old_name])
+    found = {path: _events_in(path, tolerates=discards) for path in paths if os.path.isdir(path)}
+    if old_name != name and any(each.identity != identity for each in only(Training, found.get(old_name, []))):
+        del found[old_name]
+
+    def has_other_variables(path: str) -> bool:
+        known = [each.fingerprint for each in only(Training, found[path]) if each.fingerprint]
+        return bool(known) and sources.variables(known[-1]) != known[-1].variables
+
+    own = [path for path, events in found.items() if any(event.job == record.job for event in events)]
+    for path in own or sorted(found, key=has_other_variables):
+        with locking(path, record.job) as is_free:
+            if is_free and discards:
+                discard(path, record)
+        if is_free or own:
+            return path
+        if not has_other_variables(path) and _has_fixed_output(found[path]):
+            raise RestartAbort(
+                f"a running job with the same command saves its training in {path}: end that job, or give this one "
+                "another --checkpoint-dir"
+            )
+    return ""
+
+
+def create(name: str, job: str) -> str:
+    """Makes and locks the directory of a new run. If that is not possible, the first save explains why."""
+    for path in itertools.chain([name], (f"{name}.{number}" for number in itertools.count(2))):
+        with contextlib.suppress(OSError):
+            try:
+                os.makedirs(path)
+            except FileExistsError:
+                continue
+        with locking(path, job) as is_free:
+            if is_free:
+                break
+    return path
+
+
+@contextlib.contextmanager
+def locking(path: str, job: str) -> Iterator[bool]:
+    """Yields whether no other job has the directory, and then keeps it. No other process gets here during the block."""
+    own, is_free = 2 + checksum(job) // 4, True
+    with contextlib.ExitStack() as stack:
+        # Where the directory can't be written, or has no locks, nothing is checked.
+        with contextlib.suppress(OSError):
+            if path not in _locks:
+                _locks[path] = os.open(os.path.join(path, LOCK), os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o666)
+            fcntl.lockf(file := _locks[path], fcntl.LOCK_EX, 1)
+            stack.callback(fcntl.lockf, file, fcntl.LOCK_UN, 1)
+            if is_free := _is_unlocked(file, 1, own - 1) and _is_unlocked(file, own + 1, 0):
+                fcntl.lockf(file, fcntl.LOCK_SH, 1, own)
+        yield is_free
+
+
+def discard(path: str, record: Record) -> None:
+    """For ``--from-scratch``: deletes the record and the states in a directory, unless they are of this job."""
+    events = _events_in(path, tolerates=True)
+    if all(event.job != record.job for event in events):
+        for training in only(Training, events):
+            if not f"{(state := record.absolute(training.directory))}/".startswith(f"{path}/"):
+                remove(state)
+        for entry in Path(path).glob("*"):
+            if entry.name not in (LOCK, ".seamark-unfinished"):
+                shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+
+
+def remove(path: str) -> None:
+    """Removes one of Seamark's directories. It is renamed first, so that a kill leaves no state without a record."""
+    if path in _locks:
+        os.close(_locks.pop(path))
+    if os.path.basename(path).startswith(DIRECTORY):
+        with contextlib.suppress(OSError):
+            os.rename(path, removed := f"{path}.removed-{os.getpid()}")
+            path = removed
+        shutil.rmtree(path, ignore_errors=True)
+
+
+def saved_at(path: str) -> float:
+    """When the newest state in a directory was saved; 0 if it has none."""
+    with contextlib.suppress(OSError):
+        files = (file for pattern in ("step_*.done", "snapshot_*") for file in Path(path).rglob(pattern))
+        return max((file.stat().st_mtime for file in files), default=0.0)
+    return 0.0
+
+
+def unused_states(own: str, record: Record) -> Iterator[str]:
+    """The directories beside this one in which the same script has left a state, and which no running job has."""
+    others = (str(path) for path in Path(own).parent.glob(f"{DIRECTORY}-*") if str(path) != own)
+    for path in itertools.islice(others, MOST_NEIGHBOURS):
+        trainings = only(Training, _events_in(path, tolerates=True))
+        states = {record.absolute(each.directory) for each in trainings if each.program == record.program}
+        if any(map(saved_at, states)):
+            with contextlib.suppress(OSError), open(os.path.join(path, LOCK), "r+b") as file:
+                fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                yield path
+
+
+def _events_in(path: str, *, tolerates: bool) -> list[Event]:
+    with contextlib.suppress(*[DamagedRecord] * tolerates):
+        return read_events(path)
+    return []
+
+
+def _has_fixed_output(events: list[Event]) -> bool:
+    """Whether a second job would write the same files. A trainer's output directory has a lock of its own."""
+    made = [os.path.basename(each.path) for each in only(Wrote, events) if each.kind == "directory" and not each.phase]
+    return any(each.loop[0] for each in only(Training, events)) and not any(map(str.isdecimal, "".join(made)))
+
+
+def _is_unlocked(file: int, start: int, length: int) -> bool:
+    try:
+        fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, length, start)
+    except OSError as error:
+        return error.errno not in (errno.EACCES, errno.EAGAIN)
+    fcntl.lockf(file, fcntl.LOCK_UN, length, start)
+    return True

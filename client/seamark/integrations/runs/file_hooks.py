@@ -1,0 +1,282 @@
+"""Hooks in Python's and torch's file functions, which ask `Outputs` what to do with each call of the script.
+
+``stat``, ``listdir`` and ``scandir`` have hooks only in a process that repeats a set-up.
+"""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import errno
+import functools
+import io
+import itertools
+import os
+import re
+import shutil
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Iterator
+from typing import Any, Self
+
+from seamark._base.patching import patch
+from seamark._base.system_calls import memfd_create
+from seamark._base.user_code import is_users_file
+from seamark._worker.step_hooks import STEP_HOOKS
+from seamark.integrations.runs.fingerprint import CONFIGURATIONS, LARGEST_SOURCE, MOST_SOURCES
+from seamark.integrations.runs.record import Kind
+from seamark.integrations.runs.run import RUN
+
+Original = Callable[..., Any]
+
+NO_OUTPUT = re.compile(r"^/(dev|proc|sys)/|/(__pycache__|[_.]seamark|torchinductor)|-packages/|\.lock$")
+WITH_OWN_FILES = (
+    "tempfile", "filelock", "wandb", "mlflow", "huggingface_hub", "datasets", "triton", "numba", "torch._inductor",
+    "torch._dynamo", "torch.hub", "torch.utils.cpp_extension", "torch.distributed.elastic", "matplotlib.font_manager",
+    "numpy._core.memmap", "importlib",
+)  # fmt: skip
+"""These modules have caches or stores, or map their files into memory. Their calls are left alone."""
+DEEPEST = 24
+HIDDEN = "The run has written it after its set-up, so --auto-resume hides it until the training resumes"
+STATES = (".pt", ".pth", ".ckpt", ".safetensors", ".pkl", ".npz", ".tar", ".bin", ".distcp")
+
+
+def install() -> None:
+    """Call it before the script, and again if the run was opened again."""
+    hooks: list[tuple[Any, str, Callable[..., Any]]] = [
+        (io, "open", _open), (os, "open", _open_descriptor), (os, "mkdir", _make_directory), (os, "symlink", _symlink),
+        (os, "remove", _remove), (os, "unlink", _remove), (os, "rmdir", _remove), (shutil, "rmtree", _remove),
+        (os, "rename", _rename), (os, "replace", _rename),
+    ]  # fmt: skip
+    if RUN.outputs.is_replaying:
+        hooks += [(os, "stat", _stat), (os, "lstat", _stat), (os, "listdir", _list), (os, "scandir", _scan)]
+    for module, name, hook in hooks:
+        if not isinstance(original := getattr(module, name), _Hook):
+            setattr(module, name, new := functools.update_wrapper(_Hook(hook, original), original))
+            for supported in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
+                supported.update([new] * (original in supported))
+    builtins.open = io.open
+    for name, alias in (("tarfile", "bltn_open"), ("bz2", "_builtin_open")):
+        if name in sys.modules:
+            setattr(sys.modules[name], alias, io.open)
+
+
+def watch_saves(owner: Any, name: str, path_name: str) -> None:
+    """Hooks a function that writes a checkpoint without Python's ``open``. Its second argument is the path."""
+    save = getattr(owner, name)
+
+    def save_unless_protected(*arguments: Any, **named: Any) -> Any:
+        given, outputs = arguments[1] if len(arguments) > 1 else named.get(path_name), RUN.outputs
+        # pickle calls torch.save for each tensor, with a buffer.
+        STEP_HOOKS.has_saved |= RUN.is_in_custom_loop and not isinstance(given, io.BytesIO)
+        if path := _of_script(given):
+            outputs.make_again(path)
+            if outputs.is_protected(path, is_checkpoint=True):
+                return None
+            outputs.add(path, "checkpoint", is_new=not os.path.lexists(path))
+        return save(*arguments, **named)
+
+    patch(owner, name, save_unless_protected)
+
+
+def before_load(f: Any = None, *_: object, **__: object) -> None:
+    """Call it with the arguments of ``torch.load``, or of another function that reads a checkpoint."""
+    if RUN.outputs.is_replaying and (path := _of_script(f.name if isinstance(f, io.BufferedReader) else f)):
+        RUN.outputs.before_load(path)
+
+
+class _Hook(functools.partial[Any]):
+    """Stands for a builtin function. Unlike a function of Python, it does not become a method in a class."""
+
+    def __get__(self, *_: object) -> Self:
+        return self
+
+    def __reduce__(self) -> str:
+        return self.__name__  # type: ignore[attr-defined, no-any-return]
+
+
+def _of_script(given: Any, *, follows: bool = True) -> str:
+    """The real path of a hook's argument; empty if the call is of no concern to the run. Call it from the hook."""
+    if not isinstance(given, str | os.PathLike) or not RUN.outputs.is_on or os.getpid() != RUN.pid:
+        return ""
+    is_direct = True
+    for frame, _ in itertools.islice(traceback.walk_stack(sys._getframe(2)), DEEPEST):
+        module = str(frame.f_globals.get("__name__"))
+        if is_users_file(frame.f_code.co_filename):
+            break
+        is_wrapper = module == "seamark._base.patching" or frame.f_code.co_name == "save_unless_protected"
+        if module.startswith(WITH_OWN_FILES) or (is_direct and module.startswith("seamark") and not is_wrapper):
+            return ""
+        is_direct &= is_wrapper or module.partition(".")[0] in sys.stdlib_module_names
+    with contextlib.suppress(OSError, ValueError):
+        parent, name = os.path.split(os.fsdecode(given).rstrip("/"))
+        path = os.path.normpath(os.path.join(os.path.realpath(parent), name))
+        if not NO_OUTPUT.search(path):
+            return os.path.realpath(path) if follows and os.path.islink(path) else path
+    return ""
+
+
+def _last_part(path: Any) -> str:
+    return str(path).rstrip("/").rpartition("/")[2]
+
+
+# --- reading -----------------------------------------------------------------------------------------------
+
+
+def _stat(original: Original, path: Any, **named: Any) -> Any:
+    is_candidate = (names := RUN.outputs.hidden_names) and _last_part(path) in names and named.get("dir_fd") is None
+    if is_candidate and RUN.outputs.is_hidden(_of_script(path, follows=False)):
+        raise FileNotFoundError(errno.ENOENT, HIDDEN, path)
+    return original(path, **named)
+
+
+def _list(original: Original, path: Any = ".") -> Any:
+    names = original(path)
+    if _may_hide(names) and (directory := _of_script(path)):
+        hidden = RUN.outputs.hidden_in(directory, names)
+        return [name for name in names if name not in hidden]
+    return names
+
+
+def _scan(original: Original, path: Any = ".") -> Any:
+    if RUN.outputs.hidden_names and (directory := _of_script(path)) and RUN.outputs.journal.has(directory):
+        entries = list(original(path))
+        hidden = RUN.outputs.hidden_in(directory, [entry.name for entry in entries])
+        return _Entries(entry for entry in entries if entry.name not in hidden)
+    return original(path)
+
+
+def _may_hide(names: list[Any]) -> bool:
+    hidden = RUN.outputs.hidden_names
+    return bool(hidden) and ("_seamark" in names or not hidden.isdisjoint(names))
+
+
+class _Entries(contextlib.ExitStack):
+    """Stands for the result of ``os.scandir``, which can be closed and be used in a ``with`` statement."""
+
+    def __init__(self, entries: Iterator[Any]) -> None:
+        super().__init__()
+        self._entries = entries
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._entries)
+
+
+def _before_read(path: str, given: Any) -> None:
+    if RUN.outputs.is_hidden(path):
+        raise FileNotFoundError(errno.ENOENT, HIDDEN, given)
+    if RUN.outputs.is_own(path):
+        RUN.outputs.add_input(path)
+    elif path.endswith(CONFIGURATIONS) and os.path.isfile(path):
+        with contextlib.suppress(OSError), io.FileIO(path) as file:
+            RUN.add_source(path, file.read(LARGEST_SOURCE))
+
+
+# --- writing -----------------------------------------------------------------------------------------------
+
+
+def _open(original: Original, file: Any, mode: Any = "r", *more: Any, **named: Any) -> Any:
+    outputs = RUN.outputs
+    if not isinstance(mode, str) or "r" in mode:
+        if not outputs.phase % 2:
+            name = _last_part(file)
+            is_source = name.endswith(CONFIGURATIONS) and len(RUN.sources.checksums) < MOST_SOURCES
+            if (is_source or name in outputs.hidden_names or name in outputs.written_names) and (
+                path := _of_script(file)
+            ):
+                _before_read(path, file)
+        return original(file, mode, *more, **named)
+    if "opener" in named or len(more) > 5 or not (path := _of_script(file)):
+        return original(file, mode, *more, **named)
+
+    kind: Kind = "text" if "b" not in mode else "checkpoint" if path.endswith(STATES) else "binary"
+    if ".tfevents." in path and not more:
+        # tensorboardX flushes every two minutes, so a kill would take the points of many finished steps.
+        named.setdefault("buffering", 0)
+    if kind == "text" and outputs.link_to_first(path, kind):
+        path = outputs.links[path]
+    mode = mode.replace("x", "w") if outputs.is_hidden(path) else mode
+    outputs.make_again(path)
+    # A library's binary stream, such as gzip's, can't be continued at any byte.
+    is_plain = is_users_file(sys._getframe(1).f_code.co_filename) and threading.current_thread().name == "MainThread"
+    may_be_log = kind == "text" or (is_plain and "w" in mode)
+    if outputs.is_replaying and may_be_log and ("a" in mode or outputs.journal.is_log(path)):
+        outputs.logs.spare(path)
+        named["opener"] = lambda name, flags: os.open(name, flags & ~os.O_TRUNC | os.O_APPEND, 0o666)
+    elif "w" in mode and outputs.is_protected(path, is_checkpoint=kind == "checkpoint"):
+        return outputs.divert(path, lambda opener: original(file, mode, *more, **named, opener=opener))
+    elif "w" in mode and path.endswith(".json"):
+        # A file that a set-up writes again and again has its progress.
+        outputs.add_input(path)
+    is_new, opened = not os.path.lexists(path), original(file, mode, *more, **named)
+    outputs.add(path, "text" if ".tfevents." in path else kind, is_new=is_new)
+    if may_be_log:
+        outputs.logs.add_file(path, mode, opened, is_new=is_new)
+    return opened
+
+
+def _open_descriptor(original: Original, path: Any, flags: int, *more: Any, **named: Any) -> Any:
+    writes = flags & (os.O_CREAT | os.O_TRUNC) and not flags & os.O_APPEND and named.get("dir_fd") is None
+    if not writes or not (real := _of_script(path)):
+        return original(path, flags, *more, **named)
+    flags &= ~(os.O_EXCL * RUN.outputs.is_hidden(real))
+    RUN.outputs.make_again(real)
+    if flags & os.O_TRUNC and RUN.outputs.phase % 2 and RUN.outputs.is_protected(real):
+        return memfd_create("discarded")
+    is_new, descriptor = not os.path.lexists(real), original(path, flags, *more, **named)
+    RUN.outputs.add(real, "text", is_new=is_new)
+    return descriptor
+
+
+def _make_directory(original: Original, path: Any, *more: Any, **named: Any) -> None:
+    outputs, real = RUN.outputs, _of_script(path, follows=False) if named.get("dir_fd") is None else ""
+    if real and outputs.link_to_first(real, "directory"):
+        return
+    is_again = real and outputs.make_again(real)
+    if outputs.is_link(real):
+        outputs.make_again(os.path.realpath(real))
+    # In a repeated step, an empty directory may be the script's sign that it has been here.
+    if not (is_again and os.path.isdir(real) and (outputs.is_replaying or os.listdir(real))):
+        original(path, *more, **named)
+        if real:
+            outputs.add(real, "directory", is_new=True)
+
+
+def _symlink(original: Original, src: Any, dst: Any, *more: Any, **named: Any) -> None:
+    path = _of_script(dst, follows=False) if named.get("dir_fd") is None else ""
+    if not (path and RUN.outputs.make_again(path) and RUN.outputs.is_replaying and os.path.islink(path)):
+        original(src, dst, *more, **named)
+        if path:
+            RUN.outputs.add(path, "text", is_new=True)
+
+
+def _remove(original: Original, path: Any, *more: Any, **named: Any) -> None:
+    if real := _of_script(path, follows=False) if named.get("dir_fd") is None else "":
+        if RUN.outputs.is_link(real):
+            path = real = os.path.realpath(real)
+        if RUN.outputs.must_stay(real) or RUN.outputs.before_removal(real):
+            return
+    original(path, *more, **named)
+
+
+def _rename(original: Original, src: Any, dst: Any, **named: Any) -> None:
+    outputs, source, target = RUN.outputs, _of_script(src, follows=False), _of_script(dst, follows=False)
+    if named or not source or not target:
+        original(src, dst, **named)
+        return
+    if outputs.is_link(source):
+        src = source = os.path.realpath(source)
+    outputs.make_again(target)
+    if outputs.must_stay(source):
+        return
+    kind: Kind = "directory" if os.path.isdir(source) else "checkpoint" if target.endswith(STATES) else "binary"
+    if outputs.is_protected(target, is_checkpoint=kind != "binary") and outputs.is_fresh(source):
+        shutil.rmtree(source) if kind == "directory" else os.unlink(source)
+        return
+    is_new = not os.path.lexists(target)
+    original(src, dst)
+    outputs.add(target, kind, is_new=is_new)

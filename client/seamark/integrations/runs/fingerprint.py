@@ -1,0 +1,94 @@
+"""Decides whether a saved state belongs to this run, by what the set-up has read and built."""
+
+from __future__ import annotations
+
+import codecs
+import os
+import re
+import zlib
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from seamark._worker.notices import some
+
+CONFIGURATIONS = (".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".conf", ".gin", ".py")
+MOST_SOURCES, LARGEST_SOURCE = 500, 1 << 20
+USES_VARIABLE = re.compile(rb"""(?:environ\[|environ\.get\(|getenv\(|env:)\s*["']?([A-Za-z]\w*)""")
+IGNORED_VARIABLE = re.compile(
+    r"^(SLURM|PBS|LSB|SEAMARK|TORCHELASTIC|MASTER|OMPI?|PMI|NCCL|CUDA)_|RANK|WORLD_SIZE|HOST|NODE|JOB|TMP|HOME|PWD"
+    r"|PYTHON|KEY|TOKEN|SECRET|PASS",
+    re.IGNORECASE,
+)
+"""The environment variables that belong to a job or a host, and those that may have secrets."""
+ARGUMENTS, WEIGHTS, OF_TRIAL = "the arguments", "the initial weights", "the trial's "
+
+
+class Fingerprint(msgspec.Struct):
+    """A training at its start, on rank 0. It is a stored format.
+
+    Attributes:
+        built: by name, settings as text, and checksums, which begin with "#".
+        sources: checksums of the arguments, and of the source and configuration files that the set-up has read.
+        variables: short checksums of the environment variables that these files name.
+    """
+
+    built: dict[str, str] = {}
+    sources: dict[str, int] = {}
+    variables: dict[str, int] = {}
+    ranks: int = 1
+
+
+class Verdict(NamedTuple):
+    """``text`` is the difference if the state is of another run, and otherwise a warning or empty."""
+
+    is_other_run: bool
+    text: str
+
+
+def judge(saved: Fingerprint, now: Fingerprint) -> Verdict:
+    """Compares what both have. An edit or another world size explains any difference but that of a sweep's trial."""
+    built, edited = differing(saved.built, now.built), differing(saved.sources, now.sources)
+    variables = [f"the environment variable {name}" for name in differing(saved.variables, now.variables)]
+    shown = [
+        name + f" ({saved.built[name]} before, {now.built[name]} now)" * (now.built[name][:1] != "#") for name in built
+    ]
+    is_explained = (edited or saved.ranks != now.ranks) and not any(name.startswith(OF_TRIAL) for name in built)
+    # A seed from the clock gives other weights in the same run.
+    if built and not is_explained and (built != [WEIGHTS] or variables):
+        return Verdict(True, some([*shown, *variables], ", "))
+    if edited or variables:
+        changes = some([*edited, *variables, *shown], ", ")
+        return Verdict(False, f"the run resumes, although these have changed since its last start: {changes}")
+    if built and not is_explained:
+        return Verdict(
+            False,
+            "the script has made other initial weights than at its last start, as with a seed from the clock. The run "
+            "resumes with its saved weights, but other random choices of the set-up, such as a data split, may differ",
+        )
+    return Verdict(False, "")
+
+
+def differing(saved: Mapping[str, object], now: Mapping[str, object]) -> list[str]:
+    """The names that both have, with different values."""
+    return [name for name, value in now.items() if saved.get(name, value) != value]
+
+
+class Sources:
+    """Collects two parts of the `Fingerprint`. Make it before the script changes its environment."""
+
+    def __init__(self) -> None:
+        self.checksums: dict[str, int] = {}
+        self._environ, self._named = dict(os.environ), set[str]()
+
+    def add(self, name: str, content: bytes) -> None:
+        """Notes a file when it is read, because the user may edit it for the next job meanwhile."""
+        if name not in self.checksums and len(self.checksums) < MOST_SOURCES:
+            self.checksums[name] = zlib.crc32(content.removeprefix(codecs.BOM_UTF8).replace(b"\r\n", b"\n"))
+            self._named.update(found.decode() for found in USES_VARIABLE.findall(content))
+
+    def variables(self, like: Fingerprint | None = None) -> dict[str, int]:
+        """``Fingerprint.variables`` for the names in these files, or in another fingerprint."""
+        named = (name for name in sorted(like.variables if like else self._named) if not IGNORED_VARIABLE.search(name))
+        return {name: zlib.crc32(ascii(self._environ.get(name)).encode()) & 0xFFFF for name in named}

@@ -1,0 +1,136 @@
+"""What the earlier attempts of a run have written, and what a set-up that runs again may see and change of that.
+
+An *output* is a path that the run has made, and has changed after its set-up. A directory with only a few notes of the
+set-up, such as a copy of the configuration, is one too. A downloaded data set is none, and neither is any file of
+another job. The journal has only writes, so a set-up that scans many files does not make it grow.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import re
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator
+
+from seamark.integrations.runs.record import Event, Marked, Note, Wrote, only
+
+UPDATED = "an optimizer has stepped"
+"""The name of a `Note`."""
+MOST_NOTES, LARGEST_NOTE, LARGEST_FLAG = 16, 1 << 20, 64
+DAY = re.compile(r"(20\d\d\D?)?\d\d\D?\d\d|\d\d")
+
+
+def ancestors(path: str) -> Iterator[str]:
+    """The directories above an absolute path, the nearest first."""
+    while path := path.rpartition(os.sep)[0]:
+        yield path
+
+
+class Journal:
+    """The writes in some events. ``absolute`` turns a path of the record into one of this host.
+
+    Attributes:
+        first: by path, its first event.
+        marks: by ``Marked.mark``, the paths that have it.
+        has_updated: whether a set-up has come to its end.
+    """
+
+    def __init__(self, events: list[Event], absolute: Callable[[str], str] = str) -> None:
+        self.first: dict[str, Wrote] = {}
+        self.marks = defaultdict[str, set[str]](set)
+        self.has_updated = any(note.name == UPDATED for note in only(Note, events))
+        self._last_phases: dict[str, int] = {}
+        """By path, when it or anything in it was written last."""
+        for mark in only(Marked, events):
+            self.marks[mark.mark].add(absolute(mark.path))
+        for event in only(Wrote, events):
+            path = absolute(event.path)
+            known = self.first.setdefault(path, event)
+            # Another rank may have been quicker to note the same file.
+            known.is_new |= event.is_new and event.phase == known.phase
+            for each in (path, *ancestors(path)):
+                self._last_phases[each] = max(event.phase, self._last_phases.get(each, 0))
+        last = {(event.job, event.restarts, event.rank): event for event in only(Wrote, events)}.values()
+        self._last_writes = {absolute(each.path) for each in last if each.phase % 2 and each.kind != "checkpoint"}
+
+    def has(self, path: str) -> bool:
+        """Whether the run has written a path, or anything in it."""
+        return path in self._last_phases
+
+    def is_changed_after(self, path: str, phase: int) -> bool:
+        """Whether the run has done so in a later phase."""
+        return self._last_phases.get(path, 0) > phase
+
+    def is_log(self, path: str) -> bool:
+        """Whether a file is cut back to the restored step."""
+        return any(path in self.marks[mark] for mark in ("log", "table", "events"))
+
+    def outputs(self, phase: int) -> set[str]:
+        """The outputs that did not exist when this phase began for the first time."""
+        with_inputs = {directory for path in self.marks["input"] for directory in ancestors(path)}
+        new = {path: each for path, each in self.first.items() if each.is_new and each.phase >= phase}
+        outputs = {
+            path
+            for path, each in new.items()
+            if self.is_changed_after(path, phase) or (each.kind in ("directory", "link") and self.is_note(path))
+            if path not in with_inputs and not self._is_flag(path)
+        }
+        # Before any update, the script may be no training, and may resume from its own files.
+        beside = (path for path in new if os.path.dirname(path) in outputs or self.is_log(path))
+        return outputs | {path for path in beside if self.is_note(path) and (self.has_updated or not _size(path))}
+
+    def is_note(self, path: str) -> bool:
+        """Whether a path is a small text that the script has only written, or a directory with a few of these."""
+        if (event := self.first.get(path)) is None or path in self.marks["input"]:
+            return False
+        if event.kind != "directory":
+            return event.kind == "link" or self.is_log(path) or (event.kind == "text" and _size(path) <= LARGEST_NOTE)
+        inside = _first_entries(path, MOST_NOTES + 1)
+        return len(inside) <= MOST_NOTES and all(map(self.is_note, inside))
+
+    def first_name(self, new: Wrote, taken: Collection[str]) -> str:
+        """The path that the first set-up has made in the place of a new one; empty if there is none.
+
+        Args:
+            new: the event for a path that does not exist.
+            taken: the paths that this process has made again.
+        """
+        alike = [
+            path
+            for path, each in sorted(self.first.items(), key=lambda item: item[1].rank != new.rank)
+            if each.is_new and (each.kind, each.phase, each.pattern) == (new.kind, new.phase, new.pattern)
+            if (each.has_time and new.has_time) or (each.rank == new.rank and each.kind == "directory")
+        ]
+        path = next((path for path in alike if path not in taken), "")
+        if not path or self._is_shared_day(path):
+            return ""
+        if new.has_time:
+            return path
+        # Several names that differ in a number are those of classes, shards or folds.
+        is_output = self.is_changed_after(path, new.phase) or (self.has_updated and self.is_note(path))
+        return path if len(alike) == 1 and new.phase == 0 and is_output else ""
+
+    def _is_shared_day(self, path: str) -> bool:
+        """Hydra has a directory for each day, which other jobs use too, and in that one for each run."""
+        inner = (os.path.basename(other) for other in self.first if os.path.dirname(other) == path)
+        return bool(DAY.fullmatch(os.path.basename(path))) and any(re.search(r"\d\d\D?\d\d", name) for name in inner)
+
+    def _is_flag(self, path: str) -> bool:
+        """A script that tests its recovery writes a tiny file just before it fails, so that it fails only once."""
+        if path not in self._last_writes or self.is_log(path) or not self.first[path].phase % 2:
+            return False
+        return not _first_entries(path, 1) if os.path.isdir(path) else _size(path) <= LARGEST_FLAG
+
+
+def _size(path: str) -> int:
+    with contextlib.suppress(OSError):
+        return os.path.getsize(path)
+    return 0
+
+
+def _first_entries(directory: str, count: int) -> list[str]:
+    with contextlib.suppress(OSError), os.scandir(directory) as entries:
+        return list(itertools.islice((each.path for each in entries if not each.name.startswith((".", "_"))), count))
+    return []

@@ -1,0 +1,140 @@
+"""Continues the runs of Weights & Biases, MLflow and TensorBoard, and watches the trials of Optuna.
+
+An id or a resume setting that the user gives always wins.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import sys
+import weakref
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+from seamark._base.after_import import AfterImport
+from seamark._base.patching import after_call, patch
+from seamark._worker.notices import tell_user
+from seamark.integrations.runs.run import RUN
+
+_counts = Counter[str]()
+_trials: list[weakref.ref[Any]] = []
+
+
+def install() -> None:
+    """Patches these libraries when the script imports them."""
+    patches: dict[str, Callable[[Any], object]] = {
+        "wandb": _patch_wandb,
+        "mlflow.tracking.client": _patch_mlflow,
+        "tensorboard.summary.writer.event_file_writer": _patch_tensorboard,
+        "optuna.trial": lambda module: after_call(module.Trial, "__init__", _note_trial),
+    }
+    for name, apply in patches.items():
+        AfterImport(name, functools.partial(_apply, name, apply)).install()
+
+
+def parameters_of_trial() -> dict[str, Any]:
+    """What Optuna has suggested in the present trial, if there is one."""
+    return dict(trial.params) if _trials and (trial := _trials[0]()) else {}
+
+
+def _note_trial(trial: Any) -> None:
+    _trials[:] = [weakref.ref(trial)]
+
+
+def _apply(name: str, apply: Callable[[Any], object]) -> None:
+    # Python also imports a directory with logs that has the name of the library.
+    with contextlib.suppress(AttributeError):
+        apply(sys.modules[name])
+
+
+def _next_run(library: str) -> tuple[str, str | None]:
+    """The name of the note for the run that the script opens now, and the id that it has had."""
+    if RUN.pid != os.getpid() or (RUN.outputs.phase % 2 and _counts[library]):
+        # A restart skips the earlier iterations of the loop, so the runs that it opens can't be counted.
+        return "", None
+    _counts[library] += 1
+    name = f"{library} run {_counts[library]} of rank {RUN.record.rank}"
+    return name, RUN.notes.get(name) if RUN.has_state and RUN.is_repeated else None
+
+
+def _patch_wandb(wandb: Any) -> None:
+    original = wandb.init
+
+    def init(*arguments: Any, **named: Any) -> Any:
+        if wandb.run is not None and not named.get("reinit"):
+            return original(*arguments, **named)
+        (name, first), settings = _next_run("wandb"), named.get("settings") or {}
+
+        def given(option: str, setting: str) -> Any:
+            value = settings.get(setting) if isinstance(settings, dict) else getattr(settings, setting, None)
+            return next(
+                (v for v in (named.get(option), value, os.environ.get(f"WANDB_{setting.upper()}")) if v is not None),
+                None,
+            )
+
+        is_free = given("resume", "resume") in (None, "allow") and given("id", "run_id") in (None, first)
+        if first and is_free and not any(given(option, option) for option in ("resume_from", "fork_from")):
+            # The configuration may have a new port or the new name of the output directory.
+            named = {"allow_val_change": True, **named, "id": first, "resume": "allow"}
+        run = original(*arguments, **named)
+        if name and isinstance(run.id, str):
+            RUN.note(name, run.id)
+        return run
+
+    patch(wandb, "init", init)
+
+
+def _patch_mlflow(module: Any) -> None:
+    """``start_run`` and Lightning's logger call ``create_run`` only if the user has given no id."""
+    kind, logged = module.MlflowClient, dict[str, dict[str, str]]()
+    create, log_one, log_many = kind.create_run, kind.log_param, kind.log_batch
+
+    def create_run(client: Any, *arguments: Any, **named: Any) -> Any:
+        name, first = _next_run("mlflow")
+        if first:
+            try:
+                client.update_run(first, status="RUNNING")
+                logged[first] = (run := client.get_run(first)).data.params
+                return run
+            except module.MlflowException as error:
+                tell_user(f"MLflow can't continue its run {first}, and begins another one: {error.error_code}")
+        run = create(client, *arguments, **named)
+        if name:
+            RUN.note(name, run.info.run_id)
+        return run
+
+    # MLflow refuses a second value of a parameter, such as the new name of the output directory.
+    def log_param(client: Any, run_id: str, key: str, value: Any, *more: Any, **named: Any) -> Any:
+        first = logged.get(run_id, {}).get(key, str(value))
+        return log_one(client, run_id, key, value if first == str(value) else first, *more, **named)
+
+    def log_batch(client: Any, run_id: str, metrics: Any = (), params: Any = (), *more: Any, **named: Any) -> Any:
+        new = [param for param in params or () if param.key not in logged.get(run_id, ())]
+        return log_many(client, run_id, metrics, new, *more, **named)
+
+    for function in (create_run, log_param, log_batch):
+        patch(kind, function.__name__, function)
+
+
+def _patch_tensorboard(module: Any) -> None:
+    """An event file is cut back like a log. ``purge_step`` would not do: tags count in steps, epochs or samples."""
+    kind, add = module.EventFileWriter, module.EventFileWriter.add_event
+
+    def add_event(writer: Any, event: Any) -> None:
+        outputs = RUN.outputs
+        is_repeated = outputs.is_replaying and outputs.has_training and RUN.has_state and event.HasField("summary")
+        if not is_repeated or os.path.realpath(writer.get_logdir()) not in map(
+            os.path.dirname, outputs.journal.marks["events"]
+        ):
+            add(writer, event)
+
+    def follow(writer: Any) -> None:
+        if RUN.pid == os.getpid() and os.path.isfile(path := getattr(writer, "_file_name", "")):
+            RUN.outputs.logs.add_event_file(os.path.realpath(path), writer)
+
+    patch(kind, "add_event", add_event)
+    after_call(kind, "__init__", follow)
+    after_call(kind, "close", lambda writer: setattr(writer, "closed", True))

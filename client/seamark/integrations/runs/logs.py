@@ -1,0 +1,258 @@
+"""Cuts the script's logs back to the step that a restart restores, so that each step is in them once.
+
+A log that is opened with "w" would lose its lines, so it is opened for appending until the training resumes. A log that
+is opened with "a" may have lines of other jobs too. So each write notes the `Tail`, and no other bytes are ever cut.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import io
+import os
+import stat
+import struct
+import time
+import weakref
+from collections.abc import Callable, Mapping
+from typing import Any, Literal, NamedTuple
+
+from seamark._worker.notices import some, tell_user
+from seamark.integrations.runs.journal import Journal
+from seamark.integrations.runs.names import checksum
+from seamark.integrations.runs.record import Marked, Record
+
+MOST_FILES = 1_000
+TABLES = (".csv", ".tsv", ".jsonl", ".ndjson", ".json")
+TAILS, SLOTS, SLOT = "tails", 4_096, struct.Struct("<dIIqqq")
+
+
+class Tail(NamedTuple):
+    """The last bytes of a file that one rank has appended without any other writer in between. It is a stored format.
+
+    Attributes:
+        file: a checksum of the path, which also chooses its slot in the file ``tails``.
+        first: the size of the file before the run has appended anything.
+    """
+
+    at: float
+    file: int
+    rank: int
+    first: int
+    start: int
+    end: int
+
+    def after_write(self, size: int, count: int, now: float) -> Tail:
+        """The tail once so many bytes follow the present size of the file."""
+        return self._replace(at=now, start=self.start if self.start <= size <= self.end else size, end=size + count)
+
+    def covers(self, start: int, size: int) -> bool:
+        """Whether all bytes from a position on are the rank's own."""
+        return self.start <= start <= size <= self.end
+
+
+class Tails:
+    """Keeps the tails in the host's memory and beside the record. An outdated one only prevents a cut."""
+
+    def __init__(self, record: Record) -> None:
+        self._record, self._known, self._has_disk = record, dict[str, Tail](), False
+        self._tables = [record.area.table()] if record.area else []
+
+    def get(self, path: str) -> Tail | None:
+        """The tail of a file, if this rank has appended to it last."""
+        if path not in self._known:
+            file = checksum(self._record.portable(path))
+            slots = (os.pread(table, SLOT.size, at).ljust(SLOT.size, b"\0") for table, at in self._places(file))
+            newest = max((Tail(*SLOT.unpack(slot)) for slot in slots), default=None)
+            if newest and (newest.file, newest.rank) == (file, self._record.rank):
+                self._known[path] = newest
+        return self._known.get(path)
+
+    def before_write(self, path: str, size: int, count: int) -> None:
+        """Notes a write. A kill may come before it, which is why a file may be shorter than its tail says."""
+        tail = self.get(path) or Tail(0, checksum(self._record.portable(path)), 0, size, size, size)
+        self._known[path] = tail = tail.after_write(size, count, time.time())._replace(rank=self._record.rank)
+        for table, at in self._places(tail.file):
+            os.pwrite(table, SLOT.pack(*tail), at)
+
+    def _places(self, file: int) -> list[tuple[int, int]]:
+        if self._record.places and not self._has_disk:
+            self._has_disk = True
+            with contextlib.suppress(OSError):
+                self._tables.append((os.open(f"{self._record.places[0]}/{TAILS}", os.O_RDWR | os.O_CREAT, 0o666), 0))
+        return [(table, start + file % SLOTS * SLOT.size) for table, start in self._tables]
+
+
+class Logs:
+    """The logs of this process. A failing log never ends the training.
+
+    Args:
+        note_write: adds to the record that the present phase writes a file.
+    """
+
+    def __init__(self, record: Record, journal: Journal, note_write: Callable[[str], None]) -> None:
+        self._record, self._journal, self._note_write, self._tails = record, journal, note_write, Tails(record)
+        self._open: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
+        self._truncated, self._appended, self._new = set[str](), set[str](), set[str]()
+        """The files that this process has opened with "w", opened with "a", and made."""
+        self._marked, self._changed = set[str](), set[str]()
+        self._sizes: dict[str, int] = {}
+        self._spared: dict[str, int] = {}
+        """The size of each file before the code that runs again has opened it."""
+
+    def spare(self, path: str) -> None:
+        """Call it before code that runs again opens a log."""
+        with contextlib.suppress(OSError):
+            self._spared.setdefault(path, os.path.getsize(path))
+
+    def add_file(self, path: str, mode: str, file: Any, *, is_new: bool) -> None:
+        """Call it when the script has opened a file that may be a log."""
+        is_known = path in self._truncated or path in self._appended
+        has_room = is_known or len(self._truncated) + len(self._appended) < MOST_FILES
+        if not has_room or not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+            return
+        self._open[path] = file
+        self._new.update([path] * is_new)
+        (self._appended if "a" in mode else self._truncated).add(path)
+        if "a" in mode and (path in self._truncated or path.endswith(TABLES)):
+            self._mark(path, "log" if path in self._truncated else "table")
+        if "a" in mode or path in self._sizes:
+            self._changed.add(path)
+        if ("a" in mode or path in self._spared) and "b" not in mode:
+            self._follow_writes(path, file.buffer.raw)
+
+    def add_event_file(self, path: str, writer: Any) -> None:
+        """Call it when TensorBoard has begun a file. No other process writes that."""
+        self._open[path] = writer
+        self._mark(path, "events")
+
+    def note_writes(self) -> None:
+        """Notes that the present phase writes the open files and the logs, without opening them."""
+        for path in self._open_paths() | self._marked:
+            self._note_write(path)
+
+    def sizes(self) -> dict[str, int]:
+        """The value of ``Metadata.logs``. What the script has written is in the files afterwards."""
+        are_open = self._open_paths()
+        for path in are_open & (self._truncated | self._new):
+            self._mark(path, "log")
+        changed, self._changed = self._changed | are_open, set(are_open)
+        for path in changed:
+            self._sizes.pop(path, None)
+            self._note_write(path)
+            with contextlib.suppress(OSError, ValueError):
+                self._flush(path)
+                self._sizes[path] = os.path.getsize(path)
+        return {self._record.portable(path): size for path, size in self._sizes.items()}
+
+    def resume(self, saved: Mapping[str, int]) -> None:
+        """Cuts the logs to these results of `sizes`, and names those that may have repeated lines."""
+        sizes, doubled = {self._record.absolute(path): size for path, size in saved.items()}, []
+        for path in sorted(sizes.keys() | self._spared.keys() | self._earlier_logs()):
+            with contextlib.suppress(OSError, ValueError):
+                self._flush(path)
+                doubled += [path] * (not self._cut_back(path, sizes.get(path)))
+                self._sizes[path] = os.path.getsize(path)
+                self._stop_appending(path)
+        self._spared.clear()
+        if doubled:
+            tell_user(f"the script has begun again, so {some(doubled, ', ')} may have some lines twice")
+
+    def start_over(self, *, was_hidden: bool) -> None:
+        """Removes the lines of earlier attempts when there is no state to restore.
+
+        Args:
+            was_hidden: whether the set-up has not seen them, and has therefore written its headers again.
+        """
+        for path in self._spared.keys() | self._earlier_logs():
+            with contextlib.suppress(OSError, ValueError):
+                self._flush(path)
+                tail, size = self._tails.get(path), os.path.getsize(path)
+                if path in self._journal.marks["events"] and was_hidden:
+                    os.unlink(path)
+                elif path in self._truncated:
+                    self._remove_bytes(path, 0, self._spared.get(path, 0))
+                elif was_hidden and self._journal.is_log(path) and tail and tail.covers(tail.first, size):
+                    self._remove_bytes(path, tail.first, self._spared.get(path, size))
+                self._stop_appending(path)
+        self._spared.clear()
+
+    def undo(self) -> None:
+        """Removes what this set-up has appended, because the logs are those of another run."""
+        for path, size in self._spared.items():
+            with contextlib.suppress(OSError, ValueError):
+                self._flush(path)
+                self._cut_own(path, size)
+
+    def _cut_back(self, path: str, size: int | None) -> bool:
+        """Returns whether the file has no repeated lines now. Without a size, it was begun after the snapshot."""
+        if path in self._journal.marks["events"]:
+            os.unlink(path) if size is None else os.truncate(path, min(size, os.path.getsize(path)))
+            return True
+        if size is not None and path in self._truncated and size <= os.path.getsize(path):
+            os.truncate(path, size)
+            return True
+        tail = self._tails.get(path)
+        if self._journal.is_log(path) and tail:
+            return self._cut_own(path, tail.first if size is None else size)
+        if path in self._spared and self._journal.is_changed_after(path, 0):
+            self._cut_own(path, self._spared[path])
+        return os.path.getsize(path) == size or (size is None and path not in self._spared)
+
+    def _cut_own(self, path: str, start: int) -> bool:
+        tail, size = self._tails.get(path), os.path.getsize(path)
+        if tail and tail.covers(start, size):
+            self._remove_bytes(path, start, size)
+            return True
+        return size == start
+
+    def _remove_bytes(self, path: str, start: int, end: int) -> None:
+        with io.FileIO(path, "r+") as log:
+            log.seek(end)
+            size = log.truncate(start + os.pwrite(log.fileno(), log.readall(), start))
+        self._tails.before_write(path, size, 0)
+        # The script may write its header only if the file does not exist.
+        first = self._journal.first.get(path)
+        if not size and first and first.is_new and path not in self._truncated | self._appended:
+            os.unlink(path)
+
+    def _earlier_logs(self) -> set[str]:
+        journal = self._journal
+        return {
+            path for path, first in journal.first.items() if first.rank == self._record.rank and journal.is_log(path)
+        }
+
+    def _follow_writes(self, path: str, raw: Any) -> None:
+        # A strong reference would be a cycle, which keeps the file open after the script has dropped it.
+        descriptor, weak, pid = raw.fileno(), weakref.ref(raw), os.getpid()
+
+        def write(data: bytes) -> int:
+            with contextlib.suppress(OSError):
+                if os.getpid() == pid:
+                    if data[:2] == b'{"':
+                        self._mark(path, "table")
+                    self._tails.before_write(path, os.fstat(descriptor).st_size, len(data))
+            return io.FileIO.write(file, data) if (file := weak()) else os.write(descriptor, data)
+
+        raw.write = write
+
+    def _stop_appending(self, path: str) -> None:
+        if path in self._spared and (file := self._open.get(path)) and not file.closed:
+            if "a" not in file.mode:
+                fcntl.fcntl(file, fcntl.F_SETFL, fcntl.fcntl(file, fcntl.F_GETFL) & ~os.O_APPEND)
+            file.seek(0, os.SEEK_END)
+
+    def _mark(self, path: str, mark: Literal["log", "table", "events"]) -> None:
+        if path not in self._marked:
+            self._marked.add(path)
+            if not self._journal.is_log(path):
+                self._record.add(Marked(self._record.portable(path), mark))
+
+    def _open_paths(self) -> set[str]:
+        # Another thread may open a log meanwhile, which items() would not survive.
+        files = ((known.key, known()) for known in self._open.valuerefs())
+        return {path for path, file in files if file and not getattr(file, "closed", False)}
+
+    def _flush(self, path: str) -> None:
+        if (file := self._open.get(path)) and not getattr(file, "closed", False):
+            file.flush()

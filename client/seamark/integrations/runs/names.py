@@ -1,0 +1,79 @@
+"""The identity of a run, and names that differ between its starts. These rules are pure."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+import zlib
+from collections.abc import Mapping, Sequence
+
+from seamark._worker.launched import checksum_of
+
+DIRECTORY = "_seamark"
+"""How the names of Seamark's directories begin. transformers does not upload what begins with an underscore."""
+TASK_VARIABLES = (
+    "SLURM_ARRAY_TASK_ID", "PBS_ARRAY_INDEX", "PBS_ARRAYID", "LSB_JOBINDEX", "SGE_TASK_ID", "AWS_BATCH_JOB_ARRAY_INDEX",
+    "NNI_TRIAL_JOB_ID",
+)  # fmt: skip
+ADDRESS = re.compile(
+    r"((?:--|\b)(?:(?:master|main.process|rdzv|head)[-_](?:addr|address|ip|port|endpoint|id)|dist.url|init.method"
+    r"|(?:node|machine).rank)[=\s\0])[^\s\0]+",
+    re.IGNORECASE,
+)
+"""An option of a launcher or script whose value is new in each allocation."""
+MONTH = "Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec"
+STAMP = re.compile(rf"(?:(?:{MONTH})[-_ ]?)?\d(?:[-_.:/ Thm]{{0,2}}(?:\d|{MONTH})){{5,}}")
+VARYING = re.compile(rf"(?<![a-z])[0-9a-f]{{6,}}|{MONTH}|[-_\d]")
+
+
+def checksum(text: object) -> int:
+    """The same number in each process, also for a file name that is no valid text."""
+    return zlib.crc32(ascii(text).encode())
+
+
+def task_of(environ: Mapping[str, str]) -> list[str]:
+    """What tells an array task or a sweep's trial from the others with the same command."""
+    names = (*TASK_VARIABLES, *["WANDB_RUN_ID"] * ("WANDB_SWEEP_ID" in environ))
+    return [f"{name}={environ[name]}" for name in names if name in environ]
+
+
+def identity_of(command: Sequence[str], environ: Mapping[str, str]) -> str:
+    """The name of a run's directory. Without addresses and tasks, it is the name that release 0.4.0 has used."""
+    words = ADDRESS.sub(r"\1", "\0".join(command)).split("\0")
+    return f"{DIRECTORY}-{checksum_of([*words, *task_of(environ)]):08x}"
+
+
+def pattern_of(name: str, host: str = "") -> int:
+    """Equal for names that differ only in times, numbers, hexadecimal ids, and the name of the host."""
+    return checksum(VARYING.sub("", name.replace(f"_{host}", "") if host else name))
+
+
+def has_time(text: str, since: float, now: float) -> bool:
+    """Whether a text has a date or a time from between these two moments, in one of the usual formats."""
+    if not (stamps := [re.sub(r"[\W_Thm]", "", stamp) for stamp in STAMP.findall(text)]):
+        return False
+    moments = [convert(moment) for moment in (since, now) for convert in (time.localtime, time.gmtime)]
+    signs = {time.strftime(form, moment) for moment in moments for form in ("%m%d", "%d%m", "%b%d", "%d%b", "%H%M")}
+    signs |= {str(int(moment))[:6] for moment in (since, now)}
+    return any(sign in stamp for stamp in stamps for sign in signs)
+
+
+def with_stamps(text: str, stamps: Sequence[str]) -> str:
+    """A text with other dates and times. It stays as it is if it has another number of them."""
+    parts = STAMP.split(text)
+    return "".join(map("".join, zip(parts, [*stamps, ""], strict=True))) if len(parts) == len(stamps) + 1 else text
+
+
+def portable(path: str, roots: Mapping[str, str]) -> str:
+    """An absolute path that begins with the name of its root, so that it is valid under another mount point."""
+    for name, root in roots.items():
+        if f"{path}/".startswith(f"{root}/"):
+            return name + path.removeprefix(root)
+    return path
+
+
+def absolute(path: str, roots: Mapping[str, str]) -> str:
+    """Undoes `portable`."""
+    name, slash, rest = path.partition(os.sep)
+    return roots.get(name, name) + slash + rest

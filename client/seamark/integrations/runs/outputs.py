@@ -1,0 +1,308 @@
+"""Records what the script writes, and decides what code that runs again sees and changes of its earlier outputs."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import socket
+import tempfile
+import time
+import weakref
+from collections import Counter
+from collections.abc import Mapping
+from typing import IO, Any
+
+from seamark._worker.notices import some, tell_user
+from seamark.integrations.runs import names
+from seamark.integrations.runs.fingerprint import CONFIGURATIONS
+from seamark.integrations.runs.journal import Journal, ancestors
+from seamark.integrations.runs.logs import Logs
+from seamark.integrations.runs.record import Event, Kind, Marked, Note, Record, Training, Wrote, only
+
+MOST_PATHS, MOST_IN_DIRECTORY = 2_000, 200
+"""The record has so many paths of each kind from trainings, and again from set-ups. These fill no directory further."""
+RESUMED = "resumed"
+"""The name of the `Note` with which the ranks end the replay of their launcher."""
+CLOCK_SLACK = 2.0
+"""Seconds. A file system's clock may be so much coarser."""
+OF_COMPILED_CODE = (".h5", ".hdf5", ".onnx", ".pt", ".pth", ".png", ".jpg", ".parquet")
+
+
+class Outputs:
+    """The files of this process. All paths are real paths.
+
+    Args:
+        earlier: the events of the earlier attempts.
+        hides: whether the set-up must not see their outputs. It has to if it needs its own checkpoint.
+
+    Attributes:
+        phase: as in `Wrote`.
+        is_replaying: whether the script repeats code on its way to the saved step.
+        hidden_names: the last parts of the paths that may be hidden, for a quick test.
+        links: the new names that this process has linked to earlier ones.
+        own_checkpoints: the outputs of the run that this set-up has loaded.
+    """
+
+    def __init__(self, record: Record, earlier: list[Event], *, hides: bool) -> None:
+        self._record, self._hides, self.started_at = record, hides, time.time()
+        self.journal = journal = Journal(earlier, record.absolute)
+        self.logs = Logs(record, journal, lambda path: self.add(path, "text", is_new=False))
+        self.has_training = bool(only(Training, earlier))
+        self._run_began = min((event.at for event in earlier), default=math.inf) - CLOCK_SLACK
+        self._removals = {note.value for note in only(Note, earlier) if note.name == "removed"}
+        self._states = [record.absolute(training.directory) for training in only(Training, earlier)]
+        self.phase, self.is_replaying, self.is_on = 0, bool(earlier), True
+        self.hidden_names, self.written_names = set[str](), set[str]()
+        self.links: dict[str, str] = {}
+        self.own_checkpoints: list[str] = []
+        self._hidden, self._made_again, self._written = set[str](), set[str](), dict[str, int]()
+        self._removed, self._noted = set[str](), set[object]()
+        self._counts = Counter[object]((each.kind, each.phase % 2) for each in journal.first.values())
+        self._snapshot_at = self._later_weights_since = 0.0
+        self._rewritten: list[str] = []
+        self._diverted: list[tuple[str, IO[bytes], weakref.ref[Any]]] = []
+        self._existing = [path for path in journal.first if journal.is_changed_after(path, 0) and os.path.isfile(path)]
+        self.enter(0)
+
+    # --- the phases ----------------------------------------------------------------------------------------
+
+    def enter(self, phase: int) -> None:
+        """Call it when a training begins or ends."""
+        self.phase = phase
+        self.stop_hiding()
+        self.end_later_weights()
+        if phase % 2:
+            self.logs.note_writes()
+        elif self.is_replaying and self._hides:
+            self._hidden = self.journal.outputs(phase) - self._made_again
+            self.hidden_names = set(map(os.path.basename, self._hidden))
+
+    def stop_hiding(self) -> None:
+        """Call it when the set-up has come to its training."""
+        self._hidden, self.hidden_names = set(), set()
+
+    def begin_later_weights(self, snapshot_at: float) -> None:
+        """Call it before code runs again that had other weights the first time."""
+        self._snapshot_at, self._later_weights_since = snapshot_at, self._later_weights_since or time.time()
+
+    def end_later_weights(self) -> None:
+        """Names the files that this code has written."""
+        since, self._later_weights_since = self._later_weights_since, 0.0
+        rewritten, self._rewritten = self._rewritten, []
+        for directory in {os.getcwd(), *self._made_again} if since else ():
+            with contextlib.suppress(OSError), os.scandir(directory) as entries:
+                unseen = (e for e in entries if e.name.endswith(OF_COMPILED_CODE) and not self.journal.has(e.path))
+                rewritten += [entry.path for entry in unseen if entry.stat().st_mtime > since]
+        if rewritten := list(dict.fromkeys(filter(os.path.exists, rewritten))):
+            tell_user(
+                f"code that has run again with later weights than the first time has written {some(rewritten, ', ')}"
+            )
+
+    def resume(self, sizes: Mapping[str, int]) -> None:
+        """Call it when the newest training gets its state, with ``Metadata.logs``."""
+        if lost := [path for path in self._existing if not os.path.lexists(path) and path not in self._removed]:
+            tell_user(f"{some(lost, ', ')} disappeared while the set-up ran again: Seamark can't stop a call of rm")
+        self.end_replay()
+        self.logs.resume(sizes)
+
+    def start_over(self) -> None:
+        """Call it when the first training has no state."""
+        if self.is_replaying:
+            self.end_replay()
+            self.logs.start_over(was_hidden=self._hides and self.journal.has_updated)
+            if self.own_checkpoints:
+                tell_user(
+                    f"Seamark has no state of this run, and the script has loaded {self.own_checkpoints[0]}. Unless "
+                    "that is complete, with the RNG state, the result differs from that of an undisturbed run"
+                )
+
+    def end_replay(self) -> None:
+        """From now on, the script's calls do what they say. A diverted file that is still open becomes the real one."""
+        self.is_replaying, self._existing = False, []
+        self.stop_hiding()
+        self.end_later_weights()
+        while self._diverted:
+            path, scratch, weak = self._diverted.pop()
+            with scratch, contextlib.suppress(OSError):
+                if (file := weak()) and not file.closed:
+                    file.flush()
+                    scratch.seek(0)
+                    with open(path, "w+b", buffering=0) as real:
+                        real.write(scratch.read())
+                        os.dup2(real.fileno(), file.fileno(), inheritable=False)
+                    tell_user(f"the script keeps {path} open, and begins it again: it has lost its earlier content")
+
+    # --- what the script sees ------------------------------------------------------------------------------
+
+    def is_hidden(self, path: str) -> bool:
+        """Whether the set-up has not come to make an output yet, in any process."""
+        if path in self._hidden:
+            self._follow_others()
+        return path in self._hidden
+
+    def hidden_in(self, directory: str, entries: list[str]) -> set[str]:
+        """The names that a listing leaves out."""
+        self._follow_others()
+        paths = {os.path.join(directory, name) for name in self.hidden_names.intersection(entries)} & self._hidden
+        made = {path for path in paths if os.path.isdir(path) and self.journal.first[path].phase == self.phase}
+        others = (
+            path
+            for name in entries
+            if name[0] not in "._" and not self.journal.has(path := os.path.join(directory, name))
+        )
+        # A script that counts the entries would choose the number of a later job.
+        if made and any(os.path.isdir(path) and self._is_recent(path) for path in others):
+            paths -= made
+        own = {name for name in entries if name.startswith(names.DIRECTORY)} if self._hidden else set()
+        return own | set(map(os.path.basename, paths))
+
+    def before_load(self, path: str) -> None:
+        """Call it when the script loads a checkpoint."""
+        if not self.is_replaying or self.is_hidden(path) or not self.journal.is_changed_after(path, self.phase):
+            return
+        self.own_checkpoints.append(path)
+        if self.phase:
+            tell_user(
+                f"code that runs again has loaded {path}, which a later training has overwritten, so its result may "
+                "differ from that of an undisturbed run: give each training its own file"
+            )
+
+    # --- what the script changes ---------------------------------------------------------------------------
+
+    def is_protected(self, path: str, *, is_checkpoint: bool = False) -> bool:
+        """Whether the code that runs now must not overwrite a file."""
+        if not self._protects() or not os.path.exists(path) or path in self._written:
+            return False
+        if self._later_weights_since:
+            # The repeated steps may read the file, and must not get the content of a later epoch.
+            return is_checkpoint or os.path.getmtime(path) <= self._snapshot_at
+        # The copy of the configuration would name a link, which is removed at the end.
+        names_link = bool(self.links) and path.endswith((".yaml", ".log")) and self.journal.is_note(path)
+        return self._hides and (self.journal.is_changed_after(path, self.phase) or names_link)
+
+    def must_stay(self, path: str) -> bool:
+        """Whether the code that runs now must not delete or rename a path."""
+        if not self._protects() or not os.path.lexists(path):
+            return False
+        if self.journal.is_changed_after(path, self.phase) or any(path in ancestors(state) for state in self._states):
+            return path not in self._written
+        return self._is_recent(path) and not self.is_fresh(path)
+
+    def is_fresh(self, path: str) -> bool:
+        """Whether a path was written since this process has started."""
+        return path in self._written or os.lstat(path).st_mtime >= self.started_at
+
+    def divert(self, path: str, open_file: Any) -> Any:
+        """Opens a temporary file in the place of a protected one. ``open_file`` takes an opener."""
+        self._diverted = [each for each in self._diverted if each[2]() or each[1].close()]
+        scratch = tempfile.TemporaryFile(buffering=0, dir=os.path.dirname(path))  # noqa: SIM115
+        file = open_file(lambda *_: os.dup(scratch.fileno()))
+        self._diverted.append((path, scratch, weakref.ref(file)))
+        return file
+
+    def make_again(self, path: str) -> bool:
+        """Shows an output and its directories. Returns whether the script has made it only in an earlier attempt."""
+        first, is_known = self.journal.first.get(path), path in self._made_again
+        for each in (path, *ancestors(path)) if self.journal.first else ():
+            if each in self.journal.first:
+                self._made_again.add(each)
+            if each in self._hidden:
+                self._hidden.discard(each)
+                self._record.add(Marked(self._record.portable(each), "made again"))
+        return first is not None and first.is_new and not is_known
+
+    def link_to_first(self, path: str, kind: Kind) -> bool:
+        """Makes a new name a link, if the first set-up has made the same thing under another name."""
+        if not self.is_replaying or self.phase % 2 or path in self.journal.first or os.path.lexists(path):
+            return False
+        first = self.journal.first_name(self._event(path, kind, is_new=True), self._made_again)
+        if first and kind == "directory" and self.has_training:
+            # The restored variables may name it, also on a new host.
+            os.makedirs(first, exist_ok=True)
+        return os.path.exists(first) and self.link(path, first)
+
+    def link(self, path: str, first: str) -> bool:
+        """Returns whether a name leads to an earlier one now."""
+        try:
+            os.symlink(os.path.relpath(first, os.path.dirname(path)), path)
+        except (FileExistsError, FileNotFoundError):
+            return False
+        except OSError as error:
+            tell_user(f"the run's earlier output is in {first}, and its new one in {path}: no link ({error.strerror})")
+            return False
+        self.links[path] = first
+        self._record.add(self._event(path, "link", is_new=True))
+        self.make_again(first)
+        tell_user(f"the run keeps its output in {os.path.relpath(first)}. Until it ends, each new name is a link to it")
+        return True
+
+    def is_link(self, path: str) -> bool:
+        """Whether Seamark has made a path in the place of the script."""
+        return path in self.links or (path in self.journal.first and self.journal.first[path].kind == "link")
+
+    def add(self, path: str, kind: Kind, *, is_new: bool) -> None:
+        """Records a write."""
+        if self._later_weights_since and kind in ("binary", "checkpoint"):
+            self._rewritten.append(path)
+        is_repeated = self.is_replaying and not is_new and self.journal.is_changed_after(path, self.phase)
+        if self._written.get(path) == self.phase or is_repeated:
+            return
+        group, directory = (kind, self.phase % 2), os.path.dirname(path)
+        if path not in self._written and path not in self.journal.first:
+            if self._counts[group] >= MOST_PATHS or (self._counts[directory] >= MOST_IN_DIRECTORY and not group[1]):
+                return
+            self._counts.update((group, directory))
+        self._written[path] = self.phase
+        if not self.phase % 2 and not path.endswith(CONFIGURATIONS[:2]):
+            self.written_names.add(os.path.basename(path))
+        if path not in self.journal.first or (self.phase and not self.journal.is_changed_after(path, self.phase - 1)):
+            self._record.add(self._event(path, kind, is_new=is_new and path not in self._removed))
+
+    def is_own(self, path: str) -> bool:
+        """Whether the run has written a path."""
+        return path in self._written or path in self.journal.first
+
+    def add_input(self, path: str) -> None:
+        """Records that the set-up reads a file. If it has written that too, it is a download or a cache."""
+        if self._written.get(path, 1) % 2 == 0 and path not in self._noted and not self.phase % 2:
+            self._noted.add(path)
+            self._record.add(Marked(self._record.portable(path), "input"))
+
+    def before_removal(self, path: str) -> bool:
+        """Returns whether a repeated step removes an old checkpoint a second time, which must be no error."""
+        pattern = names.pattern_of(self._record.portable(path))
+        is_again = self.phase % 2 == 1 and pattern in self._removals and path not in self._removed
+        if not os.path.lexists(path):
+            self._removed.update([path] * is_again)
+            return is_again
+        if len(self._removed) < MOST_PATHS and (self.phase % 2 or not os.path.isdir(path)):
+            self._removed.add(path)
+        is_noted = pattern in self._noted or pattern in self._removals or len(self._noted) > MOST_PATHS
+        if self.phase % 2 and not is_noted and (self.is_own(path) or os.lstat(path).st_size):
+            self._noted.add(pattern)
+            self._record.add(Note("removed", pattern))
+        return False
+
+    def _protects(self) -> bool:
+        if self.is_replaying and not self.phase:
+            self._follow_others()
+        return self.is_replaying and self.has_training
+
+    def _follow_others(self) -> None:
+        present = list(filter(self._record.is_present, self._record.read()))
+        self._hidden -= {
+            self._record.absolute(each.path) for each in only(Marked, present) if each.mark == "made again"
+        }
+        if not self.phase and any(note.name == RESUMED for note in only(Note, present)):
+            self.end_replay()
+
+    def _is_recent(self, path: str) -> bool:
+        return os.lstat(path).st_mtime >= self._run_began
+
+    def _event(self, path: str, kind: Kind, *, is_new: bool) -> Wrote:
+        name = self._record.portable(path)
+        if self.phase % 2:
+            return Wrote(name, kind, self.phase, is_new)
+        has_time = names.has_time(os.path.basename(path), self.started_at - CLOCK_SLACK, time.time())
+        return Wrote(name, kind, self.phase, is_new, names.pattern_of(name, socket.gethostname()), has_time)

@@ -1,0 +1,237 @@
+"""The record of a run: a list of events, as plain data. It is a stored format.
+
+The processes of a host append to one list in the job's memory. From the first training on, that list is also a file
+``record-ID.jsonl`` beside the state. A reader joins the files of all hosts and jobs. Each line is ``[CRC32, event]``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import secrets
+import threading
+import time
+import zlib
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, Literal, TypeVar
+
+import msgspec
+
+from seamark._base.environment import AUTO_RESUME, GENERATION, JOB
+from seamark._base.exceptions import RestartAbort
+from seamark._worker.host_memory import HostMemory
+from seamark.integrations.runs import names
+from seamark.integrations.runs.fingerprint import Fingerprint
+
+FILES = "record-*.jsonl"
+Kind = Literal["directory", "text", "binary", "checkpoint", "link"]
+
+
+class Event(msgspec.Struct, tag=True, kw_only=True, omit_defaults=True):
+    """The fields of all events, which `Record.add` sets.
+
+    Attributes:
+        job, restarts: the *attempt*.
+        program: the name of the script, because a command may run several.
+    """
+
+    at: float = 0.0
+    job: str = ""
+    restarts: str = ""
+    program: str = ""
+    rank: int = 0
+
+
+class Training(Event):
+    """A training has started or resumed. The last event with a number counts.
+
+    Attributes:
+        number: its place among the trainings of the run, from 0.
+        loop: the site of its outermost loop, and how often that had run before. A trainer has an empty site.
+        directory, output: where its state is saved, and the output directory of a trainer.
+        identity, seed: the name of the run, and the text from which its ranks derive their seeds.
+        command: the pattern of the script's arguments.
+        prefers_newer: whether a newer checkpoint of the script wins over the state.
+    """
+
+    number: int
+    loop: tuple[str, int]
+    directory: str
+    output: str = ""
+    identity: str = ""
+    seed: str = ""
+    command: int = 0
+    prefers_newer: bool = False
+    fingerprint: Fingerprint | None = None
+
+
+class Wrote(Event):
+    """The script has made or changed a path.
+
+    Attributes:
+        phase: 0 in the set-up, 1 in the first training, 2 after it, and so on.
+        is_new: whether the path did not exist.
+        pattern, has_time: as in ``names``.
+    """
+
+    path: str
+    kind: Kind
+    phase: int
+    is_new: bool = False
+    pattern: int = 0
+    has_time: bool = False
+
+
+class Marked(Event):
+    """A path that the script has written is also an input or a log, or a repeated set-up has come to make it."""
+
+    path: str
+    mark: Literal["input", "log", "table", "events", "made again"]
+
+
+class Note(Event):
+    """Any other fact, such as the id of a logger's run. The last note of a name counts."""
+
+    name: str
+    value: Any = True
+
+
+class _Index(msgspec.Struct):
+    """``rank-N.json`` of release 0.4.0."""
+
+    trainings: list[tuple[str, int]] = []
+    logs: list[str] = []
+    seed: str = ""
+
+
+E = TypeVar("E", bound=Event)
+
+
+class DamagedRecord(RestartAbort):
+    """Ends the job before its script has run."""
+
+    def __init__(self, path: object, why: str) -> None:
+        super().__init__(
+            f"the record of the run in {path} is damaged: {why}. Nothing was deleted. Restore the directory from a "
+            "backup, or use --from-scratch to start again"
+        )
+
+
+def own_job() -> str:
+    """A text that is the same in all processes of this job, and in no other job."""
+    return f"{os.environ.get(JOB, '')} {os.environ.get(AUTO_RESUME, '')}"
+
+
+def read_events(directory: str) -> list[Event]:
+    """All events in a directory, the oldest first. Raises `DamagedRecord`."""
+    record = Record({})
+    record.places.append(directory)
+    return record.read()
+
+
+def only(kind: type[E], events: list[Event]) -> list[E]:
+    """The events of one class."""
+    return [event for event in events if isinstance(event, kind)]
+
+
+class Record:
+    """The record as one process sees it. If the disk or the memory is full, the saves and snapshots report that.
+
+    Args:
+        roots: as for ``names.portable``.
+        memory, name: the job's memory on this host, and the area in it.
+
+    Attributes:
+        host: tells this host and job from the others.
+        places: the directories that get the events. The first one is also read.
+    """
+
+    def __init__(
+        self, roots: Mapping[str, str], program: str = "", memory: HostMemory | None = None, name: str = ""
+    ) -> None:
+        self.roots, self.program, self.rank = roots, program, 0
+        self.job, self.restarts = own_job(), os.environ.get(GENERATION, "0")
+        self.host = memory.id if memory else secrets.token_hex(8)
+        self.area = memory.area(name) if memory else None
+        self.places: list[str] = []
+        self._file, self._lock, self._without_area = f"record-{self.host}.jsonl", threading.RLock(), bytearray()
+        self._read_up_to: dict[str, int] = {}
+        self._events: list[Event] = []
+
+    def portable(self, path: str) -> str:
+        """An absolute path as the record has it."""
+        return names.portable(path, self.roots)
+
+    def absolute(self, path: str) -> str:
+        """A path of the record as this process reaches it."""
+        return names.absolute(path, self.roots)
+
+    def is_present(self, event: Event) -> bool:
+        """Whether an event is of this attempt."""
+        return event.job == self.job and event.restarts == self.restarts
+
+    def add(self, event: Event) -> None:
+        """Appends an event. Any thread may call it."""
+        event.at, event.job, event.restarts = round(time.time(), 3), self.job, self.restarts
+        event.program, event.rank = self.program, self.rank
+        text = json.dumps(msgspec.to_builtins(event), separators=(",", ":")).encode()
+        with contextlib.suppress(OSError), self._locked():
+            (self.area.append if self.area else self._without_area.extend)(b"[%d,%s]\n" % (zlib.crc32(text), text))
+        self.flush(syncs=isinstance(event, Training))
+
+    def flush(self, *, syncs: bool) -> None:
+        """Appends to this host's files what they lack."""
+        for place in self.places:
+            with contextlib.suppress(OSError), self._locked(), open(os.path.join(place, self._file), "ab") as file:
+                file.write(self._of_host(file.tell()))
+                if syncs:
+                    file.flush()
+                    os.fsync(file.fileno())
+
+    def read(self, *, only_host: bool = False) -> list[Event]:
+        """All events so far, the oldest first. Raises `DamagedRecord`."""
+        with self._lock:
+            self._take(self._file, self._of_host(self._read_up_to.get(self._file, 0)))
+            for path in Path(self.places[0]).glob(FILES) if self.places and not only_host else ():
+                try:
+                    with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+                        file.seek(self._read_up_to.get(path.name, 0))
+                        self._take(path.name, file.read())
+                except (OSError, ValueError, msgspec.ValidationError) as error:
+                    raise DamagedRecord(self.places[0], f"{path.name} can't be read ({error})") from None
+            return sorted(self._events, key=lambda event: event.at)
+
+    def read_index(self, directory: str) -> list[Event]:
+        """The events for a state that release 0.4.0 has left. Raises `DamagedRecord`."""
+        events: list[Event] = []
+        for path in Path(directory).glob("rank-*.json"):
+            try:
+                index, at = msgspec.json.decode(path.read_bytes(), type=_Index), path.stat().st_mtime
+            except (OSError, ValueError, msgspec.DecodeError) as error:
+                raise DamagedRecord(directory, f"{path.name} can't be read ({error})") from None
+            events += [Marked(log, "log", at=at) for log in index.logs]
+            for number, loop in enumerate(index.trainings):
+                events.append(Training(number, loop, f"{directory}/loop-{number + 1}", seed=index.seed, at=at))
+        return events
+
+    def _take(self, name: str, data: bytes) -> None:
+        # A last line without an end is being written, or was cut off by a power loss.
+        for line in data.split(b"\n")[:-1]:
+            checksum, _, text = line.rstrip()[1:-1].partition(b",")
+            if checksum != b"%d" % zlib.crc32(text):
+                raise ValueError("a line has the wrong checksum")
+            self._events.append(msgspec.convert(json.loads(text), _ANY_EVENT))
+            self._read_up_to[name] = self._read_up_to.get(name, 0) + len(line) + 1
+
+    def _of_host(self, start: int) -> bytes:
+        return self.area.read_appended(start) if self.area else bytes(self._without_area[start:])
+
+    @contextlib.contextmanager
+    def _locked(self) -> Iterator[None]:
+        with self._lock, self.area.locked() if self.area else contextlib.nullcontext():
+            yield
+
+
+_ANY_EVENT: Any = Training | Wrote | Marked | Note

@@ -1,0 +1,256 @@
+"""The run of this process: its directory and its record, from the start of the script to its exit."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import signal
+import sys
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from seamark._base.environment import AUTO_RESUME, CHECKPOINT_DIR, FROM_SCRATCH, LOOPS_DIRECTORY
+from seamark._base.exceptions import ABORT_EXIT_CODE, RestartAbort
+from seamark._worker import launched, preemption, script_handlers
+from seamark._worker.notices import abort_job, report_found
+from seamark.integrations.runs import directory, names
+from seamark.integrations.runs.fingerprint import ARGUMENTS, Sources
+from seamark.integrations.runs.journal import UPDATED, Journal, ancestors
+from seamark.integrations.runs.outputs import RESUMED, Outputs
+from seamark.integrations.runs.record import DamagedRecord, Event, Note, Record, Training, Wrote, only
+
+KEY = "seamark/run"
+UNPROTECTED, RANKS, FINISHED = "runs without snapshots", "ranks on the host", "finished"
+"""The names of notes."""
+
+
+class Run:
+    """Without ``--auto-resume`` it is never opened, and records nothing.
+
+    Attributes:
+        pid: the process that runs the script; 0 until it is open.
+        directory: has the record, and the states of custom loops.
+        saved: the trainings of earlier attempts, in their order.
+        trainings: those that this process has come to.
+        notes: by name, the values that earlier attempts have noted.
+        has_state: whether a state is expected, in memory or on the disk.
+        is_repeated: whether this process continues an earlier attempt.
+        is_in_custom_loop: whether one trains now.
+        is_unfinished: whether the state has to stay when this process exits.
+    """
+
+    def __init__(self) -> None:
+        self.pid, self.directory, self.identity, self.seed, self.command = 0, "", "", "", 0
+        self.record, self.sources = Record({}), Sources()
+        self.outputs = Outputs(self.record, [], hides=False)
+        self.saved: list[Training] = []
+        self.trainings: list[Training] = []
+        self.notes: dict[str, Any] = {}
+        self.has_state = self.is_repeated = self.is_in_custom_loop = self.is_unfinished = False
+        self._argv: Sequence[str] = ()
+        self._paths, self._set = ("", ""), -1
+        self._store: Any = None
+
+    # --- the start -----------------------------------------------------------------------------------------
+
+    def open(self, command: Sequence[str]) -> None:
+        """Call it before the script, which may change its arguments and its working directory."""
+        if not self.pid:
+            # Registered first, it runs after the functions with which the script's loggers close their files.
+            atexit.register(lambda: None if hasattr(sys, "last_value") else self.finish())
+        self.pid, self._argv, self._set, self.sources = os.getpid(), list(command), -1, Sources()
+        self.command = names.pattern_of(" ".join(command[1:]))
+        self.sources.checksums[ARGUMENTS] = names.checksum(
+            names.identity_of([names.STAMP.sub("", word) for word in command], {})
+        )
+        if not launched.is_below_launcher() or LOOPS_DIRECTORY not in os.environ:
+            # What the user has typed counts, because a shell script may give its ranks other arguments each time.
+            both = f"{names.identity_of(command, os.environ)} {names.DIRECTORY}-{launched.checksum_of(command):08x}"
+            os.environ[LOOPS_DIRECTORY] = os.path.join(os.path.realpath(os.environ.get(CHECKPOINT_DIR, "")), both)
+        parent, both = os.path.split(os.environ[LOOPS_DIRECTORY])
+        self._paths = os.path.join(parent, both.split()[0]), os.path.join(parent, both.split()[-1])
+        roots = {"$CHECKPOINTS": parent} if os.environ.get(CHECKPOINT_DIR) else {}
+        self.record = Record(roots | {".": os.getcwd()})
+        self.find_place()
+
+    def find_place(self) -> None:
+        """Reads the record. A process below a launcher may learn its set of ranks only from its process group."""
+        if not self.trainings and self._set != (number := launched.set_number()):
+            self._set = number
+            try:
+                self._read(number)
+            except RestartAbort as abort:
+                self.is_unfinished = True
+                abort_job(abort.reason)
+                raise
+        self.record.rank = launched.own_rank()
+
+    def _read(self, number: int) -> None:
+        ending = f"-{number}-{launched.checksum_of(self._argv):08x}" * (number > 1)
+        name, old_name = (path + ending for path in self._paths)
+        old_name += "-1" * os.path.isdir(f"{old_name}-1")
+        memory, program = launched.job_memory() if number else None, os.path.basename(self._argv[0])
+        self.record = record = Record(self.record.roots, program, memory, f"{launched.RECORD}{number} {ending}")
+        in_memory = [each for each in only(Training, record.read()) if not record.is_present(each)]
+        discards = FROM_SCRATCH in os.environ and not in_memory
+        found = directory.find(name, old_name, record, self.sources, discards=discards) if number else ""
+        self.directory, self.identity, record.places = found or name, os.path.basename(name), [found] * bool(found)
+        events = [*(record.read_index(found) if found else ()), *record.read()]
+        trainings = only(Training, events)
+        if found and not trainings and directory.saved_at(found) and any(Path(found).glob("*-1")):
+            raise DamagedRecord(found, "it names no training, but there is a saved state")
+        self.seed = next((each.seed for each in trainings if each.seed), os.environ.get(AUTO_RESUME, ""))
+        earlier = [event for event in events if event.program in ("", program) and not record.is_present(event)]
+        self._prepare_replay(earlier, is_in_memory=bool(in_memory))
+        self.outputs.is_on = number > 0
+
+    def _prepare_replay(self, earlier: list[Event], *, is_in_memory: bool) -> None:
+        trainings, record = only(Training, earlier), self.record
+        self.saved = [each for _, each in sorted({each.number: each for each in trainings}.items())]
+        self.notes = {note.name: note.value for note in only(Note, earlier)}
+        # A new host gets the snapshots of the others.
+        has_peers = os.environ.get("GROUP_WORLD_SIZE", os.environ.get("NNODES", "1")) != "1"
+        is_in_memory |= has_peers and any(each.job == record.job for each in trainings)
+        self.has_state = hides = is_in_memory or not trainings
+        if not hides:
+            saved_at = max(directory.saved_at(record.absolute(each.directory)) for each in self.saved)
+            own = (
+                record.absolute(each.path)
+                for each in only(Wrote, earlier)
+                if each.kind == "checkpoint" and each.phase % 2
+            )
+            newest = max(map(os.path.getmtime, filter(os.path.exists, own)), default=0.0)
+            self.has_state = saved_at > 0
+            hides = newest <= saved_at or (self.has_state and not self.saved[-1].prefers_newer)
+        if self.notes.get(UNPROTECTED):
+            # Only the script's own checkpoints have the progress.
+            earlier, hides = earlier if trainings else [], False
+        self.outputs, self.is_repeated = Outputs(record, earlier, hides=hides), bool(earlier)
+
+    def follow_fork(self) -> None:
+        """Call it in a forked child that takes the place of the script."""
+        self.pid, self.outputs.links = os.getpid(), {}
+
+    def add_source(self, path: str, content: bytes) -> None:
+        """Notes a source or configuration file for the fingerprint."""
+        self.sources.add(self.record.portable(os.path.abspath(path)).removeprefix("./"), content)
+
+    def offer(self, store: Any, ranks: int) -> None:
+        """Tells the ranks of a new process group which trainings are saved. A new host may know none."""
+        self.find_place()
+        if self.saved:
+            store.set(KEY, msgspec.json.encode([(each.number, each.loop) for each in self.saved]))
+        if store.add(f"{KEY}/ranks", 1) == ranks:
+            store.set(f"{KEY}/complete", "")
+        self._store = store
+
+    def agree(self) -> None:
+        """Takes over what the ranks have offered, so that all stop at the same loops."""
+        if store := self._store:
+            self._store = None
+            store.wait([f"{KEY}/complete"])
+            if store.check([KEY]):
+                known = msgspec.json.decode(store.get(KEY), type=list[tuple[int, tuple[str, int]]])
+                self.saved = self.saved[: len(known)] + [Training(*each, "") for each in known[len(self.saved) :]]
+
+    @property
+    def saved_loops(self) -> list[tuple[str, int]]:
+        """``Training.loop`` of the saved custom loops."""
+        return [each.loop for each in self.saved if each.loop[0]]
+
+    # --- the trainings -------------------------------------------------------------------------------------
+
+    def note(self, name: str, value: Any = True) -> None:
+        """Records a value, unless it is known."""
+        if self.pid == os.getpid() and self.notes.get(name) != value:
+            self.notes[name] = value
+            self.record.add(Note(name, value))
+
+    def end_set_up(self) -> None:
+        """Call it before a training's first update, or before it looks for its state."""
+        self.note(UPDATED)
+        self.outputs.enter(self.outputs.phase | 1)
+        if not self.saved:
+            self.outputs.start_over()
+
+    def end_training(self) -> None:
+        """Call it when a training is left, in whatever way."""
+        self.is_in_custom_loop = False
+        self.outputs.enter(2 * len(self.trainings))
+
+    def leave_unprotected(self) -> None:
+        """Call it when the script trains without the snapshots of ``--auto-resume``."""
+        if not self.notes.get(UNPROTECTED) and len(self.trainings) >= len(self.saved):
+            self.note(UNPROTECTED)
+            self.outputs.start_over()
+
+    # --- the end -------------------------------------------------------------------------------------------
+
+    def exit_code(self) -> int:
+        """Call it when the script has ended without an error. Returns 0 only if the run has finished."""
+        if self.pid != os.getpid() or not (self.saved or self.trainings):
+            return 0
+        number = signal.SIGTERM if preemption.has_sigterm() else script_handlers.stop_request()
+        if number == signal.SIGTERM:
+            self.is_unfinished = True
+            return preemption.EXIT_CODE
+        if number:
+            why = f"the script has stopped after {signal.Signals(number).name}. The same command resumes the run"
+        elif self._has_missed_state():
+            why = (
+                "the script has ended before it came to the saved step. Its output may say why. If code at the start "
+                "of an epoch decides when to stop, move that to the end: it runs again with later weights. The state "
+                f"stays in {self.directory}: use --from-scratch to start again"
+            )
+        else:
+            return 0
+        self.is_unfinished = True
+        abort_job(f"the run has not finished: {why}")
+        return ABORT_EXIT_CODE
+
+    def _has_missed_state(self) -> bool:
+        if not self.saved or not self.has_state or self.notes.get(UNPROTECTED) or self._present(RESUMED):
+            return False
+        # A shell script may also call this program for another purpose.
+        is_same = self.trainings or self.saved[-1].command == self.command or not launched.is_below_launcher()
+        return bool(is_same) and self.outputs.is_replaying
+
+    def finish(self) -> None:
+        """Call it at the exit. The last rank removes the run, so that the same command then trains from the start."""
+        if self.pid != os.getpid() or self.is_unfinished or self.is_in_custom_loop or preemption.has_sigterm():
+            return
+        self.is_unfinished, self.outputs.is_on = True, False
+        # The shell script that has chosen a name may go on to use it.
+        links = [path for path in self.outputs.links if os.path.basename(path) not in " ".join(self._argv)]
+        if not self.trainings:
+            self.remove_links(links)
+            return
+        self.record.add(Note(FINISHED, links))
+        if len(finished := self._present(FINISHED)) < sum(note.value for note in self._present(RANKS)):
+            return
+        earlier = [path for path, first in self.outputs.journal.first.items() if first.kind == "link"]
+        self.remove_links([*earlier, *(path for note in finished for path in note.value)])
+        states = [self.record.absolute(each.directory) for each in self.trainings]
+        for path in (self.directory, *states):
+            directory.remove(path)
+        for path in states:
+            report_found(Path(path), None)
+
+    def remove_links(self, links: Iterable[str]) -> None:
+        """Removes links of Seamark, and the directories that the script has made only for them."""
+        for link in filter(os.path.islink, links):
+            with contextlib.suppress(OSError):
+                os.unlink(link)
+                made = Journal(self.record.read(only_host=True), self.record.absolute).first
+                for parent in filter(made.__contains__, ancestors(link)):
+                    os.rmdir(parent)
+
+    def _present(self, name: str) -> list[Note]:
+        return [note for note in only(Note, self.record.read()) if note.name == name and self.record.is_present(note)]
+
+
+RUN = Run()

@@ -1,0 +1,202 @@
+"""Enters a training into the record, and refuses the state of another run. All ranks call this together."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import torch
+from torch import nn
+
+from seamark._base.environment import CHECKPOINT_DIR, FROM_SCRATCH, SAME_RUN, TRAINER_DIR
+from seamark._base.exceptions import RestartAbort
+from seamark._state.loaders.batch_digest import digest_of_batch
+from seamark._state.schema import Metadata, PackedState, entries
+from seamark._torch.group import gather, own_rank, world_size
+from seamark._worker.notices import some, tell_user
+from seamark.integrations.runs import directory, loggers, names
+from seamark.integrations.runs.fingerprint import OF_TRIAL, WEIGHTS, Fingerprint, Verdict, judge
+from seamark.integrations.runs.outputs import RESUMED
+from seamark.integrations.runs.record import Note, Record, Training, only, read_events
+from seamark.integrations.runs.run import RANKS, RUN, UNPROTECTED
+
+SAMPLED_WEIGHTS = 4
+
+
+def describe(objects: Mapping[str, Any], settings: Mapping[str, str], loaders: Mapping[str, Any]) -> dict[str, str]:
+    """``Fingerprint.built`` for the objects of a training, before its first step. A restore checks their shapes."""
+    built = {OF_TRIAL + name: repr(value) for name, value in loggers.parameters_of_trial().items()}
+    models = [thing for thing in objects.values() if isinstance(thing, nn.Module)]
+    optimizers = [thing for thing in objects.values() if isinstance(thing, torch.optim.Optimizer)]
+    # A checkpoint or an earlier training has made these, and need not do so bit for bit again.
+    if RUN.outputs.own_checkpoints or any(optimizer.state for optimizer in optimizers):
+        return built
+    layers = (layer for model in models for layer in model.modules() if type(layer).__module__.startswith("torch.nn."))
+    built["the settings of the layers"] = f"#{names.checksum([layer.extra_repr() for layer in layers])}"
+    for name, loader in loaders.items():
+        with contextlib.suppress(Exception):  # a stream has no length
+            built[f"the length of {name}"] = str(len(loader))
+    if RUN.outputs.phase < 2:
+        weights = [weight for model in models for weight in model.parameters() if weight.ndim > 1]
+        built[WEIGHTS] = f"#{digest_of_batch(weights[:: -1 - len(weights) // SAMPLED_WEIGHTS])}"
+    return built | dict(settings)
+
+
+def packed_files() -> PackedState:
+    """The entries of a snapshot that say how far the script's files are."""
+    return entries(logs=RUN.outputs.logs.sizes(), taken_at=time.time())
+
+
+class RecordedTraining:
+    """One training of the run. Without ``--auto-resume``, a trainer has a record of its own.
+
+    Args:
+        loop: as in `Training`; None for a trainer.
+        output, name: a trainer's output directory, and the name of its state's directory in that.
+
+    Attributes:
+        directory: for the state. That of rank 0 counts.
+        was_there: whether an earlier attempt has made it.
+        notes: what `note` has recorded in earlier attempts.
+    """
+
+    def __init__(
+        self, loop: tuple[str, int] | None, output: str = "", name: str = "", *, is_first: bool = False
+    ) -> None:
+        self._record = record = RUN.record if RUN.pid else Record({".": os.getcwd()})
+        RUN.agree()
+        RUN.outputs.stop_hiding()
+        loop, known = loop or ("", len(RUN.trainings)), {each.loop: each for each in (*RUN.saved, *RUN.trainings)}
+        self._saved = saved = next((each for each in RUN.saved if each.loop == loop), None)
+        number, state = known[loop].number if loop in known else len(known), ""
+        was_there = saved is not None
+        if own_rank() == 0:
+            if RUN.pid and not record.places:
+                RUN.directory = directory.create(RUN.directory, record.job)
+            state = (
+                f"{RUN.directory}/loop-{number + 1}" if loop[0] else self._of_trainer(number, output, name, is_first)
+            )
+            # Lightning's state may be in the run's own directory.
+            was_there |= os.path.isdir(state) and os.path.realpath(state) != RUN.directory
+        told = gather((record.host, RUN.directory, state, was_there))
+        hosts, (_, RUN.directory, self.directory, self.was_there) = [host for host, *_ in told], told[0]
+        self._leads_host, self.notes = hosts.index(record.host) == own_rank(), dict[str, Any]()
+        place, output = (path and record.portable(os.path.realpath(path)) for path in (self.directory, output))
+        self._event = Training(number, loop, place, output, RUN.identity, RUN.seed, RUN.command)
+        self._event.prefers_newer = name == names.DIRECTORY
+        self._event.fingerprint = saved.fingerprint if saved else None
+        if RUN.pid and not RUN.trainings:
+            self._add_place(RUN.directory)
+            with directory.locking(RUN.directory, record.job):
+                pass
+            if self._leads_host:
+                record.add(Note(RANKS, hosts.count(record.host)))
+        RUN.trainings += [self._event] * bool(RUN.pid)
+
+    def open(self, *, has_begun: bool) -> None:
+        """Call it when this job has the lock of the directory, and before a state is read or saved."""
+        notes, is_apart = RUN.notes, not os.path.realpath(self.directory).startswith(f"{RUN.directory}/") or not RUN.pid
+        if is_apart:
+            # Only the trainer's directory may have outlived the last host, so it has a copy of the record.
+            real = os.path.realpath(self.directory)
+            if FROM_SCRATCH in os.environ and not has_begun:
+                if self._leads_host:
+                    directory.discard(real, self._record)
+                gather(None)
+            events = read_events(real)
+            notes = {note.name: note.value for note in only(Note, events)} | notes
+            own = [each for each in only(Training, events) if each.directory == self._event.directory]
+            alike = [each for each in own if each.number == self._event.number] or own
+            self._event.fingerprint = next((each.fingerprint for each in reversed(alike) if each.fingerprint), None)
+            self._add_place(real)
+        self.notes = dict(notes)
+        if self._leads_host and self._saved is None:
+            self._record.add(self._event)
+
+    def note(self, name: str, value: Any) -> None:
+        """Records a value for later attempts."""
+        self._record.add(Note(name, value))
+
+    def portable(self, path: str) -> str:
+        """A path as the record has it."""
+        return self._record.portable(os.path.realpath(path))
+
+    def accept(self, built: dict[str, str], *, has_state: bool) -> None:
+        """Records the fingerprint. Raises a RestartAbort if the state that was found is of another run."""
+        now = Fingerprint(built, dict(RUN.sources.checksums), RUN.sources.variables(), world_size())
+        saved = self._event.fingerprint if has_state and own_rank() == 0 and RUN.pid else None
+        verdict: Verdict = gather(judge(saved, now) if saved else Verdict(False, ""))[0]
+        if verdict.is_other_run and not os.environ.get(SAME_RUN):
+            RUN.outputs.logs.undo()
+            RUN.remove_links(RUN.outputs.links)
+            raise RestartAbort(
+                f"the state in {self.directory} is of another run, because these differ: {verdict.text}. It is kept. "
+                f"To resume it, undo that difference, or set {SAME_RUN}=1 if it is harmless. To start again, use "
+                "--from-scratch, which deletes that state, or another --checkpoint-dir"
+            )
+        if own_rank() == 0 and verdict.text:
+            tell_user("the run resumes, although these differ: " * verdict.is_other_run + verdict.text)
+        if self._leads_host:
+            now.built = (saved.built if saved and not verdict.text else {}) | built
+            self._event.fingerprint = now if own_rank() == 0 else None
+            self._record.add(self._event)
+        if RUN.notes.get(UNPROTECTED):
+            RUN.note(UNPROTECTED, value=False)
+        if not has_state:
+            self.resume(None, 0)
+
+    def resume(self, saved: Metadata | None, step: int) -> None:
+        """Call it when the training gets its state. If it is the newest one, the script has caught up."""
+        RUN.outputs.end_later_weights()
+        if not RUN.pid or self._event.number < len(RUN.saved) - 1:
+            return
+        if saved is not None:
+            RUN.outputs.resume(saved.get("logs", {}))
+        else:
+            RUN.outputs.start_over()
+        if self._leads_host:
+            self.note(RESUMED, step)
+        if saved is None and self._event.number == own_rank() == 0:
+            _name_unused(directory.unused_states(RUN.directory, self._record))
+
+    def _of_trainer(self, number: int, output: str, name: str, is_first: bool) -> str:
+        chosen = os.environ.get(TRAINER_DIR) if is_first else None
+        if self._saved and self._saved.output and not chosen and self._joins_first_output(self._saved, output):
+            return os.path.relpath(self._record.absolute(self._saved.directory))
+        usual, task = os.path.join(chosen or output, name), names.task_of(os.environ)
+        is_of_old_release = directory.saved_at(usual) and not only(Training, read_events(usual))
+        if is_of_old_release or not RUN.pid:
+            return usual
+        if os.environ.get(CHECKPOINT_DIR) and not chosen:
+            return f"{RUN.directory}/trainer-{number + 1}"
+        return usual + f"-{names.checksum(task):08x}" * bool(task)
+
+    def _joins_first_output(self, saved: Training, output: str) -> bool:
+        """Whether this is the trainer's first output directory, or differs from that only in a time."""
+        first, new = self._record.absolute(saved.output), os.path.realpath(output)
+        if new == first:
+            return True
+        if names.with_stamps(new, names.STAMP.findall(first)) != first or not RUN.has_state:
+            return False
+        with contextlib.suppress(OSError):
+            os.makedirs(first, exist_ok=True)
+            os.makedirs(os.path.dirname(new), exist_ok=True)
+        if not RUN.outputs.link(new, first):
+            tell_user(f"the run's earlier output is in {first}, and its new one in {new}")
+        return True
+
+    def _add_place(self, path: str) -> None:
+        with contextlib.suppress(OSError):
+            os.makedirs(path, exist_ok=True)
+        self._record.places += [path] * (path not in self._record.places)
+
+
+def _name_unused(directories: Iterable[str]) -> None:
+    if found := sorted(map(os.path.relpath, directories)):
+        tell_user(
+            f"this job starts from step 0. The same script has left a state in {some(found, ', ')}, with other "
+            "arguments or as another task: its own command resumes that"
+        )

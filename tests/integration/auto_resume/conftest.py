@@ -1,0 +1,1 @@
+from support.trials import script, trial  # noqa: F401 - fixtures

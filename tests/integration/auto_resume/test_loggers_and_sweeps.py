@@ -1,0 +1,59 @@
+"""The real W&B (offline), MLflow (on SQLite) and Optuna. ``scripts/test-frameworks.sh loggers`` installs them."""
+
+import pytest
+
+from support.trials import ABORTED, KILLED, SCRIPT, read
+
+pytestmark = pytest.mark.timeout(400)
+OFFLINE = {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "MLFLOW_DISABLE_TELEMETRY": "true"}
+
+
+def restart_and_resume(trial, home, script, set_up, step):
+    script.write_text(
+        f"import os, time\n{set_up}\n" + SCRIPT.replace("finish(model,", f"        {step}\nfinish(model,")
+    )
+    variables = OFFLINE | {"HOME": str(home), "TMPDIR": str(home)}
+    orders = [{"kill_at": 9}, {"kill_at": 9}, {"ends_job": True}, {}]
+    assert [trial(home, script, variables=variables, **order) for order in orders] == [KILLED, KILLED, 0, 0], read(home)
+
+
+@pytest.mark.parametrize(("arguments", "runs"), [("", 1), ("id=f'own{os.getpid()}'", 3)])
+def test_wandb_continues_its_run_unless_the_user_names_one(trial, tmp_path, script, arguments, runs):
+    pytest.importorskip("wandb")
+    restart_and_resume(trial, tmp_path, script, f"import wandb\nwandb.init({arguments})", "wandb.log({'total': total})")
+    ids = [path.name.rpartition("-")[2] for path in tmp_path.glob("wandb/offline-run-*")]
+    assert (len(ids), len(set(ids))) == (3, runs)
+
+
+def test_mlflow_continues_its_run(trial, tmp_path, script, monkeypatch):
+    monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
+    monkeypatch.chdir(tmp_path)
+    mlflow, store = pytest.importorskip("mlflow"), f"sqlite:///{tmp_path}/runs.db"
+    set_up = f"import mlflow\nmlflow.set_tracking_uri({store!r}); mlflow.start_run()\n"
+    set_up += "mlflow.log_params({'at': time.time()}); mlflow.log_param('pid', os.getpid())"
+    restart_and_resume(trial, tmp_path, script, set_up, "mlflow.log_metric('total', total, 4 * epoch + step)")
+    (run,) = (client := mlflow.MlflowClient(store)).search_runs(["0"])
+    assert sorted(point.step for point in client.get_metric_history(run.info.run_id, "total")) == list(range(12))
+    assert run.info.status == "FINISHED"
+
+
+STUDY = """\
+import optuna, torch
+from parts import build, update
+
+def objective(trial):
+    (model, optimizer), scale = build(), trial.suggest_float("scale", 1, 2)
+    for step in range(4):
+        loss = update(optimizer, scale * model(torch.randn(4, 4)).square().mean())
+    return loss
+
+optuna.create_study(%s).optimize(objective, n_trials=3)
+"""
+
+
+@pytest.mark.parametrize(("arguments", "code"), [("sampler=optuna.samplers.RandomSampler(0)", 0), ("", ABORTED)])
+def test_a_trial_never_gets_the_state_of_another(trial, tmp_path, script, arguments, code):
+    pytest.importorskip("optuna")
+    script.write_text(STUDY % arguments)
+    assert [trial(tmp_path, script, kill_at=13), trial(tmp_path, script)] == [KILLED, code]
+    assert ("the trial's scale" in read(tmp_path)) == bool(code)

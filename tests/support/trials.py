@@ -1,0 +1,69 @@
+"""Runs small scripts under ``--auto-resume`` on one rank and without daemons, and kills them."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from support.checkout import PROGRAMS
+
+SCRIPTS = PROGRAMS / "own_loops"
+KILLED, ABORTED = -9, 130
+
+
+@pytest.fixture(scope="module")
+def trial():
+    """Runs a script once, and returns its exit code."""
+    command = [sys.executable, str(SCRIPTS / "trials.py")]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as server:
+
+        def run(directory: Path, *words: str | Path, **order) -> int:
+            directory.mkdir(exist_ok=True)
+            order |= {"directory": str(directory), "command": list(map(str, words))}
+            print(json.dumps(order), file=server.stdin, flush=True)
+            return int(server.stdout.readline())
+
+        yield run
+
+
+def read(directory: Path, name: str = "terminal") -> str:
+    return (directory / name).read_text()
+
+
+def notes(directory: Path) -> list[str]:
+    usual = ("auto-resume is attached", "step ", "seamark: the state has", "seamark: going back to")
+    lines = read(directory).splitlines()
+    return [line for line in lines if not line.startswith(usual) and "Warning" not in line and not line.startswith(" ")]
+
+
+SCRIPT = """\
+import torch
+from parts import build, finish, update
+
+model, optimizer = build()
+total = 0.0
+for epoch in range(3):
+    for step in range(4):
+        total += update(optimizer, model(torch.randn(4, 4)).square().mean())
+finish(model, total)
+"""
+
+
+@pytest.fixture
+def script(tmp_path: Path) -> Path:
+    shutil.copy(SCRIPTS / "parts.py", tmp_path)
+    (tmp_path / "train.py").write_text(SCRIPT)
+    return tmp_path / "train.py"
+
+
+def leave_on_disk(trial, out: Path, script: Path) -> Path:
+    assert trial(out, script, kill_at=13) == KILLED
+    assert trial(out, script, ends_job=True) == 0
+    (out / "moments").unlink()
+    (directory,) = out.glob("_seamark-*")
+    return directory

@@ -1,0 +1,223 @@
+"""A script that starts again keeps its state, its output directory and its logs. One rank, without daemons."""
+
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+from support.trials import ABORTED, KILLED, SCRIPT, leave_on_disk, notes, read
+
+IMPORTS = "import glob, json, os, shutil, signal, sys, tarfile, threading, time, uuid\nfrom pathlib import Path\n"
+SAVE = "torch.save(model[0].bias.tolist(), f'{out}/{epoch}.pt')"
+
+
+def write(script, set_up="", *, top="pass", step="pass", end="pass"):
+    text = SCRIPT.replace("model, optimizer =", f"{IMPORTS}{set_up}\nmodel, optimizer =")
+    text = text.replace("    for step", f"    {top}\n    for step")
+    script.write_text(text.replace("finish(model,", f"        {step}\n    {end}\nfinish(model,"))
+
+
+def tree(home):
+    paths = (path for path in home.rglob("*") if path.name not in ("terminal", "moments"))
+    return sorted(
+        (re.sub(r"[0-9a-f]{10,}", "#", str(path.relative_to(home))), path.read_bytes() if path.is_file() else b"")
+        for path in paths
+    )
+
+
+def check_same_tree(trial, home, script, kills=(13, 7)):
+    """A kill, the end of the job, and a later job under another mount point."""
+    assert trial(plain := home / "plain", script, resumes=False) == 0, read(plain)
+    out = home / "first"
+    assert [trial(out, script, kill_at=moment) for moment in kills] == [KILLED] * len(kills), read(out)
+    assert trial(out, script, ends_job=True) == 0
+    assert trial(out := out.rename(home / "moved"), script) == 0, read(out)
+    assert tree(out) == tree(plain), read(out)
+    assert read(out, "moments").count("u") <= 12 + len(kills)
+    assert not [
+        note for note in notes(out) if not re.match("the run keeps|the training continues|an earlier run", note)
+    ]
+
+
+SET_UPS = {
+    "new": "os.makedirs(out := 'out')",
+    "cleared": "shutil.rmtree(out := 'out', ignore_errors=True); os.mkdir(out)",
+    "emptied": "os.makedirs(out := 'out', exist_ok=True); list(map(os.remove, glob.glob('out/*')))",
+    "refusing": "os.path.exists('out/args.txt') and sys.exit(); os.mkdir(out := 'out'); open('out/args.txt', 'x')",
+    "archiving": "os.path.isdir(out := 'out') and os.rename(out, 'old'); os.mkdir(out)",
+    "counted": "os.makedirs('runs', exist_ok=True); os.mkdir(out := f'runs/{len(os.listdir(\"runs\"))}')",
+    "globbed": '(out := Path(f\'runs/{len(list(Path("runs").glob("*")))}\')).mkdir(parents=True)',
+    "dated": "os.makedirs(out := f'runs/{time.time_ns()}/models')",
+    "random": "os.makedirs(out := f'runs/{uuid.uuid4().hex}')",
+    "with a copy": "os.mkdir(out := 'out'); os.symlink('out', 'latest'); shutil.copy(__file__, out)",
+    "loading": "out = '.'\ntry: torch.load('0.pt'); sys.exit()\nexcept FileNotFoundError: pass",
+}
+
+
+@pytest.mark.parametrize("kind", SET_UPS)
+def test_a_set_up_leaves_the_tree_of_an_undisturbed_run(trial, tmp_path, script, kind):
+    write(script, SET_UPS[kind], end=SAVE)
+    check_same_tree(trial, tmp_path, script)
+
+
+def test_a_dated_directory_may_be_made_in_the_loop(trial, tmp_path, script):
+    write(script, "out = Path(f'runs/{time.time_ns()}')", end=f"os.makedirs(out, exist_ok=True); {SAVE}")
+    check_same_tree(trial, tmp_path, script)
+
+
+def test_a_data_set_is_downloaded_once(trial, tmp_path, script):
+    download = "if not os.path.exists('data'): print('downloads'); os.mkdir('data'); Path('data/a').write_text('1')"
+    write(script, f"{download}\nPath('data/a').read_text(); out = 'data'", end=SAVE)
+    out = tmp_path / "out"
+    assert [trial(out, script, kill_at=13), trial(out, script)] == [KILLED, 0]
+    assert read(out).count("downloads") == 1
+
+
+def test_a_later_job_in_the_same_runs_keeps_its_files(trial, tmp_path, script):
+    write(script, SET_UPS["counted"] + "; print('sees', sorted(glob.glob('runs/1/*')))", end=SAVE)
+    leave_on_disk(trial, out := tmp_path / "out", script)
+    assert trial(out, script, "other") == 0
+    trial(out, script, ends_job=True)
+    assert "this job starts from step 0. The same script has left a state in _seamark-" in read(out)
+    others = {path: path.stat().st_mtime_ns for path in out.glob("runs/1/*")}
+    assert trial(out, script) == 0
+    assert "sees ['runs/1/0.pt', 'runs/1/1.pt', 'runs/1/2.pt']" in read(out)
+    assert others == {path: path.stat().st_mtime_ns for path in out.glob("runs/1/*")}
+    assert ({path.name for path in out.glob("runs/*")}, tree(out / "runs/0")) == ({"0", "1"}, tree(out / "runs/1"))
+
+
+@pytest.mark.parametrize(
+    "save",
+    [
+        "Path(f'{epoch}.txt').write_text(str(model[0].bias))",
+        "import numpy; numpy.save(f'{epoch}', model[0].bias.detach())",
+        "os.write(os.open(f'{epoch}', os.O_WRONLY | os.O_CREAT | os.O_TRUNC), str(model[0].bias).encode())",
+    ],
+)
+def test_later_weights_get_into_no_finished_file(trial, tmp_path, script, save):
+    write(script, top=save)
+    check_same_tree(trial, tmp_path, script, (13,))
+
+
+@pytest.mark.parametrize(
+    ("set_up", "step"),
+    [
+        ("", "print(json.dumps({'total': total}), file=open('log.txt', 'a'))"),
+        ("os.path.exists('a.csv') or print('head', file=open('a.csv', 'a'))", "print(total, file=open('a.csv', 'a'))"),
+        ("log = open(f'{time.time_ns()}.log', 'a', 1); print('begins', file=log)", "print(total, file=log)"),
+        ("", "epoch and print(os.path.exists('late.csv'), total, file=open('late.csv', 'a'))"),
+        ("log = open('losses', 'wb', 0)", "log.write(b'%f' % total)"),
+    ],
+)
+def test_a_log_has_each_step_once(trial, tmp_path, script, set_up, step):
+    # The forward pass is a moment for a kill, between a step's line and the next snapshot.
+    write(script, set_up, step=f"{step}; torch.no_grad()(model[0])(torch.ones(4))")
+    check_same_tree(trial, tmp_path, script, (15, 9))
+
+
+def test_the_lines_of_another_job_are_never_cut(trial, tmp_path, script):
+    write(script, step="print(total, file=open('all.csv', 'a'))")
+    out = tmp_path / "out"
+    assert trial(out, script, kill_at=13) == KILLED
+    (out / "all.csv").write_text(read(out, "all.csv") + "other\n")
+    assert trial(out, script) == 0
+    assert "other" in read(out, "all.csv")
+    assert "all.csv may have some lines twice" in read(out)
+
+
+def test_tensorboard_has_one_curve_for_each_tag(trial, tmp_path, script):
+    set_up = (
+        "from torch.utils.tensorboard import SummaryWriter\nboard = SummaryWriter(); board.add_scalar('once', 1, 0)"
+    )
+    end = "board.add_scalar('epochs', total, epoch); board.flush(); torch.no_grad()(model[0])(torch.ones(4))"
+    write(script, set_up, step="board.add_scalar('steps', total, 4 * epoch + step)", end=end)
+    out = tmp_path / "out"
+    assert [trial(out, script, kill_at=18), trial(out, script)] == [KILLED, 0]
+    (directory,) = out.glob("runs/*")
+    events = EventAccumulator(str(directory)).Reload()
+    for tag, count in {"once": 1, "epochs": 3, "steps": 12}.items():
+        assert [point.step for point in events.Scalars(tag)] == list(range(count))
+
+
+def test_each_array_task_has_its_own_state(trial, tmp_path, script):
+    def task(number, **more):
+        code = trial(tmp_path, script, variables={"SLURM_ARRAY_TASK_ID": number}, **more)
+        trial(tmp_path, script, ends_job=True)
+        return code, read(tmp_path, "moments").count("u")
+
+    assert [task("0", kill_at=13), task("1"), task("0")] == [(KILLED, 6), (0, 18), (0, 24)]
+
+
+def test_the_state_of_another_run_stays_until_the_user_starts_from_scratch(trial, tmp_path, script):
+    write(script, SET_UPS["dated"] + "; print('begins', file=open(f'{out}/log.csv', 'a'))", end=SAVE)
+    script.write_text(script.read_text().replace("build()", "build(int(os.environ.get('SEED', 0)))"))
+    directory = leave_on_disk(trial, out := tmp_path / "out", script)
+    before = tree(out / "runs")
+    assert trial(out, script, variables={"SEED": "1"}) == ABORTED
+    assert "these differ: the initial weights, the environment variable SEED" in read(out)
+    assert (tree(out / "runs"), len(list(directory.glob("loop-1/snapshot_*")))) == (before, 1)
+    trial(out, script, ends_job=True)
+    again = {"SEED": "1", "SEAMARK_FROM_SCRATCH": "1"}
+    assert [trial(out, script, variables=again, kill_at=moment) for moment in (13, 0)] == [KILLED, 0]
+    assert (read(out, "moments").count("u"), len(list(out.glob("runs/*")))) == (12, 2)
+
+
+def test_a_seed_from_the_clock_resumes(trial, tmp_path, script):
+    script.write_text("import time\n" + SCRIPT.replace("build()", "build(time.time_ns() % 2**31)"))
+    leave_on_disk(trial, out := tmp_path / "out", script)
+    assert (trial(out, script), read(out, "moments").count("u")) == (0, 6)
+    assert "seed from the clock" in read(out)
+
+
+def test_without_a_state_the_script_finds_its_own_checkpoint(trial, tmp_path, script):
+    write(script, "out = '.'; os.path.exists('0.pt') and torch.load('0.pt')", end=SAVE)
+    shutil.rmtree(leave_on_disk(trial, out := tmp_path / "out", script) / "loop-1")
+    assert trial(out, script) == 0
+    assert f"the script has loaded {out}/0.pt" in read(out)
+
+
+@pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_text("{}\n")], ids=["missing", "garbage"])
+def test_a_damaged_record_ends_the_job_before_the_set_up_deletes_anything(trial, tmp_path, script, damage):
+    write(script, SET_UPS["cleared"], end=SAVE)
+    damage(*leave_on_disk(trial, out := tmp_path / "out", script).glob("record-*"))
+    before = tree(out)
+    assert (trial(out, script), tree(out)) == (ABORTED, before)
+    assert "is damaged" in read(out)
+    assert trial(out, script, variables={"SEAMARK_FROM_SCRATCH": "1"}) == 0
+
+
+def test_a_script_that_ends_before_its_saved_loop_fails_and_keeps_the_state(trial, tmp_path, script):
+    write(script, "'LEAVES' in os.environ and sys.exit()")
+    directory = leave_on_disk(trial, out := tmp_path / "out", script)
+    assert trial(out, script, variables={"LEAVES": "1"}) == ABORTED
+    assert "ended before it came to the saved step" in read(out)
+    assert list(directory.glob("loop-1/snapshot_*"))
+
+
+@pytest.mark.parametrize(
+    ("name", "code", "flag", "sets", "is_set"),
+    [
+        ("SIGTERM", 143, "False", "globals().update(stop=True)", "stop"),
+        ("SIGUSR1", ABORTED, "False", "globals().update(stop=True)", "stop"),
+        ("SIGUSR1", ABORTED, "[]", "stop.append(1)", "stop"),
+        ("SIGTERM", 143, "threading.Event()", "stop.set()", "stop.is_set()"),
+        ("SIGTERM", 143, "False", "sys.exit(0)", "stop"),
+    ],
+)
+def test_a_stop_after_a_signal_is_no_end(trial, tmp_path, script, name, code, flag, sets, is_set):
+    set_up = f"stop = {flag}\nsignal.signal(signal.{name}, lambda *_: (print('handled'), {sets}))"
+    send = f"(epoch, step) == (1, 1) and 'SENDS' in os.environ and signal.raise_signal(signal.{name})"
+    write(script, set_up, step=send, end=f"if {is_set}: break")
+    assert trial(plain := tmp_path / "plain", script, resumes=False) == 0
+    out = tmp_path / "out"
+    assert trial(out, script, variables={"SENDS": "1"}) == code
+    assert (trial(out, script, ends_job=True), trial(out, script), read(out).count("handled")) == (0, 0, 1)
+    assert read(out, "result") == read(plain, "result")
+    assert read(out, "moments").count("u") <= 13
+
+
+def test_a_signal_after_which_the_training_goes_on_is_no_stop(trial, tmp_path, script):
+    write(script, "signal.signal(signal.SIGUSR1, print)", end="signal.raise_signal(signal.SIGUSR1)")
+    assert trial(tmp_path, script) == 0
