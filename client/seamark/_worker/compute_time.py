@@ -30,8 +30,11 @@ SHARE = 0.0015
 """Steps are left out so that measuring takes less than this share of the time."""
 MARK_SECONDS = 15e-6
 """What it costs to make, record and read a CUDA event."""
-LEAST_INTERVAL = 0.15
-"""Seconds between the beginnings of two measured steps. The page then has room for all since the agent's last poll."""
+LEAST_INTERVAL = 0.5
+"""Seconds between the beginnings of two measured steps. Each takes up to a millisecond longer on a slow processor.
+
+The page has room for all since the agent's last poll.
+"""
 MOST_MARKS = 4_000
 """A step with more marks, such as one with an evaluation, is not measured to its end."""
 MOST_UNREAD = 4

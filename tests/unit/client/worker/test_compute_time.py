@@ -69,7 +69,7 @@ def test_two_optimizers_share_a_step(training):
 def test_short_steps_are_mostly_left_out(training):
     for _ in range(1_000):
         training.step(0.001)
-    assert training.page.step_times(0)[0] == 7
+    assert training.page.step_times(0)[0] == 2
 
 
 def test_the_page_has_the_latest_steps_that_the_agent_does_not_know(training):
