@@ -200,6 +200,11 @@ class TrainingRun:
         return self._guard is not None and self._guard.has_case
 
     @property
+    def save_canceller(self) -> Callable[[], None]:
+        """A function that ends this rank's write to the disk. Unlike this object, it keeps no snapshot mapped."""
+        return self._disk.cancel if self._disk else lambda: None
+
+    @property
     def has_left_out(self) -> bool:
         """Whether `restore` has passed a step on the disk that is not complete."""
         return self._disk is not None and self._disk.has_left_out

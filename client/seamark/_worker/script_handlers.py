@@ -24,7 +24,7 @@ Flag = Callable[[], bool]
 """Returns whether a variable still has the value that a handler has given it."""
 
 
-class Watcher(Protocol):
+class FlagWatcher(Protocol):
     """Decides which of the script's variables a snapshot has."""
 
     def before_handler(self, handler: Any) -> Callable[[], list[Flag]]:
@@ -38,7 +38,7 @@ class Request(NamedTuple):
     flags: list[Flag]
 
 
-WATCHERS: weakref.WeakSet[Watcher] = weakref.WeakSet()
+WATCHERS: weakref.WeakSet[FlagWatcher] = weakref.WeakSet()
 _requests: dict[int, Request] = {}
 
 

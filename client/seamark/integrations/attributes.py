@@ -122,7 +122,7 @@ class AttributeState:
                 attributes[name] = decoded(saved, attributes.get(name))
 
     def before_handler(self, handler: Any) -> Callable[[], list[Callable[[], bool]]]:
-        """See ``script_handlers.Watcher``. The scalars that the handler sets count as first values from then on."""
+        """See ``script_handlers.FlagWatcher``. The scalars that the handler sets become first values."""
         before = {path: value for path, _, value in self._attributes()}
 
         def after() -> list[Callable[[], bool]]:

@@ -321,7 +321,7 @@ class Baseline:
                 holder.ignored = merged.setdefault(id(holder.ignored), {*holder.ignored, name})
 
     def before_handler(self, handler: Any) -> Callable[[], list[Callable[[], bool]]]:
-        """See ``script_handlers.Watcher``. The scalars that the handler sets count as first values from then on."""
+        """See ``script_handlers.FlagWatcher``. The scalars that the handler sets become first values."""
         # The signal may have interrupted a read of the frames, so local variables are read through the closure.
         closure = getattr(handler, "__closure__", None)
         cells = dict(zip(handler.__code__.co_freevars, closure, strict=True)) if closure else {}

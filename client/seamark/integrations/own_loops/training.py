@@ -57,7 +57,7 @@ class Start:
 
     Attributes:
         objects: its models, optimizers and gradient scalers, by the names that the script has for them.
-        built: as in ``Fingerprint``.
+        built: as in ``RunFingerprint``.
         frozen: only for the script's first training. A later one may freeze what an earlier one has trained, which a
             restart need not repeat bit for bit.
     """
@@ -189,6 +189,7 @@ class OwnTraining:
             run.open(directory := recorded.directory, "the loop")
             recorded.open(has_begun=is_at_begin)
             found = run.restore(self.state, max_overhead=settings.max_overhead)
+            RUN.cancel_save = run.save_canceller
             if found and not is_at_begin:
                 raise DamagedRecord(RUN.directory, f"it does not name the loop that has saved {directory}")
             self._is_of_earlier_run = found is not None and run.continues_earlier_run

@@ -16,9 +16,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from seamark._base.exceptions import RestartAbort
+from seamark._worker.notices import tell_user
 from seamark.integrations.runs.fingerprint import Sources
 from seamark.integrations.runs.names import DIRECTORY, checksum
-from seamark.integrations.runs.record import DamagedRecord, Event, Record, Training, Wrote, only, read_events
+from seamark.integrations.runs.record import DamagedRecord, Event, RunRecord, TrainingStarted, Wrote, only, read_events
 
 LOCK = "lock"
 MOST_NEIGHBOURS = 50
@@ -26,7 +27,7 @@ MOST_NEIGHBOURS = 50
 _locks: dict[str, int] = {}
 
 
-def find(name: str, old_name: str, record: Record, sources: Sources, *, discards: bool) -> str:
+def find(name: str, old_name: str, record: RunRecord, sources: Sources, *, discards: bool) -> str:
     """Locks and returns the directory of the run that this job continues; empty if there is none.
 
     Args:
@@ -39,17 +40,24 @@ def find(name: str, old_name: str, record: Record, sources: Sources, *, discards
     parent, identity = os.path.split(name)
     paths = dict.fromkeys([name, *sorted(map(str, Path(parent).glob(f"{identity}.[0-9]*"))), old_name])
     found = {path: _events_in(path, tolerates=discards) for path in paths if os.path.isdir(path)}
-    if old_name != name and any(each.identity != identity for each in only(Training, found.get(old_name, []))):
+    if old_name != name and any(each.identity != identity for each in only(TrainingStarted, found.get(old_name, []))):
         del found[old_name]
 
     def has_other_variables(path: str) -> bool:
-        known = [each.fingerprint for each in only(Training, found[path]) if each.fingerprint]
+        known = [each.fingerprint for each in only(TrainingStarted, found[path]) if each.fingerprint]
         return bool(known) and sources.variables(known[-1]) != known[-1].variables
 
     own = [path for path, events in found.items() if any(event.job == record.job for event in events)]
     for path in own or sorted(found, key=has_other_variables):
         with locking(path, record.job) as is_free:
-            if is_free and discards:
+            # To start again, users remove the trainer's output directory.
+            trainings = only(TrainingStarted, found[path])
+            is_gone = trainings and not any(
+                each.loop[0] or os.path.isdir(record.absolute(each.directory)) for each in trainings
+            )
+            if is_free and is_gone and not own and not discards:
+                tell_user(f"{record.absolute(trainings[-1].directory)} is gone, so this job begins a new run")
+            if is_free and (discards or is_gone):
                 discard(path, record)
         if is_free or own:
             return path
@@ -91,11 +99,11 @@ def locking(path: str, job: str) -> Iterator[bool]:
         yield is_free
 
 
-def discard(path: str, record: Record) -> None:
-    """For ``--from-scratch``: deletes the record and the states in a directory, unless they are of this job."""
+def discard(path: str, record: RunRecord) -> None:
+    """Deletes the record and the states in a directory, unless they are of this job."""
     events = _events_in(path, tolerates=True)
     if all(event.job != record.job for event in events):
-        for training in only(Training, events):
+        for training in only(TrainingStarted, events):
             if not f"{(state := record.absolute(training.directory))}/".startswith(f"{path}/"):
                 remove(state)
         for entry in Path(path).glob("*"):
@@ -122,11 +130,11 @@ def saved_at(path: str) -> float:
     return 0.0
 
 
-def unused_states(own: str, record: Record) -> Iterator[str]:
+def unused_states(own: str, record: RunRecord) -> Iterator[str]:
     """The directories beside this one in which the same script has left a state, and which no running job has."""
     others = (str(path) for path in Path(own).parent.glob(f"{DIRECTORY}-*") if str(path) != own)
     for path in itertools.islice(others, MOST_NEIGHBOURS):
-        trainings = only(Training, _events_in(path, tolerates=True))
+        trainings = only(TrainingStarted, _events_in(path, tolerates=True))
         states = {record.absolute(each.directory) for each in trainings if each.program == record.program}
         if any(map(saved_at, states)):
             with contextlib.suppress(OSError), open(os.path.join(path, LOCK), "r+b") as file:
@@ -143,7 +151,7 @@ def _events_in(path: str, *, tolerates: bool) -> list[Event]:
 def _has_fixed_output(events: list[Event]) -> bool:
     """Whether a second job would write the same files. A trainer's output directory has a lock of its own."""
     made = [os.path.basename(each.path) for each in only(Wrote, events) if each.kind == "directory" and not each.phase]
-    return any(each.loop[0] for each in only(Training, events)) and not any(map(str.isdecimal, "".join(made)))
+    return any(each.loop[0] for each in only(TrainingStarted, events)) and not any(map(str.isdecimal, "".join(made)))
 
 
 def _is_unlocked(file: int, start: int, length: int) -> bool:

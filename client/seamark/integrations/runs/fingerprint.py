@@ -25,7 +25,7 @@ IGNORED_VARIABLE = re.compile(
 ARGUMENTS, WEIGHTS, OF_TRIAL = "the arguments", "the initial weights", "the trial's "
 
 
-class Fingerprint(msgspec.Struct):
+class RunFingerprint(msgspec.Struct):
     """A training at its start, on rank 0. It is a stored format.
 
     Attributes:
@@ -40,14 +40,14 @@ class Fingerprint(msgspec.Struct):
     ranks: int = 1
 
 
-class Verdict(NamedTuple):
+class RunVerdict(NamedTuple):
     """``text`` is the difference if the state is of another run, and otherwise a warning or empty."""
 
     is_other_run: bool
     text: str
 
 
-def judge(saved: Fingerprint, now: Fingerprint) -> Verdict:
+def judge(saved: RunFingerprint, now: RunFingerprint) -> RunVerdict:
     """Compares what both have. An edit or another world size explains any difference but that of a sweep's trial."""
     built, edited = differing(saved.built, now.built), differing(saved.sources, now.sources)
     variables = [f"the environment variable {name}" for name in differing(saved.variables, now.variables)]
@@ -57,17 +57,17 @@ def judge(saved: Fingerprint, now: Fingerprint) -> Verdict:
     is_explained = (edited or saved.ranks != now.ranks) and not any(name.startswith(OF_TRIAL) for name in built)
     # A seed from the clock gives other weights in the same run.
     if built and not is_explained and (built != [WEIGHTS] or variables):
-        return Verdict(True, some([*shown, *variables], ", "))
+        return RunVerdict(True, some([*shown, *variables], ", "))
     if edited or variables:
         changes = some([*edited, *variables, *shown], ", ")
-        return Verdict(False, f"the run resumes, although these have changed since its last start: {changes}")
+        return RunVerdict(False, f"the run resumes, although these have changed since its last start: {changes}")
     if built and not is_explained:
-        return Verdict(
+        return RunVerdict(
             False,
             "the script has made other initial weights than at its last start, as with a seed from the clock. The run "
             "resumes with its saved weights, but other random choices of the set-up, such as a data split, may differ",
         )
-    return Verdict(False, "")
+    return RunVerdict(False, "")
 
 
 def differing(saved: Mapping[str, object], now: Mapping[str, object]) -> list[str]:
@@ -76,7 +76,7 @@ def differing(saved: Mapping[str, object], now: Mapping[str, object]) -> list[st
 
 
 class Sources:
-    """Collects two parts of the `Fingerprint`. Make it before the script changes its environment."""
+    """Collects two parts of the `RunFingerprint`. Make it before the script changes its environment."""
 
     def __init__(self) -> None:
         self.checksums: dict[str, int] = {}
@@ -88,7 +88,7 @@ class Sources:
             self.checksums[name] = zlib.crc32(content.removeprefix(codecs.BOM_UTF8).replace(b"\r\n", b"\n"))
             self._named.update(found.decode() for found in USES_VARIABLE.findall(content))
 
-    def variables(self, like: Fingerprint | None = None) -> dict[str, int]:
-        """``Fingerprint.variables`` for the names in these files, or in another fingerprint."""
+    def variables(self, like: RunFingerprint | None = None) -> dict[str, int]:
+        """``RunFingerprint.variables`` for the names in these files, or in another fingerprint."""
         named = (name for name in sorted(like.variables if like else self._named) if not IGNORED_VARIABLE.search(name))
         return {name: zlib.crc32(ascii(self._environ.get(name)).encode()) & 0xFFFF for name in named}

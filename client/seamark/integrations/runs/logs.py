@@ -20,7 +20,7 @@ from typing import Any, Literal, NamedTuple
 from seamark._worker.notices import some, tell_user
 from seamark.integrations.runs.journal import Journal
 from seamark.integrations.runs.names import checksum
-from seamark.integrations.runs.record import Marked, Record
+from seamark.integrations.runs.record import Marked, RunRecord
 
 MOST_FILES = 1_000
 TABLES = (".csv", ".tsv", ".jsonl", ".ndjson", ".json")
@@ -54,7 +54,7 @@ class Tail(NamedTuple):
 class Tails:
     """Keeps the tails in the host's memory and beside the record. An outdated one only prevents a cut."""
 
-    def __init__(self, record: Record) -> None:
+    def __init__(self, record: RunRecord) -> None:
         self._record, self._known, self._has_disk = record, dict[str, Tail](), False
         self._tables = [record.area.table()] if record.area else []
 
@@ -90,7 +90,7 @@ class Logs:
         note_write: adds to the record that the present phase writes a file.
     """
 
-    def __init__(self, record: Record, journal: Journal, note_write: Callable[[str], None]) -> None:
+    def __init__(self, record: RunRecord, journal: Journal, note_write: Callable[[str], None]) -> None:
         self._record, self._journal, self._note_write, self._tails = record, journal, note_write, Tails(record)
         self._open: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
         self._truncated, self._appended, self._new = set[str](), set[str](), set[str]()

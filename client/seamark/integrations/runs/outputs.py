@@ -18,7 +18,7 @@ from seamark.integrations.runs import names
 from seamark.integrations.runs.fingerprint import CONFIGURATIONS
 from seamark.integrations.runs.journal import Journal, ancestors
 from seamark.integrations.runs.logs import Logs
-from seamark.integrations.runs.record import Event, Kind, Marked, Note, Record, Training, Wrote, only
+from seamark.integrations.runs.record import Event, Kind, Marked, Note, RunRecord, TrainingStarted, Wrote, only
 
 MOST_PATHS, MOST_IN_DIRECTORY = 2_000, 200
 """The record has so many paths of each kind from trainings, and again from set-ups. These fill no directory further."""
@@ -44,14 +44,14 @@ class Outputs:
         own_checkpoints: the outputs of the run that this set-up has loaded.
     """
 
-    def __init__(self, record: Record, earlier: list[Event], *, hides: bool) -> None:
+    def __init__(self, record: RunRecord, earlier: list[Event], *, hides: bool) -> None:
         self._record, self._hides, self.started_at = record, hides, time.time()
         self.journal = journal = Journal(earlier, record.absolute)
         self.logs = Logs(record, journal, lambda path: self.add(path, "text", is_new=False))
-        self.has_training = bool(only(Training, earlier))
+        self.has_training = bool(only(TrainingStarted, earlier))
         self._run_began = min((event.at for event in earlier), default=math.inf) - CLOCK_SLACK
         self._removals = {note.value for note in only(Note, earlier) if note.name == "removed"}
-        self._states = [record.absolute(training.directory) for training in only(Training, earlier)]
+        self._states = [record.absolute(training.directory) for training in only(TrainingStarted, earlier)]
         self.phase, self.is_replaying, self.is_on = 0, bool(earlier), True
         self.hidden_names, self.written_names = set[str](), set[str]()
         self.links: dict[str, str] = {}
@@ -172,22 +172,22 @@ class Outputs:
 
     def is_protected(self, path: str, *, is_checkpoint: bool = False) -> bool:
         """Whether the code that runs now must not overwrite a file."""
-        if not self._protects() or not os.path.exists(path) or path in self._written:
+        if not self._is_of_earlier_attempt(path):
             return False
         if self._later_weights_since:
             # The repeated steps may read the file, and must not get the content of a later epoch.
             return is_checkpoint or os.path.getmtime(path) <= self._snapshot_at
         # The copy of the configuration would name a link, which is removed at the end.
         names_link = bool(self.links) and path.endswith((".yaml", ".log")) and self.journal.is_note(path)
-        return self._hides and (self.journal.is_changed_after(path, self.phase) or names_link)
+        return self._hides and (self.journal.is_changed_after(path, self.phase) or names_link) and self._is_behind()
 
     def must_stay(self, path: str) -> bool:
         """Whether the code that runs now must not delete or rename a path."""
-        if not self._protects() or not os.path.lexists(path):
+        if not self._is_of_earlier_attempt(path):
             return False
-        if self.journal.is_changed_after(path, self.phase) or any(path in ancestors(state) for state in self._states):
-            return path not in self._written
-        return self._is_recent(path) and not self.is_fresh(path)
+        is_output = self.journal.is_changed_after(path, self.phase) or any(path in ancestors(at) for at in self._states)
+        # Compiled code or another job may have written it.
+        return (is_output or (self._is_recent(path) and not self.is_fresh(path))) and self._is_behind()
 
     def is_fresh(self, path: str) -> bool:
         """Whether a path was written since this process has started."""
@@ -284,10 +284,14 @@ class Outputs:
             self._record.add(Note("removed", pattern))
         return False
 
-    def _protects(self) -> bool:
-        if self.is_replaying and not self.phase:
+    def _is_of_earlier_attempt(self, path: str) -> bool:
+        return self.is_replaying and self.has_training and path not in self._written and os.path.lexists(path)
+
+    def _is_behind(self) -> bool:
+        """A launcher learns only from the record that its ranks have resumed."""
+        if not self.phase:
             self._follow_others()
-        return self.is_replaying and self.has_training
+        return self.is_replaying
 
     def _follow_others(self) -> None:
         present = list(filter(self._record.is_present, self._record.read()))

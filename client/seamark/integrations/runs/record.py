@@ -23,14 +23,14 @@ from seamark._base.environment import AUTO_RESUME, GENERATION, JOB
 from seamark._base.exceptions import RestartAbort
 from seamark._worker.host_memory import HostMemory
 from seamark.integrations.runs import names
-from seamark.integrations.runs.fingerprint import Fingerprint
+from seamark.integrations.runs.fingerprint import RunFingerprint
 
 FILES = "record-*.jsonl"
 Kind = Literal["directory", "text", "binary", "checkpoint", "link"]
 
 
 class Event(msgspec.Struct, tag=True, kw_only=True, omit_defaults=True):
-    """The fields of all events, which `Record.add` sets.
+    """The fields of all events, which `RunRecord.add` sets.
 
     Attributes:
         job, restarts: the *attempt*.
@@ -44,7 +44,7 @@ class Event(msgspec.Struct, tag=True, kw_only=True, omit_defaults=True):
     rank: int = 0
 
 
-class Training(Event):
+class TrainingStarted(Event):
     """A training has started or resumed. The last event with a number counts.
 
     Attributes:
@@ -64,7 +64,7 @@ class Training(Event):
     seed: str = ""
     command: int = 0
     prefers_newer: bool = False
-    fingerprint: Fingerprint | None = None
+    fingerprint: RunFingerprint | None = None
 
 
 class Wrote(Event):
@@ -126,7 +126,7 @@ def own_job() -> str:
 
 def read_events(directory: str) -> list[Event]:
     """All events in a directory, the oldest first. Raises `DamagedRecord`."""
-    record = Record({})
+    record = RunRecord({})
     record.places.append(directory)
     return record.read()
 
@@ -136,7 +136,7 @@ def only(kind: type[E], events: list[Event]) -> list[E]:
     return [event for event in events if isinstance(event, kind)]
 
 
-class Record:
+class RunRecord:
     """The record as one process sees it. If the disk or the memory is full, the saves and snapshots report that.
 
     Args:
@@ -179,7 +179,7 @@ class Record:
         text = json.dumps(msgspec.to_builtins(event), separators=(",", ":")).encode()
         with contextlib.suppress(OSError), self._locked():
             (self.area.append if self.area else self._without_area.extend)(b"[%d,%s]\n" % (zlib.crc32(text), text))
-        self.flush(syncs=isinstance(event, Training))
+        self.flush(syncs=isinstance(event, TrainingStarted))
 
     def flush(self, *, syncs: bool) -> None:
         """Appends to this host's files what they lack."""
@@ -213,7 +213,7 @@ class Record:
                 raise DamagedRecord(directory, f"{path.name} can't be read ({error})") from None
             events += [Marked(log, "log", at=at) for log in index.logs]
             for number, loop in enumerate(index.trainings):
-                events.append(Training(number, loop, f"{directory}/loop-{number + 1}", seed=index.seed, at=at))
+                events.append(TrainingStarted(number, loop, f"{directory}/loop-{number + 1}", seed=index.seed, at=at))
         return events
 
     def _take(self, name: str, data: bytes) -> None:
@@ -234,4 +234,4 @@ class Record:
             yield
 
 
-_ANY_EVENT: Any = Training | Wrote | Marked | Note
+_ANY_EVENT: Any = TrainingStarted | Wrote | Marked | Note

@@ -7,7 +7,8 @@ import contextlib
 import os
 import signal
 import sys
-from collections.abc import Iterable, Sequence
+import time
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -21,14 +22,15 @@ from seamark.integrations.runs import directory, names
 from seamark.integrations.runs.fingerprint import ARGUMENTS, Sources
 from seamark.integrations.runs.journal import UPDATED, Journal, ancestors
 from seamark.integrations.runs.outputs import RESUMED, Outputs
-from seamark.integrations.runs.record import DamagedRecord, Event, Note, Record, Training, Wrote, only
+from seamark.integrations.runs.record import DamagedRecord, Event, Note, RunRecord, TrainingStarted, Wrote, only
 
 KEY = "seamark/run"
+EXIT_PATIENCE = 5.0
 UNPROTECTED, RANKS, FINISHED = "runs without snapshots", "ranks on the host", "finished"
 """The names of notes."""
 
 
-class Run:
+class ScriptRun:
     """Without ``--auto-resume`` it is never opened, and records nothing.
 
     Attributes:
@@ -41,18 +43,20 @@ class Run:
         is_repeated: whether this process continues an earlier attempt.
         is_in_custom_loop: whether one trains now.
         is_unfinished: whether the state has to stay when this process exits.
+        cancel_save: ends a write in the background, which would make the removed directory again.
     """
 
     def __init__(self) -> None:
         self.pid, self.directory, self.identity, self.seed, self.command = 0, "", "", "", 0
-        self.record, self.sources = Record({}), Sources()
+        self.record, self.sources = RunRecord({}), Sources()
         self.outputs = Outputs(self.record, [], hides=False)
-        self.saved: list[Training] = []
-        self.trainings: list[Training] = []
+        self.saved: list[TrainingStarted] = []
+        self.trainings: list[TrainingStarted] = []
         self.notes: dict[str, Any] = {}
         self.has_state = self.is_repeated = self.is_in_custom_loop = self.is_unfinished = False
+        self.cancel_save: Callable[[], None] = lambda: None
         self._argv: Sequence[str] = ()
-        self._paths, self._set = ("", ""), -1
+        self._paths, self._set, self._may_start_ranks = ("", ""), -1, False
         self._store: Any = None
 
     # --- the start -----------------------------------------------------------------------------------------
@@ -63,6 +67,10 @@ class Run:
             # Registered first, it runs after the functions with which the script's loggers close their files.
             atexit.register(lambda: None if hasattr(sys, "last_value") else self.finish())
         self.pid, self._argv, self._set, self.sources = os.getpid(), list(command), -1, Sources()
+        # A script that starts its own ranks has no rank yet, or is the only worker.
+        self._may_start_ranks = (
+            os.environ.get("WORLD_SIZE", "1") == "1" and "--multiprocessing-fork" not in sys.orig_argv
+        )
         self.command = names.pattern_of(" ".join(command[1:]))
         self.sources.checksums[ARGUMENTS] = names.checksum(
             names.identity_of([names.STAMP.sub("", word) for word in command], {})
@@ -74,7 +82,7 @@ class Run:
         parent, both = os.path.split(os.environ[LOOPS_DIRECTORY])
         self._paths = os.path.join(parent, both.split()[0]), os.path.join(parent, both.split()[-1])
         roots = {"$CHECKPOINTS": parent} if os.environ.get(CHECKPOINT_DIR) else {}
-        self.record = Record(roots | {".": os.getcwd()})
+        self.record = RunRecord(roots | {".": os.getcwd()})
         self.find_place()
 
     def find_place(self) -> None:
@@ -94,13 +102,13 @@ class Run:
         name, old_name = (path + ending for path in self._paths)
         old_name += "-1" * os.path.isdir(f"{old_name}-1")
         memory, program = launched.job_memory() if number else None, os.path.basename(self._argv[0])
-        self.record = record = Record(self.record.roots, program, memory, f"{launched.RECORD}{number} {ending}")
-        in_memory = [each for each in only(Training, record.read()) if not record.is_present(each)]
+        self.record = record = RunRecord(self.record.roots, program, memory, f"{launched.RECORD}{number} {ending}")
+        in_memory = [each for each in only(TrainingStarted, record.read()) if not record.is_present(each)]
         discards = FROM_SCRATCH in os.environ and not in_memory
         found = directory.find(name, old_name, record, self.sources, discards=discards) if number else ""
         self.directory, self.identity, record.places = found or name, os.path.basename(name), [found] * bool(found)
         events = [*(record.read_index(found) if found else ()), *record.read()]
-        trainings = only(Training, events)
+        trainings = only(TrainingStarted, events)
         if found and not trainings and directory.saved_at(found) and any(Path(found).glob("*-1")):
             raise DamagedRecord(found, "it names no training, but there is a saved state")
         self.seed = next((each.seed for each in trainings if each.seed), os.environ.get(AUTO_RESUME, ""))
@@ -109,7 +117,7 @@ class Run:
         self.outputs.is_on = number > 0
 
     def _prepare_replay(self, earlier: list[Event], *, is_in_memory: bool) -> None:
-        trainings, record = only(Training, earlier), self.record
+        trainings, record = only(TrainingStarted, earlier), self.record
         self.saved = [each for _, each in sorted({each.number: each for each in trainings}.items())]
         self.notes = {note.name: note.value for note in only(Note, earlier)}
         # A new host gets the snapshots of the others.
@@ -133,7 +141,7 @@ class Run:
 
     def follow_fork(self) -> None:
         """Call it in a forked child that takes the place of the script."""
-        self.pid, self.outputs.links = os.getpid(), {}
+        self.pid, self.outputs.links, self._may_start_ranks = os.getpid(), {}, False
 
     def add_source(self, path: str, content: bytes) -> None:
         """Notes a source or configuration file for the fingerprint."""
@@ -155,11 +163,13 @@ class Run:
             store.wait([f"{KEY}/complete"])
             if store.check([KEY]):
                 known = msgspec.json.decode(store.get(KEY), type=list[tuple[int, tuple[str, int]]])
-                self.saved = self.saved[: len(known)] + [Training(*each, "") for each in known[len(self.saved) :]]
+                self.saved = self.saved[: len(known)] + [
+                    TrainingStarted(*each, "") for each in known[len(self.saved) :]
+                ]
 
     @property
     def saved_loops(self) -> list[tuple[str, int]]:
-        """``Training.loop`` of the saved custom loops."""
+        """``TrainingStarted.loop`` of the saved custom loops."""
         return [each.loop for each in self.saved if each.loop[0]]
 
     # --- the trainings -------------------------------------------------------------------------------------
@@ -229,9 +239,16 @@ class Run:
         if not self.trainings:
             self.remove_links(links)
             return
+        self.cancel_save()
         self.record.add(Note(FINISHED, links))
-        if len(finished := self._present(FINISHED)) < sum(note.value for note in self._present(RANKS)):
-            return
+        # In Lightning, rank 0 has started the others, and they may be killed when it exits.
+        end = time.monotonic() + EXIT_PATIENCE
+        while len(finished := self._present(FINISHED)) < sum(note.value for note in self._present(RANKS)):
+            if not self._may_start_ranks:
+                return
+            if time.monotonic() > end:
+                break
+            time.sleep(0.05)
         earlier = [path for path, first in self.outputs.journal.first.items() if first.kind == "link"]
         self.remove_links([*earlier, *(path for note in finished for path in note.value)])
         states = [self.record.absolute(each.directory) for each in self.trainings]
@@ -253,4 +270,4 @@ class Run:
         return [note for note in only(Note, self.record.read()) if note.name == name and self.record.is_present(note)]
 
 
-RUN = Run()
+RUN = ScriptRun()

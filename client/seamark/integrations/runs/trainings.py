@@ -18,16 +18,16 @@ from seamark._state.schema import Metadata, PackedState, entries
 from seamark._torch.group import gather, own_rank, world_size
 from seamark._worker.notices import some, tell_user
 from seamark.integrations.runs import directory, loggers, names
-from seamark.integrations.runs.fingerprint import OF_TRIAL, WEIGHTS, Fingerprint, Verdict, judge
+from seamark.integrations.runs.fingerprint import OF_TRIAL, WEIGHTS, RunFingerprint, RunVerdict, judge
 from seamark.integrations.runs.outputs import RESUMED
-from seamark.integrations.runs.record import Note, Record, Training, only, read_events
+from seamark.integrations.runs.record import Note, RunRecord, TrainingStarted, only, read_events
 from seamark.integrations.runs.run import RANKS, RUN, UNPROTECTED
 
 SAMPLED_WEIGHTS = 4
 
 
 def describe(objects: Mapping[str, Any], settings: Mapping[str, str], loaders: Mapping[str, Any]) -> dict[str, str]:
-    """``Fingerprint.built`` for the objects of a training, before its first step. A restore checks their shapes."""
+    """``RunFingerprint.built`` for the objects of a training, before its first step. A restore checks their shapes."""
     built = {OF_TRIAL + name: repr(value) for name, value in loggers.parameters_of_trial().items()}
     models = [thing for thing in objects.values() if isinstance(thing, nn.Module)]
     optimizers = [thing for thing in objects.values() if isinstance(thing, torch.optim.Optimizer)]
@@ -54,7 +54,7 @@ class RecordedTraining:
     """One training of the run. Without ``--auto-resume``, a trainer has a record of its own.
 
     Args:
-        loop: as in `Training`; None for a trainer.
+        loop: as in `TrainingStarted`; None for a trainer.
         output, name: a trainer's output directory, and the name of its state's directory in that.
 
     Attributes:
@@ -66,7 +66,7 @@ class RecordedTraining:
     def __init__(
         self, loop: tuple[str, int] | None, output: str = "", name: str = "", *, is_first: bool = False
     ) -> None:
-        self._record = record = RUN.record if RUN.pid else Record({".": os.getcwd()})
+        self._record = record = RUN.record if RUN.pid else RunRecord({".": os.getcwd()})
         RUN.agree()
         RUN.outputs.stop_hiding()
         loop, known = loop or ("", len(RUN.trainings)), {each.loop: each for each in (*RUN.saved, *RUN.trainings)}
@@ -85,7 +85,7 @@ class RecordedTraining:
         hosts, (_, RUN.directory, self.directory, self.was_there) = [host for host, *_ in told], told[0]
         self._leads_host, self.notes = hosts.index(record.host) == own_rank(), dict[str, Any]()
         place, output = (path and record.portable(os.path.realpath(path)) for path in (self.directory, output))
-        self._event = Training(number, loop, place, output, RUN.identity, RUN.seed, RUN.command)
+        self._event = TrainingStarted(number, loop, place, output, RUN.identity, RUN.seed, RUN.command)
         self._event.prefers_newer = name == names.DIRECTORY
         self._event.fingerprint = saved.fingerprint if saved else None
         if RUN.pid and not RUN.trainings:
@@ -108,7 +108,7 @@ class RecordedTraining:
                 gather(None)
             events = read_events(real)
             notes = {note.name: note.value for note in only(Note, events)} | notes
-            own = [each for each in only(Training, events) if each.directory == self._event.directory]
+            own = [each for each in only(TrainingStarted, events) if each.directory == self._event.directory]
             alike = [each for each in own if each.number == self._event.number] or own
             self._event.fingerprint = next((each.fingerprint for each in reversed(alike) if each.fingerprint), None)
             self._add_place(real)
@@ -126,9 +126,9 @@ class RecordedTraining:
 
     def accept(self, built: dict[str, str], *, has_state: bool) -> None:
         """Records the fingerprint. Raises a RestartAbort if the state that was found is of another run."""
-        now = Fingerprint(built, dict(RUN.sources.checksums), RUN.sources.variables(), world_size())
+        now = RunFingerprint(built, dict(RUN.sources.checksums), RUN.sources.variables(), world_size())
         saved = self._event.fingerprint if has_state and own_rank() == 0 and RUN.pid else None
-        verdict: Verdict = gather(judge(saved, now) if saved else Verdict(False, ""))[0]
+        verdict: RunVerdict = gather(judge(saved, now) if saved else RunVerdict(False, ""))[0]
         if verdict.is_other_run and not os.environ.get(SAME_RUN):
             RUN.outputs.logs.undo()
             RUN.remove_links(RUN.outputs.links)
@@ -167,14 +167,14 @@ class RecordedTraining:
         if self._saved and self._saved.output and not chosen and self._joins_first_output(self._saved, output):
             return os.path.relpath(self._record.absolute(self._saved.directory))
         usual, task = os.path.join(chosen or output, name), names.task_of(os.environ)
-        is_of_old_release = directory.saved_at(usual) and not only(Training, read_events(usual))
+        is_of_old_release = directory.saved_at(usual) and not only(TrainingStarted, read_events(usual))
         if is_of_old_release or not RUN.pid:
             return usual
         if os.environ.get(CHECKPOINT_DIR) and not chosen:
             return f"{RUN.directory}/trainer-{number + 1}"
         return usual + f"-{names.checksum(task):08x}" * bool(task)
 
-    def _joins_first_output(self, saved: Training, output: str) -> bool:
+    def _joins_first_output(self, saved: TrainingStarted, output: str) -> bool:
         """Whether this is the trainer's first output directory, or differs from that only in a time."""
         first, new = self._record.absolute(saved.output), os.path.realpath(output)
         if new == first:

@@ -7,11 +7,11 @@ from msgspec.structs import replace
 
 from seamark._worker.launched import checksum_of
 from seamark.integrations.runs import names
-from seamark.integrations.runs.fingerprint import WEIGHTS, Fingerprint, Sources, judge
+from seamark.integrations.runs.fingerprint import WEIGHTS, RunFingerprint, Sources, judge
 from seamark.integrations.runs.journal import Journal
 from seamark.integrations.runs.logs import Tail
 from seamark.integrations.runs.outputs import MOST_PATHS, Outputs
-from seamark.integrations.runs.record import DamagedRecord, Note, Record, Wrote, read_events
+from seamark.integrations.runs.record import DamagedRecord, Note, RunRecord, Wrote, read_events
 
 
 @pytest.mark.parametrize(
@@ -40,7 +40,7 @@ def test_a_name_with_a_time_leads_to_the_first_one(form):
     assert names.with_stamps(later, names.STAMP.findall(first)) == first
 
 
-FIRST = Fingerprint({"lr": "0.1", WEIGHTS: "#1", "the trial's p": "1"}, {"train.py": 1}, {"SEED": 1}, 2)
+FIRST = RunFingerprint({"lr": "0.1", WEIGHTS: "#1", "the trial's p": "1"}, {"train.py": 1}, {"SEED": 1}, 2)
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_the_fingerprint_has_no_secrets_and_nothing_of_the_job():
 
 
 def test_a_record_survives_a_cut_last_line_but_no_other_damage(tmp_path):
-    (record := Record({})).places.append(str(tmp_path))
+    (record := RunRecord({})).places.append(str(tmp_path))
     for name in ("caf\udce9", "second"):
         record.add(Note(name))
     (file,) = tmp_path.iterdir()
@@ -77,7 +77,7 @@ def test_a_record_survives_a_cut_last_line_but_no_other_damage(tmp_path):
 
 
 def test_the_record_is_bounded():
-    outputs = Outputs(record := Record({}), [], hides=True)
+    outputs = Outputs(record := RunRecord({}), [], hides=True)
     for number in range(3 * MOST_PATHS):
         outputs.add(f"/data/{number % 100}/{number}.jpg", "binary", is_new=True)
     assert len(record.read()) == MOST_PATHS
