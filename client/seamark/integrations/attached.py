@@ -209,7 +209,8 @@ class AttachedTraining:
                 self.has_ended, self.saved = saved["loop"]
                 self._pending = PendingState(found, state, run)
                 if run.continues_earlier_run and own_rank() == 0:
-                    tell_user(f"an earlier run has left that state: to start again, remove {self.directory}")
+                    cure = f"remove {self.directory}" + " or use --from-scratch" * bool(RUN.pid)
+                    tell_user(f"an earlier run has left that state: to start again, {cure}")
             elif step and self._was_interrupted and step != run.training.first_step and own_rank() == 0:
                 tell_user(
                     f"the training continues from the trainer's checkpoint of step {step}, because {self.directory} "

@@ -19,6 +19,7 @@ from seamark._worker import launched
 from seamark.integrations.attaching import attaching
 from seamark.integrations.found_trainings import tell_that_nothing_is_found
 from seamark.integrations.own_loops import hooks
+from seamark.integrations.runs.run import RUN
 from seamark.integrations.seeding import seed_as_at_first
 
 FRAMEWORKS = {
@@ -62,5 +63,5 @@ def _at_exit(pid: int) -> None:
     # Of the programs below a worker, most are not meant to train.
     worker = launched.Worker.read()
     is_script = os.getpid() == pid and (worker is None or (worker.pid == pid and not launched.has_launched_ranks()))
-    if is_script and not hasattr(sys, "last_value"):
+    if is_script and not RUN.is_refused and not RUN.saved and not hasattr(sys, "last_value"):
         tell_that_nothing_is_found()

@@ -200,7 +200,7 @@ def _join_group(store: Any, ranks: int) -> None:
 
 def _watch_safetensors() -> None:
     file_hooks.watch_saves(sys.modules["safetensors.torch"], "save_file", "filename")
-    before_call(sys.modules["safetensors.torch"], "load_file", file_hooks.before_load)
+    file_hooks.watch_loads(sys.modules["safetensors.torch"], "load_file", "filename")
 
 
 def _watch_torch() -> None:
@@ -235,7 +235,7 @@ def _watch_torch() -> None:
     after_call(torch.utils.data.DataLoader, "__init__", lambda _: _is_script() and tracker())
     after_each_default_group(_join_group)
     file_hooks.watch_saves(torch, "save", "f")
-    before_call(torch, "load", file_hooks.before_load)
+    file_hooks.watch_loads(torch, "load", "f")
 
 
 def _hide_own_frames() -> None:

@@ -10,6 +10,7 @@ journal       rules: which files are outputs, and what a repeated set-up sees of
 outputs       applies these rules in one process, and records its writes
 file_hooks    brings the script's calls there
 logs          cuts logs back to the restored step
+versions      notices other writers, and keeps the files that repeated code reads
 loggers       continues the runs of Weights & Biases, MLflow and TensorBoard
 fingerprint   rules: whether a saved state belongs to this run
 run           the run of this process, from the start of the script to its exit

@@ -64,7 +64,7 @@ def find(name: str, old_name: str, record: RunRecord, sources: Sources, *, disca
         if not has_other_variables(path) and _has_fixed_output(found[path]):
             raise RestartAbort(
                 f"a running job with the same command saves its training in {path}: end that job, or give this one "
-                "another --checkpoint-dir"
+                "its own output directory and --checkpoint-dir"
             )
     return ""
 

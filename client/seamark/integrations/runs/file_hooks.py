@@ -37,6 +37,7 @@ WITH_OWN_FILES = (
     "numpy._core.memmap", "importlib",
 )  # fmt: skip
 """These modules have caches or stores, or map their files into memory. Their calls are left alone."""
+WRAPPERS = ("save_unless_protected", "load_first_version")
 DEEPEST = 24
 HIDDEN = "The run has written it after its set-up, so --auto-resume hides it until the training resumes"
 STATES = (".pt", ".pth", ".ckpt", ".safetensors", ".pkl", ".npz", ".tar", ".bin", ".distcp")
@@ -74,16 +75,28 @@ def watch_saves(owner: Any, name: str, path_name: str) -> None:
             outputs.make_again(path)
             if outputs.is_protected(path, is_checkpoint=True):
                 return None
+            outputs.first_reads.before_change(path, is_in_place=True)
             outputs.add(path, "checkpoint", is_new=not os.path.lexists(path))
         return save(*arguments, **named)
 
     patch(owner, name, save_unless_protected)
 
 
-def before_load(f: Any = None, *_: object, **__: object) -> None:
-    """Call it with the arguments of ``torch.load``, or of another function that reads a checkpoint."""
-    if RUN.outputs.is_replaying and (path := _of_script(f.name if isinstance(f, io.BufferedReader) else f)):
-        RUN.outputs.before_load(path)
+def watch_loads(owner: Any, name: str, path_name: str) -> None:
+    """Hooks a function that reads a checkpoint, perhaps without Python's ``open``. Its first argument is the path."""
+    load = getattr(owner, name)
+
+    def load_first_version(*arguments: Any, **named: Any) -> Any:
+        given, outputs = arguments[0] if arguments else named.get(path_name), RUN.outputs
+        is_open, is_watched = isinstance(given, io.BufferedReader), outputs.is_replaying or not outputs.phase % 2
+        if is_watched and (path := _of_script(getattr(given, "name", "") if is_open else given)):
+            if not is_open and (kept := outputs.first_version(path)):
+                named.pop(path_name, None)
+                return load(kept, *arguments[1:], **named)
+            outputs.before_load(path)
+        return load(*arguments, **named)
+
+    patch(owner, name, load_first_version)
 
 
 class _Hook(functools.partial[Any]):
@@ -105,7 +118,7 @@ def _of_script(given: Any, *, follows: bool = True) -> str:
         module = str(frame.f_globals.get("__name__"))
         if is_users_file(frame.f_code.co_filename):
             break
-        is_wrapper = module == "seamark._base.patching" or frame.f_code.co_name == "save_unless_protected"
+        is_wrapper = module == "seamark._base.patching" or frame.f_code.co_name in WRAPPERS
         if module.startswith(WITH_OWN_FILES) or (is_direct and module.startswith("seamark") and not is_wrapper):
             return ""
         is_direct &= is_wrapper or module.partition(".")[0] in sys.stdlib_module_names
@@ -166,11 +179,20 @@ class _Entries(contextlib.ExitStack):
         return next(self._entries)
 
 
+def _may_concern_run(name: str) -> bool:
+    """A quick test, because a set-up may open each file of a data set."""
+    return name in RUN.outputs.own_names or (
+        name.endswith(CONFIGURATIONS) and len(RUN.sources.checksums) < MOST_SOURCES
+    )
+
+
 def _before_read(path: str, given: Any) -> None:
     if RUN.outputs.is_hidden(path):
         raise FileNotFoundError(errno.ENOENT, HIDDEN, given)
     if RUN.outputs.is_own(path):
-        RUN.outputs.add_input(path)
+        # A script may read the copy of its configuration back.
+        if not path.endswith((".yaml", ".yml")):
+            RUN.outputs.add_input(path)
     elif path.endswith(CONFIGURATIONS) and os.path.isfile(path):
         with contextlib.suppress(OSError), io.FileIO(path) as file:
             RUN.add_source(path, file.read(LARGEST_SOURCE))
@@ -182,13 +204,12 @@ def _before_read(path: str, given: Any) -> None:
 def _open(original: Original, file: Any, mode: Any = "r", *more: Any, **named: Any) -> Any:
     outputs = RUN.outputs
     if not isinstance(mode, str) or "r" in mode:
-        if not outputs.phase % 2:
-            name = _last_part(file)
-            is_source = name.endswith(CONFIGURATIONS) and len(RUN.sources.checksums) < MOST_SOURCES
-            if (is_source or name in outputs.hidden_names or name in outputs.written_names) and (
-                path := _of_script(file)
-            ):
-                _before_read(path, file)
+        if "+" in str(mode):
+            if _last_part(file) in outputs.own_names and (path := _of_script(file)):
+                outputs.seals.before_write(path)
+        elif not outputs.phase % 2 and _may_concern_run(_last_part(file)) and (path := _of_script(file)):
+            _before_read(path, file)
+            file = outputs.first_version(path) or file
         return original(file, mode, *more, **named)
     if "opener" in named or len(more) > 5 or not (path := _of_script(file)):
         return original(file, mode, *more, **named)
@@ -212,6 +233,8 @@ def _open(original: Original, file: Any, mode: Any = "r", *more: Any, **named: A
     elif "w" in mode and path.endswith(".json"):
         # A file that a set-up writes again and again has its progress.
         outputs.add_input(path)
+    if "w" in mode:
+        outputs.first_reads.before_change(path, is_in_place=True)
     is_new, opened = not os.path.lexists(path), original(file, mode, *more, **named)
     outputs.add(path, "text" if ".tfevents." in path else kind, is_new=is_new)
     if may_be_log:
@@ -271,12 +294,15 @@ def _rename(original: Original, src: Any, dst: Any, **named: Any) -> None:
     if outputs.is_link(source):
         src = source = os.path.realpath(source)
     outputs.make_again(target)
-    if outputs.must_stay(source):
+    is_done = outputs.phase > 0 and source in outputs.journal.first and target in outputs.journal.first
+    if outputs.must_stay(source) or (is_done and not os.path.lexists(source) and os.path.lexists(target)):
         return
     kind: Kind = "directory" if os.path.isdir(source) else "checkpoint" if target.endswith(STATES) else "binary"
     if outputs.is_protected(target, is_checkpoint=kind != "binary") and outputs.is_fresh(source):
         shutil.rmtree(source) if kind == "directory" else os.unlink(source)
         return
     is_new = not os.path.lexists(target)
+    for path in (source, target):
+        outputs.first_reads.before_change(path, is_in_place=False)
     original(src, dst)
     outputs.add(target, kind, is_new=is_new)

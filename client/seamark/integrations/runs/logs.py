@@ -151,6 +151,7 @@ class Logs:
         for path in sorted(sizes.keys() | self._spared.keys() | self._earlier_logs()):
             with contextlib.suppress(OSError, ValueError):
                 self._flush(path)
+                self._note_write(path)
                 doubled += [path] * (not self._cut_back(path, sizes.get(path)))
                 self._sizes[path] = os.path.getsize(path)
                 self._stop_appending(path)

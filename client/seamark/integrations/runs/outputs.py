@@ -15,10 +15,10 @@ from typing import IO, Any
 
 from seamark._worker.notices import some, tell_user
 from seamark.integrations.runs import names
-from seamark.integrations.runs.fingerprint import CONFIGURATIONS
 from seamark.integrations.runs.journal import Journal, ancestors
 from seamark.integrations.runs.logs import Logs
 from seamark.integrations.runs.record import Event, Kind, Marked, Note, RunRecord, TrainingStarted, Wrote, only
+from seamark.integrations.runs.versions import FirstReads, Seals
 
 MOST_PATHS, MOST_IN_DIRECTORY = 2_000, 200
 """The record has so many paths of each kind from trainings, and again from set-ups. These fill no directory further."""
@@ -39,7 +39,7 @@ class Outputs:
     Attributes:
         phase: as in `Wrote`.
         is_replaying: whether the script repeats code on its way to the saved step.
-        hidden_names: the last parts of the paths that may be hidden, for a quick test.
+        hidden_names, own_names: for quick tests, the last parts of the paths that are hidden or written.
         links: the new names that this process has linked to earlier ones.
         own_checkpoints: the outputs of the run that this set-up has loaded.
     """
@@ -48,12 +48,13 @@ class Outputs:
         self._record, self._hides, self.started_at = record, hides, time.time()
         self.journal = journal = Journal(earlier, record.absolute)
         self.logs = Logs(record, journal, lambda path: self.add(path, "text", is_new=False))
+        self.seals, self.first_reads = Seals(record), FirstReads(record)
         self.has_training = bool(only(TrainingStarted, earlier))
         self._run_began = min((event.at for event in earlier), default=math.inf) - CLOCK_SLACK
         self._removals = {note.value for note in only(Note, earlier) if note.name == "removed"}
         self._states = [record.absolute(training.directory) for training in only(TrainingStarted, earlier)]
         self.phase, self.is_replaying, self.is_on = 0, bool(earlier), True
-        self.hidden_names, self.written_names = set[str](), set[str]()
+        self.hidden_names, self.own_names = set[str](), set(map(os.path.basename, journal.first))
         self.links: dict[str, str] = {}
         self.own_checkpoints: list[str] = []
         self._hidden, self._made_again, self._written = set[str](), set[str](), dict[str, int]()
@@ -157,6 +158,11 @@ class Outputs:
         own = {name for name in entries if name.startswith(names.DIRECTORY)} if self._hidden else set()
         return own | set(map(os.path.basename, paths))
 
+    def first_version(self, path: str) -> str:
+        """For a read after a training: the file that stands for an output which the run has replaced; or empty."""
+        is_after_training = self.phase and not self.phase % 2 and self.is_own(path) and not self.is_hidden(path)
+        return self.first_reads.before_read(path, self.phase) if is_after_training else ""
+
     def before_load(self, path: str) -> None:
         """Call it when the script loads a checkpoint."""
         if not self.is_replaying or self.is_hidden(path) or not self.journal.is_changed_after(path, self.phase):
@@ -179,7 +185,9 @@ class Outputs:
             return is_checkpoint or os.path.getmtime(path) <= self._snapshot_at
         # The copy of the configuration would name a link, which is removed at the end.
         names_link = bool(self.links) and path.endswith((".yaml", ".log")) and self.journal.is_note(path)
-        return self._hides and (self.journal.is_changed_after(path, self.phase) or names_link) and self._is_behind()
+        # What the code between two trainings has written is a result. The first set-up may pass on an address.
+        since = self.phase - (self.phase > 0 and self.phase % 2 == 0)
+        return self._hides and (self.journal.is_changed_after(path, since) or names_link) and self._is_behind()
 
     def must_stay(self, path: str) -> bool:
         """Whether the code that runs now must not delete or rename a path."""
@@ -243,6 +251,8 @@ class Outputs:
 
     def add(self, path: str, kind: Kind, *, is_new: bool) -> None:
         """Records a write."""
+        if kind == "checkpoint" or (kind == "text" and (not self.phase or self.is_own(path))):
+            self.seals.before_write(path)
         if self._later_weights_since and kind in ("binary", "checkpoint"):
             self._rewritten.append(path)
         is_repeated = self.is_replaying and not is_new and self.journal.is_changed_after(path, self.phase)
@@ -254,8 +264,7 @@ class Outputs:
                 return
             self._counts.update((group, directory))
         self._written[path] = self.phase
-        if not self.phase % 2 and not path.endswith(CONFIGURATIONS[:2]):
-            self.written_names.add(os.path.basename(path))
+        self.own_names.add(os.path.basename(path))
         if path not in self.journal.first or (self.phase and not self.journal.is_changed_after(path, self.phase - 1)):
             self._record.add(self._event(path, kind, is_new=is_new and path not in self._removed))
 
@@ -265,7 +274,7 @@ class Outputs:
 
     def add_input(self, path: str) -> None:
         """Records that the set-up reads a file. If it has written that too, it is a download or a cache."""
-        if self._written.get(path, 1) % 2 == 0 and path not in self._noted and not self.phase % 2:
+        if self._written.get(path) == self.phase and path not in self._noted and not self.phase % 2:
             self._noted.add(path)
             self._record.add(Marked(self._record.portable(path), "input"))
 
@@ -275,7 +284,8 @@ class Outputs:
         is_again = self.phase % 2 == 1 and pattern in self._removals and path not in self._removed
         if not os.path.lexists(path):
             self._removed.update([path] * is_again)
-            return is_again
+            return is_again or (self.is_replaying and self.phase > 0 and path in self.journal.first)
+        self.first_reads.before_change(path, is_in_place=False)
         if len(self._removed) < MOST_PATHS and (self.phase % 2 or not os.path.isdir(path)):
             self._removed.add(path)
         is_noted = pattern in self._noted or pattern in self._removals or len(self._noted) > MOST_PATHS

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import os
+import re
 import signal
 import sys
 import time
@@ -14,10 +15,10 @@ from typing import Any
 
 import msgspec
 
-from seamark._base.environment import AUTO_RESUME, CHECKPOINT_DIR, FROM_SCRATCH, LOOPS_DIRECTORY
+from seamark._base.environment import AUTO_RESUME, CHECKPOINT_DIR, FROM_SCRATCH, LOOPS_DIRECTORY, SAME_RUN
 from seamark._base.exceptions import ABORT_EXIT_CODE, RestartAbort
 from seamark._worker import launched, preemption, script_handlers
-from seamark._worker.notices import abort_job, report_found
+from seamark._worker.notices import abort_job, print_line, report_found, some, tell_user
 from seamark.integrations.runs import directory, names
 from seamark.integrations.runs.fingerprint import ARGUMENTS, Sources
 from seamark.integrations.runs.journal import UPDATED, Journal, ancestors
@@ -43,6 +44,7 @@ class ScriptRun:
         is_repeated: whether this process continues an earlier attempt.
         is_in_custom_loop: whether one trains now.
         is_unfinished: whether the state has to stay when this process exits.
+        is_refused: whether the job has ended before its script.
         cancel_save: ends a write in the background, which would make the removed directory again.
     """
 
@@ -53,7 +55,7 @@ class ScriptRun:
         self.saved: list[TrainingStarted] = []
         self.trainings: list[TrainingStarted] = []
         self.notes: dict[str, Any] = {}
-        self.has_state = self.is_repeated = self.is_in_custom_loop = self.is_unfinished = False
+        self.has_state = self.is_repeated = self.is_in_custom_loop = self.is_unfinished = self.is_refused = False
         self.cancel_save: Callable[[], None] = lambda: None
         self._argv: Sequence[str] = ()
         self._paths, self._set, self._may_start_ranks = ("", ""), -1, False
@@ -92,7 +94,7 @@ class ScriptRun:
             try:
                 self._read(number)
             except RestartAbort as abort:
-                self.is_unfinished = True
+                self.is_unfinished = self.is_refused = True
                 abort_job(abort.reason)
                 raise
         self.record.rank = launched.own_rank()
@@ -115,6 +117,26 @@ class ScriptRun:
         earlier = [event for event in events if event.program in ("", program) and not record.is_present(event)]
         self._prepare_replay(earlier, is_in_memory=bool(in_memory))
         self.outputs.is_on = number > 0
+        if self.saved and all(each.job != record.job for each in trainings):
+            self._check_outputs(max(event.at for event in earlier if event.job != record.job))
+
+    def _check_outputs(self, last_event: float) -> None:
+        """Raises a RestartAbort if another job has taken the place of this run's outputs."""
+        first = self.outputs.journal.first
+        since = max(last_event, directory.saved_at(self.record.absolute(self.saved[-1].directory)))
+        changed = list(self.outputs.seals.broken(first, since))
+        numbered = {path for path, each in first.items() if each.is_new and re.search(r"\d$", path)}
+        is_taken = any(first[path].kind == "checkpoint" or not numbered.isdisjoint(ancestors(path)) for path in changed)
+        text = (
+            f"since this run has stopped, something else has rewritten {some([*map(os.path.relpath, changed)], ', ')}"
+        )
+        if is_taken and not os.environ.get(SAME_RUN):
+            raise RestartAbort(
+                f"{text}. The run would use or overwrite these files. To resume it, move them away, or set "
+                f"{SAME_RUN}=1 if that is harmless. To start again, use --from-scratch"
+            )
+        if changed:
+            tell_user(text)
 
     def _prepare_replay(self, earlier: list[Event], *, is_in_memory: bool) -> None:
         trainings, record = only(TrainingStarted, earlier), self.record
@@ -236,6 +258,8 @@ class ScriptRun:
         self.is_unfinished, self.outputs.is_on = True, False
         # The shell script that has chosen a name may go on to use it.
         links = [path for path in self.outputs.links if os.path.basename(path) not in " ".join(self._argv)]
+        for link in links:
+            print_line(f"the output that the script calls {link} is in {self.outputs.links[link]}")
         if not self.trainings:
             self.remove_links(links)
             return

@@ -47,7 +47,9 @@ def describe(objects: Mapping[str, Any], settings: Mapping[str, str], loaders: M
 
 def packed_files() -> PackedState:
     """The entries of a snapshot that say how far the script's files are."""
-    return entries(logs=RUN.outputs.logs.sizes(), taken_at=time.time())
+    sizes = RUN.outputs.logs.sizes()
+    RUN.outputs.seals.renew()
+    return entries(logs=sizes, taken_at=time.time())
 
 
 class RecordedTraining:

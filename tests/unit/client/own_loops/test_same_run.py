@@ -37,7 +37,9 @@ def check_same_tree(trial, home, script, kills=(13, 7)):
     assert tree(out) == tree(plain), read(out)
     assert read(out, "moments").count("u") <= 12 + len(kills)
     assert not [
-        note for note in notes(out) if not re.match("the run keeps|the training continues|an earlier run", note)
+        note
+        for note in notes(out)
+        if not re.match("the run keeps|seamark: the output|the training continues|an earlier run", note)
     ]
 
 
@@ -221,3 +223,36 @@ def test_a_stop_after_a_signal_is_no_end(trial, tmp_path, script, name, code, fl
 def test_a_signal_after_which_the_training_goes_on_is_no_stop(trial, tmp_path, script):
     write(script, "signal.signal(signal.SIGUSR1, print)", end="signal.raise_signal(signal.SIGUSR1)")
     assert trial(tmp_path, script) == 0
+
+
+def test_a_directory_that_another_job_has_taken_is_left_alone(trial, tmp_path, script):
+    write(script, SET_UPS["counted"], end=SAVE)
+    leave_on_disk(trial, out := tmp_path / "out", script)
+    (out / "runs/0/0.pt").write_text("of another job")
+    before = tree(out / "runs")
+    assert (trial(out, script), tree(out / "runs")) == (ABORTED, before)
+    assert "something else has rewritten runs/0/0.pt" in read(out)
+
+
+FOLDS = """
+for fold in range(3):
+    model, optimizer = build(fold)
+    for step in range(4):
+        update(optimizer, model(torch.randn(4, 4)).square().mean())
+        if step == 1:
+            torch.save(model[0].bias.tolist(), "best.pt")
+    scores.append(torch.load("best.pt"))
+    earlier = json.load(open("all.json")) if os.path.exists("all.json") else []
+    Path("all.json").write_text(json.dumps([*earlier, scores[-1]]))
+    %s
+finish(model, scores)
+"""
+
+
+@pytest.mark.parametrize("then", ["pass", "os.rename('best.pt', f'{fold}.pt')", "os.remove('best.pt')"])
+def test_each_fold_gets_its_own_version_of_a_shared_file(trial, tmp_path, script, then):
+    script.write_text(SCRIPT.partition("model,")[0] + IMPORTS + "scores = []" + FOLDS % then)
+    plain, out = tmp_path / "plain", tmp_path / "out"
+    assert trial(plain, script, resumes=False) == 0
+    assert [trial(out, script, kill_at=moment) for moment in (15, 11, 0)] == [KILLED, KILLED, 0], read(out)
+    assert (tree(out), notes(out)) == (tree(plain), [])
