@@ -189,7 +189,7 @@ class Pacing:
         return (
             f"the state has {_size(state)}; snapshots take {_size(memory)} of a host's memory, and {disk}. A snapshot "
             f"costs {1e3 * self.cost:.1f} ms. Seamark takes {100 * self.overhead:.1f} % of the time in all, of which "
-            f"{100 * (self.overhead - self.snapshot_share):.1f} % is for its hooks in each step. At the present pace, "
+            f"{100 * (self.overhead - self.snapshot_share):.1f} % is for its hooks and votes. At the present pace, "
             f"{fault} repeats up to {steps} step{'s' * (steps > 1)} ({steps * self.step_seconds:.1f} s)"
             + ". Snapshots get rarer while nothing fails. An evaluation, a checkpoint and the end each add one"
             * (self.share == "auto")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import pickle
 from collections import deque
 from collections.abc import Iterator
@@ -14,7 +15,7 @@ import torch
 from seamark._engine.intervals import Failures
 from seamark._engine.pacing import LONG_STEP, Pacing, Stretch
 from seamark._torch import gpu
-from seamark._torch.group import own_rank
+from seamark._torch.group import own_rank, seconds_of_own_groups
 from seamark._worker.host_memory import HostMemory
 from seamark._worker.state_settings import Overhead
 from seamark._worker.step_hooks import STEP_HOOKS
@@ -66,6 +67,8 @@ class StepClock:
         self.pacing.share = share
         self.watches: deque[Stopwatch] = deque()
         self._step_began, self._in_snapshot = perf_counter(), 0.0
+        self._lacks_core = len(os.sched_getaffinity(0)) <= int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+        """Whether Seamark's threads take their time from the ranks."""
         self._last_vote: tuple[int, float, float] | None = None
 
     def count_restart(self, saved: tuple[Any, ...], source: str) -> None:
@@ -89,7 +92,8 @@ class StepClock:
         while self.watches and (cost := self.watches[0].seconds()) is not None:
             self.watches.popleft()
             self.pacing.add_cost(cost)
-        before, self._last_vote = self._last_vote, (now := (step, perf_counter(), STEP_HOOKS.seconds))
+        in_threads = seconds_of_own_groups() if self._lacks_core and not self.pacing.is_reported else 0.0
+        before, self._last_vote = self._last_vote, (now := (step, perf_counter(), STEP_HOOKS.seconds + in_threads))
         if before and step > before[0]:
             seconds, in_hooks = (max(0.0, now[at] - before[at] - self._in_snapshot) for at in (1, 2))
             self.pacing.add_stretch(step, Stretch(step - before[0], seconds, in_hooks), batches_left)

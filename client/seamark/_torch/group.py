@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import io
 import os
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -35,6 +36,9 @@ _usable: weakref.WeakSet[Any] = weakref.WeakSet()
 
 # A keeper does this for its own workers, but not for the ranks of another launcher.
 destroy_without_deadlock(dist.distributed_c10d)
+
+_threads: dict[str, set[str]] = {}
+"""By the description of one of Seamark's groups, the ids of its threads."""
 
 
 def own_rank() -> int:
@@ -98,13 +102,24 @@ def _gloo_on(interface: str) -> Iterator[None]:
             os.environ[variable] = before
 
 
+def seconds_of_own_groups() -> float:
+    """The processor time that the threads of Seamark's groups have used. Gloo wakes one of each every 10 ms."""
+    nanoseconds = 0
+    for thread in set[str]().union(*_threads.values()):
+        with contextlib.suppress(OSError), io.FileIO(f"/proc/self/task/{thread}/schedstat") as file:
+            nanoseconds += int(file.read().split()[0])
+    return nanoseconds / 1e9
+
+
 def _new_group(description: str) -> Any:
     # At the level DETAIL, torch compares the ranks' counts of operations, which differ once two have sent a state.
     level = dist.get_debug_level()
     creation = Creation(world_size()) if job_secret() and world_size() > 1 else None
     try:
         dist.set_debug_level(dist.DebugLevel.INFO if level == dist.DebugLevel.DETAIL else level)
+        before = set(os.listdir("/proc/self/task"))
         group = dist.new_group(backend="gloo", timeout=TIMEOUT, group_desc=description)
+        _threads[description] = set(os.listdir("/proc/self/task")) - before
     finally:
         dist.set_debug_level(level)
     if creation:
