@@ -28,7 +28,10 @@ class FlagWatcher(Protocol):
     """Decides which of the script's variables a snapshot has."""
 
     def before_handler(self, handler: Any) -> Callable[[], list[Flag]]:
-        """Returns a function for afterwards, which keeps the handler's changes out of snapshots and returns them."""
+        """Returns a function for afterwards, which keeps the handler's changes out of snapshots and returns them.
+
+        Neither function may be compiled: the signal can come inside of ``torch.compile``.
+        """
 
 
 class Request(NamedTuple):

@@ -23,6 +23,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from seamark._base.user_code import is_users_function
 from seamark._state.state_dicts import unprepared
 from seamark._state.stateful import as_value
+from seamark._torch.hooks import never_compiled
 from seamark._torch.modules import all_buffers
 from seamark._torch.tensors import local
 from seamark._worker.notices import some, tell_user
@@ -121,10 +122,12 @@ class AttributeState:
                 attributes = vars(self._holders[owner].thing)
                 attributes[name] = decoded(saved, attributes.get(name))
 
+    @never_compiled
     def before_handler(self, handler: Any) -> Callable[[], list[Callable[[], bool]]]:
         """See ``script_handlers.FlagWatcher``. The scalars that the handler sets become first values."""
         before = {path: value for path, _, value in self._attributes()}
 
+        @never_compiled
         def after() -> list[Callable[[], bool]]:
             now = {path: value for path, _, value in self._attributes() if type(value) in SCALARS}
             flags = {path: value for path, value in now.items() if before.get(path) is not value}

@@ -26,6 +26,7 @@ from seamark._state.variables.kinds import ATTRIBUTES, ITEMS, SCALARS, SEQUENCE,
 from seamark._state.variables.scopes import Scopes, Variables
 from seamark._state.variables.watches import MOST_SMALL, DataWatch, LongWatch, Watches, is_small
 from seamark._torch.data_loader import PRIVATE_ITERATOR
+from seamark._torch.hooks import never_compiled
 from seamark._torch.modules import INTERNALS, STRUCTURE, SUBMODULES, has_reducer
 from seamark._torch.tensors import is_sharded
 
@@ -320,6 +321,7 @@ class Baseline:
             if (holder := node.holders.get(ATTRIBUTES)) and name not in holder.ignored:
                 holder.ignored = merged.setdefault(id(holder.ignored), {*holder.ignored, name})
 
+    @never_compiled
     def before_handler(self, handler: Any) -> Callable[[], list[Callable[[], bool]]]:
         """See ``script_handlers.FlagWatcher``. The scalars that the handler sets become first values."""
         # The signal may have interrupted a read of the frames, so local variables are read through the closure.
@@ -340,6 +342,7 @@ class Baseline:
             holder: read(holder) for holder in self.holders() if holder in modules or holder.node.get() is not None
         }
 
+        @never_compiled
         def after() -> list[Callable[[], bool]]:
             flags: list[Callable[[], bool]] = []
             for holder, old in before.items():

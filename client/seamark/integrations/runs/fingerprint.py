@@ -51,6 +51,10 @@ def judge(saved: RunFingerprint, now: RunFingerprint) -> RunVerdict:
     """Compares what both have. An edit or another world size explains any difference but that of a sweep's trial."""
     built, edited = differing(saved.built, now.built), differing(saved.sources, now.sources)
     variables = [f"the environment variable {name}" for name in differing(saved.variables, now.variables)]
+    if ARGUMENTS in edited:
+        # The trials of a sweep may share a trainer's output directory.
+        edited.remove(ARGUMENTS)
+        variables.append(ARGUMENTS)
     shown = [
         name + f" ({saved.built[name]} before, {now.built[name]} now)" * (now.built[name][:1] != "#") for name in built
     ]

@@ -40,7 +40,9 @@ def test_a_name_with_a_time_leads_to_the_first_one(form):
     assert names.with_stamps(later, names.STAMP.findall(first)) == first
 
 
-FIRST = RunFingerprint({"lr": "0.1", WEIGHTS: "#1", "the trial's p": "1"}, {"train.py": 1}, {"SEED": 1}, 2)
+FIRST = RunFingerprint(
+    {"lr": "0.1", WEIGHTS: "#1", "the trial's p": "1"}, {"train.py": 1, "the arguments": 1}, {"SEED": 1}, 2
+)
 
 
 @pytest.mark.parametrize(
@@ -48,6 +50,7 @@ FIRST = RunFingerprint({"lr": "0.1", WEIGHTS: "#1", "the trial's p": "1"}, {"tra
     [
         ({"built": {"lr": "0.2"}}, True, "lr (0.1 before, 0.2 now)"),
         ({"built": {"lr": "0.2"}, "sources": {"train.py": 2}}, False, "train.py"),
+        ({"built": {"lr": "0.2"}, "sources": {"the arguments": 2}}, True, "the arguments"),
         ({"built": {"lr": "0.2"}, "ranks": 4}, False, ""),
         ({"built": {WEIGHTS: "#2"}}, False, "seed from the clock"),
         ({"built": {WEIGHTS: "#2"}, "variables": {"SEED": 2}}, True, "SEED"),
