@@ -319,6 +319,9 @@ class Batches(Generic[Batch]):
             if len(draws) > ahead + 2:
                 oldest = max(oldest, min(min(draws) + ahead, taken - 1))
                 del draws[min(draws)]
+        elif {found.handed for found in self._passes} == {0}:
+            # Accelerate sends this rank the batches of rank 0, which keeps the RNG state only for the last ones.
+            oldest = taken - 2
         digests = {count: digest for count, digest in before.digests.items() if count == 1 or count > oldest}
         # The last batch of a loader that only some steps use may be long before the next snapshot.
         if STEP_HOOKS.observe or not self._serves_each_step or taken == 1:
