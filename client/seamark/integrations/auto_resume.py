@@ -15,7 +15,7 @@ import sys
 
 from seamark._base.after_import import AfterImport
 from seamark._base.environment import AUTO_RESUME
-from seamark._worker import launched
+from seamark._worker import launched, script_handlers
 from seamark.integrations.attaching import attaching
 from seamark.integrations.found_trainings import tell_that_nothing_is_found
 from seamark.integrations.own_loops import hooks
@@ -63,5 +63,6 @@ def _at_exit(pid: int) -> None:
     # Of the programs below a worker, most are not meant to train.
     worker = launched.Worker.read()
     is_script = os.getpid() == pid and (worker is None or (worker.pid == pid and not launched.has_launched_ranks()))
-    if is_script and not RUN.is_refused and not RUN.saved and not hasattr(sys, "last_value"):
+    is_cut_off = RUN.is_refused or RUN.saved or script_handlers.stop_request()
+    if is_script and not is_cut_off and not hasattr(sys, "last_value"):
         tell_that_nothing_is_found()

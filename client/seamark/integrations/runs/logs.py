@@ -159,24 +159,34 @@ class Logs:
         if doubled:
             tell_user(f"the script has begun again, so {some(doubled, ', ')} may have some lines twice")
 
-    def start_over(self, *, was_hidden: bool) -> None:
+    def start_over(self, *, is_from_start: bool) -> None:
         """Removes the lines of earlier attempts when there is no state to restore.
 
         Args:
-            was_hidden: whether the set-up has not seen them, and has therefore written its headers again.
+            is_from_start: False if the script may resume from its own checkpoint, and so needs its appended lines.
         """
         for path in self._spared.keys() | self._earlier_logs():
             with contextlib.suppress(OSError, ValueError):
                 self._flush(path)
                 tail, size = self._tails.get(path), os.path.getsize(path)
-                if path in self._journal.marks["events"] and was_hidden:
+                if path in self._journal.marks["events"] and is_from_start:
                     os.unlink(path)
                 elif path in self._truncated:
                     self._remove_bytes(path, 0, self._spared.get(path, 0))
-                elif was_hidden and self._journal.is_log(path) and tail and tail.covers(tail.first, size):
-                    self._remove_bytes(path, tail.first, self._spared.get(path, size))
+                elif is_from_start and self._journal.is_log(path) and tail and tail.covers(tail.first, size):
+                    end = self._spared.get(path, size)
+                    self._remove_bytes(path, self._after_header(path, tail.first, end), end)
                 self._stop_appending(path)
         self._spared.clear()
+
+    def _after_header(self, path: str, start: int, end: int) -> int:
+        """Skips a table's first line if this attempt has seen the file, and has therefore not written that again."""
+        with open(path, "rb") as file:
+            first = file.readline()
+            file.seek(end)
+            is_header = not start and path.endswith((".csv", ".tsv")) and first != file.readline()
+        is_seen = path in self._spared or not self._journal.has_updated
+        return min(len(first), end) if is_header and is_seen else start
 
     def undo(self) -> None:
         """Removes what this set-up has appended, because the logs are those of another run."""

@@ -107,11 +107,11 @@ class Outputs:
         self.end_replay()
         self.logs.resume(sizes)
 
-    def start_over(self) -> None:
-        """Call it when the first training has no state."""
+    def start_over(self, *, is_protected: bool = True) -> None:
+        """Call it when the first training has no state, or gets no snapshots."""
         if self.is_replaying:
             self.end_replay()
-            self.logs.start_over(was_hidden=self._hides and self.journal.has_updated)
+            self.logs.start_over(is_from_start=self._hides and (is_protected or self.journal.has_updated))
             if self.own_checkpoints:
                 tell_user(
                     f"Seamark has no state of this run, and the script has loaded {self.own_checkpoints[0]}. Unless "

@@ -218,7 +218,7 @@ class ScriptRun:
         """Call it when the script trains without the snapshots of ``--auto-resume``."""
         if not self.notes.get(UNPROTECTED) and len(self.trainings) >= len(self.saved):
             self.note(UNPROTECTED)
-            self.outputs.start_over()
+            self.outputs.start_over(is_protected=False)
 
     # --- the end -------------------------------------------------------------------------------------------
 

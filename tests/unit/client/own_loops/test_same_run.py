@@ -256,3 +256,10 @@ def test_each_fold_gets_its_own_version_of_a_shared_file(trial, tmp_path, script
     assert trial(plain, script, resumes=False) == 0
     assert [trial(out, script, kill_at=moment) for moment in (15, 11, 0)] == [KILLED, KILLED, 0], read(out)
     assert (tree(out), notes(out)) == (tree(plain), [])
+
+
+@pytest.mark.parametrize("kill_at", [1, 2])
+def test_a_failure_around_the_first_update_leaves_one_header_and_each_row_once(trial, tmp_path, script, kill_at):
+    write(script, top="with open('a.csv', 'a') as log: log.write('head\\n' * (log.tell() == 0) + f'{epoch}\\n')")
+    assert [trial(tmp_path, script, kill_at=kill_at), trial(tmp_path, script)] == [KILLED, 0]
+    assert read(tmp_path, "a.csv").split() == ["head", "0", "1", "2"]
