@@ -10,6 +10,7 @@ import contextlib
 import fcntl
 import io
 import os
+import re
 import stat
 import struct
 import time
@@ -24,6 +25,7 @@ from seamark.integrations.runs.record import Marked, RunRecord
 
 MOST_FILES = 1_000
 TABLES = (".csv", ".tsv", ".jsonl", ".ndjson", ".json")
+NUMBER = re.compile(rb"(^|[,;\t])-?\d")
 TAILS, SLOTS, SLOT = "tails", 4_096, struct.Struct("<dIIqqq")
 
 
@@ -124,6 +126,7 @@ class Logs:
     def add_event_file(self, path: str, writer: Any) -> None:
         """Call it when TensorBoard has begun a file. No other process writes that."""
         self._open[path] = writer
+        self._note_write(path)
         self._mark(path, "events")
 
     def note_writes(self) -> None:
@@ -186,7 +189,7 @@ class Logs:
             file.seek(end)
             is_header = not start and path.endswith((".csv", ".tsv")) and first != file.readline()
         is_seen = path in self._spared or not self._journal.has_updated
-        return min(len(first), end) if is_header and is_seen else start
+        return min(len(first), end) if is_header and is_seen and not NUMBER.search(first) else start
 
     def undo(self) -> None:
         """Removes what this set-up has appended, because the logs are those of another run."""
