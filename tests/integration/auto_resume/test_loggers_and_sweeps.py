@@ -33,7 +33,7 @@ def test_mlflow_continues_its_run(trial, tmp_path, script, monkeypatch):
     set_up += "mlflow.log_params({'at': time.time()}); mlflow.log_param('pid', os.getpid())"
     restart_and_resume(trial, tmp_path, script, set_up, "mlflow.log_metric('total', total, 4 * epoch + step)")
     (run,) = (client := mlflow.MlflowClient(store)).search_runs(["0"])
-    assert sorted(point.step for point in client.get_metric_history(run.info.run_id, "total")) == list(range(12))
+    assert {point.step for point in client.get_metric_history(run.info.run_id, "total")} == set(range(12))
     assert run.info.status == "FINISHED"
 
 

@@ -102,7 +102,9 @@ class Outputs:
 
     def resume(self, sizes: Mapping[str, int]) -> None:
         """Call it when the newest training gets its state, with ``Metadata.logs``."""
-        if lost := [path for path in self._existing if not os.path.lexists(path) and path not in self._removed]:
+        own = (path for path in self._existing if self.journal.first[path].rank == self._record.rank)
+        # Another rank may have resumed sooner, and removed its own files.
+        if lost := [path for path in own if not os.path.lexists(path) and path not in self._removed]:
             tell_user(f"{some(lost, ', ')} disappeared while the set-up ran again: Seamark can't stop a call of rm")
         self.end_replay()
         self.logs.resume(sizes)

@@ -257,7 +257,9 @@ class ScriptRun:
             return
         self.is_unfinished, self.outputs.is_on = True, False
         # The shell script that has chosen a name may go on to use it.
-        links = [path for path in self.outputs.links if os.path.basename(path) not in " ".join(self._argv)]
+        named = {os.path.abspath(word.rpartition("=")[2]) for word in self._argv[1:]}
+        named |= {parent for path in named for parent in ancestors(path)}
+        links = [path for path in self.outputs.links if path not in named]
         for link in links:
             print_line(f"the output that the script calls {link} is in {self.outputs.links[link]}")
         if not self.trainings:

@@ -1,4 +1,7 @@
-"""A script that starts again keeps its state, its output directory and its logs. One rank, without daemons."""
+"""A script that starts again keeps its state, its output directory and its logs. One rank, without daemons.
+
+A thread completes each snapshot beside the next step, so a kill may go back one step further.
+"""
 
 import re
 import shutil
@@ -35,7 +38,7 @@ def check_same_tree(trial, home, script, kills=(13, 7)):
     assert trial(out, script, ends_job=True) == 0
     assert trial(out := out.rename(home / "moved"), script) == 0, read(out)
     assert tree(out) == tree(plain), read(out)
-    assert read(out, "moments").count("u") <= 12 + len(kills)
+    assert read(out, "moments").count("u") <= 12 + 2 * len(kills)
     assert not [
         note
         for note in notes(out)
@@ -149,7 +152,8 @@ def test_each_array_task_has_its_own_state(trial, tmp_path, script):
         trial(tmp_path, script, ends_job=True)
         return code, read(tmp_path, "moments").count("u")
 
-    assert [task("0", kill_at=13), task("1"), task("0")] == [(KILLED, 6), (0, 18), (0, 24)]
+    assert [task("0", kill_at=13), task("1")] == [(KILLED, 6), (0, 18)]
+    assert task("0") in [(0, 24), (0, 25)]
 
 
 def test_the_state_of_another_run_stays_until_the_user_starts_from_scratch(trial, tmp_path, script):
@@ -163,13 +167,13 @@ def test_the_state_of_another_run_stays_until_the_user_starts_from_scratch(trial
     trial(out, script, ends_job=True)
     again = {"SEED": "1", "SEAMARK_FROM_SCRATCH": "1"}
     assert [trial(out, script, variables=again, kill_at=moment) for moment in (13, 0)] == [KILLED, 0]
-    assert (read(out, "moments").count("u"), len(list(out.glob("runs/*")))) == (12, 2)
+    assert (read(out, "moments").count("u"), len(list(out.glob("runs/*")))) in [(12, 2), (13, 2)]
 
 
 def test_a_seed_from_the_clock_resumes(trial, tmp_path, script):
     script.write_text("import time\n" + SCRIPT.replace("build()", "build(time.time_ns() % 2**31)"))
     leave_on_disk(trial, out := tmp_path / "out", script)
-    assert (trial(out, script), read(out, "moments").count("u")) == (0, 6)
+    assert (trial(out, script), read(out, "moments").count("u")) in [(0, 6), (0, 7)]
     assert "seed from the clock" in read(out)
 
 
@@ -217,7 +221,7 @@ def test_a_stop_after_a_signal_is_no_end(trial, tmp_path, script, name, code, fl
     assert trial(out, script, variables={"SENDS": "1"}) == code
     assert (trial(out, script, ends_job=True), trial(out, script), read(out).count("handled")) == (0, 0, 1)
     assert read(out, "result") == read(plain, "result")
-    assert read(out, "moments").count("u") <= 13
+    assert read(out, "moments").count("u") <= 14
 
 
 def test_a_signal_after_which_the_training_goes_on_is_no_stop(trial, tmp_path, script):
