@@ -86,11 +86,11 @@ class Area(NamedTuple):
             self.write_header(b"%d" % (size + len(data)))
 
     def read_appended(self, start: int) -> bytes:
-        """That log from a position on."""
+        """The data that `append` has added, from a position on."""
         return os.pread(self.fd, max(0, int(self.read_header() or 0) - start), self.start + _DATA + start)
 
     def table(self) -> tuple[int, int]:
-        """The descriptor and the position of further room beside that log."""
+        """The descriptor and the position of room that `append` does not use."""
         return self.fd, self.start + _DATA + _DATA // 2
 
     @contextlib.contextmanager

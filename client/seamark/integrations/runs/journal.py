@@ -60,7 +60,7 @@ class Journal:
         return path in self._last_phases
 
     def is_changed_after(self, path: str, phase: int) -> bool:
-        """Whether the run has done so in a later phase."""
+        """Whether the run has written a path, or anything in it, in a later phase."""
         return self._last_phases.get(path, 0) > phase
 
     def is_log(self, path: str) -> bool:

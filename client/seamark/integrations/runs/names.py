@@ -28,7 +28,7 @@ VARYING = re.compile(rf"(?<![a-z])[0-9a-f]{{6,}}|{MONTH}|[-_\d]")
 
 
 def checksum(text: object) -> int:
-    """The same number in each process, also for a file name that is no valid text."""
+    """A CRC32 that is equal in all processes. It also accepts file names that are not valid UTF-8."""
     return zlib.crc32(ascii(text).encode())
 
 

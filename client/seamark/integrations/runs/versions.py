@@ -39,7 +39,7 @@ class Seals:
                     self._write(path, size := os.path.getsize(path), _sample(path, size))
 
     def broken(self, paths: Iterable[str], since: float) -> Iterator[str]:
-        """Those that have got other contents after a time. A copy to another disk changes only the time."""
+        """The files whose contents have changed after a time. A copy to another disk does not count."""
         for path in paths:
             with contextlib.suppress(OSError, struct.error):
                 if os.path.getmtime(path) > since:
