@@ -9,6 +9,8 @@ LISTED = 8
 
 NOTE_IN_LOG = "seamark note: "
 """Begins a line in a rank's log which the job also has among its notes."""
+UNPROTECTED = "not protected: "
+"""Begins a note which says that a training gets no snapshots. ``seamark status`` shows it as a warning."""
 WHOLE_LIST = "\nall of them: "
 """In a note, it is followed by a list of which the text before has only the first names."""
 

@@ -6,7 +6,7 @@ import fnmatch
 import functools
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from types import CodeType, FunctionType
 
 from seamark._base.environment import IGNORED_FILES, OWN_PACKAGES
@@ -18,11 +18,22 @@ LIBRARIES_IN_CHECKOUTS = ("megatron/core/*/*",)
 """Megatron-LM is run from a checkout, and to follow the loops in its layers and optimizers would take minutes."""
 
 
+FRAMEWORKS = (
+    "accelerate", "datasets", "deepspeed", "lightning", "lightning_fabric", "pytorch_lightning", "torchtitan",
+    "transformers", "trl",
+)  # fmt: skip
+"""The objects of these packages are restored by the integration for each, or belong to their process."""
+
+HOOKED_FILES: set[str] = set()
+"""The files that were rewritten."""
+TRAINING_PACKAGES: set[str] = set()
+"""The installed packages whose loop trains, or is running and still may. Call ``kinds.sort_again`` after a change."""
+
+
 @functools.cache
 def is_users_file(path: str) -> bool:
     """Whether a source file counts as a part of the script. Two variables add packages and leave files out."""
-    ignored = (*LIBRARIES_IN_CHECKOUTS, *_listed(IGNORED_FILES))
-    if any(fnmatch.fnmatch(path, f"*/{pattern}") or path == pattern for pattern in ignored):
+    if _is_ignored(path):
         return False
     _, is_installed, module = path.rpartition("-packages/")
     if is_installed:
@@ -31,20 +42,42 @@ def is_users_file(path: str) -> bool:
     return bool(path) and not path.startswith(NOT_THE_USERS)
 
 
+@functools.cache
+def package_of(path: str) -> str:
+    """The top-level name of the installed package that has a file; empty for other files, and for ignored ones."""
+    _, is_installed, module = path.rpartition("-packages/")
+    return module.partition("/")[0].removesuffix(".py") if is_installed and not _is_ignored(path) else ""
+
+
+def has_hooks(path: str) -> bool:
+    """Whether the loops of a file, and its calls of ``iter`` and ``next``, are followed."""
+    return is_users_file(path) or path in HOOKED_FILES
+
+
+def is_training_file(path: str) -> bool:
+    """Whether snapshots have the variables of a file's code. A package that trains counts like the user's own files."""
+    return has_hooks(path) or package_of(path) in TRAINING_PACKAGES
+
+
 def is_users_function(function: object) -> bool:
-    """Whether it is a function of such a file."""
-    return type(function) is FunctionType and is_users_file(function.__code__.co_filename)
+    """Whether an object is a function of the script, or of the package that trains."""
+    return type(function) is FunctionType and is_training_file(function.__code__.co_filename)
 
 
-def is_users_module(module: object) -> bool:
-    """The same for a module. It runs no code of a module that imports its parts lazily."""
+def is_users_module(module: object, counts: Callable[[str], bool] = is_training_file) -> bool:
+    """Whether a module is of the script, or of the package that trains. It runs no code of a lazy module."""
     names = vars(module) if module is not None else {}
-    return names.get("__name__") == "__main__" or is_users_file(names.get("__file__") or "")
+    return names.get("__name__") == "__main__" or counts(names.get("__file__") or "")
 
 
-def is_users_class(kind: type) -> bool:
-    """The same for a class."""
-    return is_users_module(sys.modules.get(str(kind.__module__)))
+def is_users_class(kind: type, counts: Callable[[str], bool] = is_training_file) -> bool:
+    """Whether a class is defined by the script, or by the package that trains."""
+    return is_users_module(sys.modules.get(str(kind.__module__)), counts)
+
+
+def _is_ignored(path: str) -> bool:
+    ignored = (*LIBRARIES_IN_CHECKOUTS, *_listed(IGNORED_FILES))
+    return any(fnmatch.fnmatchcase(path, f"*/{pattern}") or path == pattern for pattern in ignored)
 
 
 def _listed(variable: str) -> list[str]:

@@ -129,6 +129,10 @@ class Metadata(TypedDict, total=False):
     """What has changed in the script's variables, and in the objects beside their states (``variables``)."""
     levels: list[dict[str, Any]]
     """The script's own loops that are running, from the outside in (``integrations/own_loops``)."""
+    loop_without_optimizer: str
+    """The site of the loop in which each backward pass counts as an update."""
+    endless_passes: list[dict[str, Any]]
+    """The loaders that keep one iterator for all epochs (``loaders/endless.py``)."""
     logs: dict[str, int]
     """The sizes of the text files that the script is writing."""
     taken_at: float

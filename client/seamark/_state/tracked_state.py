@@ -20,6 +20,7 @@ from seamark._state.ddp_state import DdpState, is_hook_state
 from seamark._state.encoding import from_bytes, pack, to_bytes
 from seamark._state.gradients import Gradients
 from seamark._state.layout import SMALL
+from seamark._state.loaders import endless
 from seamark._state.loaders.batches import Epoch
 from seamark._state.loaders.process_loaders import expect_workers, running_workers, watch_loaders
 from seamark._state.loop_state import LoopState
@@ -103,6 +104,7 @@ class TrackedState(LoopState):
     def keep_variables(self, variables: Variables) -> None:
         """From now on, snapshots have what changes beside the states. Call it before the first update."""
         state, self.variables = self.state, variables
+        variables.has_whole_data_sets = endless.has_data_set_in_process
         # The script may have named a model without its wrapper.
         found = variables.baseline.things((nn.Module, torch.optim.Optimizer))
         state.megatron = megatron.MegatronModels([thing for _, thing in found])
@@ -154,6 +156,8 @@ class TrackedState(LoopState):
         if self.variables:
             others = [packed[name] for name in self.state.names_of_states() if name not in self._of_torch]
             packed |= self.variables.packed(lambda: tensors_in(others))
+        if positions := endless.positions():
+            packed |= entries(endless_passes=positions)
         packed |= entries(generators=generators, workers=running_workers(), failures=tuple(self.failures))
         return self.unchanged.left_out_of(packed) | self._position()
 
@@ -168,11 +172,12 @@ class TrackedState(LoopState):
         _reshard(self.state.objects)
         self.state.megatron.before_load(metadata(saved).get("gathering_hooks", []))
         expect_workers(metadata(saved).get("workers"))
+        is_other_rank = metadata(saved).get("generators", ())[:2] != (own_rank(), world_size())
         if self.variables:
-            is_other_rank = metadata(saved).get("generators", ())[:2] != (own_rank(), world_size())
             self.variables.load(saved, lambda: self._load_objects(saved, where), is_other_rank=is_other_rank)
         else:
             self._load_objects(saved, where)
+        endless.restore([] if is_other_rank else metadata(saved).get("endless_passes", []))
         # Release 0.4.0 has saved the stages of an earlier step among the variables.
         for stages in self.state.scaler_stages():
             stages.clear()
@@ -217,6 +222,7 @@ class TrackedState(LoopState):
             "objects": self._small(),
             "flags": self.state.settings.changed_flags(),
             "workers": running_workers(),
+            "endless passes": endless.positions(),
             "variables": self.variables and to_bytes(self.variables.small()),
         }
 
@@ -229,6 +235,7 @@ class TrackedState(LoopState):
         if moment["rank"] == own_rank():
             if self.variables and moment.get("variables"):
                 self.variables.go_back(from_bytes(moment["variables"]), later)
+            endless.restore(moment.get("endless passes", []))
             put_back_random_numbers(moment["generators"])
 
     def _small(self) -> dict[str, Any]:

@@ -48,7 +48,11 @@ def watch_loaders(begin: Callable[[Any, Callable[[Any], Any]], Any], of_other_ki
         begin: takes the place of ``DataLoader.__iter__``, which it gets with the loader.
         of_other_kind: gets the data set of each loader that starts persistent workers in a way of its own.
     """
-    iterate = DataLoader.__iter__
+    iterate, make_iterator = DataLoader.__iter__, DataLoader._get_iterator
+
+    def get_iterator(loader: Any) -> Any:
+        is_direct = getattr(_beginning, "loader", None) is None and is_endless(loader)
+        return begin(loader, make_iterator) if is_direct else make_iterator(loader)
 
     class AfterSeed:
         """The constructor sets this attribute right after the seed. A wrapper around it would get torch's warnings."""
@@ -65,6 +69,7 @@ def watch_loaders(begin: Callable[[Any, Callable[[Any], Any]], Any], of_other_ki
                 iterator._base_seed = seed
 
     patch(DataLoader, "__iter__", lambda loader: begin(loader, iterate))
+    patch(DataLoader, "_get_iterator", get_iterator)
     _BaseDataLoaderIter._persistent_workers = AfterSeed()
     _hand_to_watcher(_BaseDataLoaderIter, "__next__", "next_batch")
     _hand_to_watcher(_BaseDataLoaderIter, "_next_index", "next_indices")
@@ -83,7 +88,7 @@ def _hand_to_watcher(kind: type, name: str, method: str) -> None:
 
 def watcher_of(iterator: Any) -> Any:
     """That of its present pass; None if the pass began without one."""
-    return getattr(iterator, _WATCHER, None)
+    return getattr(iterator, _WATCHER, None) if issubclass(type(iterator), _BaseDataLoaderIter) else None
 
 
 def begin_pass(loader: Any, iterate: Callable[[Any], Any], watcher: Watcher, seed: int | None) -> Any:
@@ -95,6 +100,32 @@ def begin_pass(loader: Any, iterate: Callable[[Any], Any], watcher: Watcher, see
         return iterate(loader)
     finally:
         _beginning.loader = before
+
+
+def is_endless(loader: Any) -> bool:
+    """Whether a loader says itself how long an epoch is, while its sampler goes on without an end."""
+    has_own = type(loader).__len__ is not DataLoader.__len__ and type(loader).__iter__ is not DataLoader.__iter__
+    is_indexed = has_own and not isinstance(loader.dataset, torch.utils.data.IterableDataset)
+    is_own_kind = type(loader).__module__.startswith("accelerate.")
+    return is_indexed and not is_own_kind and not hasattr(index_sampler(loader), "__len__")
+
+
+def index_sampler(loader: Any) -> Any:
+    """The sampler or batch sampler from which a loader's iterators take their indices."""
+    return loader._index_sampler
+
+
+def replace_iterator(loader: Any, attribute: str, watcher: Watcher, seed: int) -> Any:
+    """Ends the iterator that a loader keeps in an attribute, and returns the new one in its place."""
+    if isinstance(old := vars(loader).get(attribute), _MultiProcessingDataLoaderIter):
+        old._shutdown_workers()
+    vars(loader)[attribute] = new = begin_pass(loader, type(loader)._get_iterator, watcher, seed)
+    return new
+
+
+def take_indices(iterator: Any) -> None:
+    """Takes the indices of a batch through the watcher, and loads nothing."""
+    iterator._next_index()
 
 
 def persistent_iterator(loader: Any) -> Any:

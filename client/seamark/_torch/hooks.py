@@ -25,6 +25,21 @@ compiler_callback: Callable[[], Any] = getattr(torch._C._dynamo.eval_frame, "get
 """Returns something true inside of a function of ``torch.compile``, also in the parts that are not traced."""
 
 
+def before_each_backward(function: Callable[[Any], object]) -> None:
+    """Has a function called with the outputs at which ``backward`` or ``autograd.grad`` begins.
+
+    The public functions stay as they are, because the compiler and tensor subclasses recognize them by their identity.
+    """
+    run = torch.autograd._engine_run_backward
+
+    def run_backward(outputs: Any, *more: Any, **named: Any) -> Any:
+        if not torch.compiler.is_compiling() and not compiler_callback() and backward_pass_id() < 0:
+            function(outputs)
+        return run(outputs, *more, **named)
+
+    torch.autograd._engine_run_backward = functools.update_wrapper(run_backward, run)
+
+
 def enable_step_hooks(optimizer: Any) -> None:
     """Lets an optimizer that was made without its constructor call hooks. Accelerate's wrapper has none."""
     if "_optimizer_step_pre_hooks" in vars(optimizer):

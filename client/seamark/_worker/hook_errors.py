@@ -16,9 +16,10 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from typing import cast
 
-from seamark._base.environment import AUTO_RESUME
-from seamark._base.shortening import NOTE_IN_LOG, shortened
-from seamark._worker.notices import tell_user
+from seamark._base.environment import AUTO_RESUME, REQUIRE_RESUME
+from seamark._base.exceptions import RestartAbort
+from seamark._base.shortening import NOTE_IN_LOG, UNPROTECTED, shortened
+from seamark._worker.notices import abort_job, tell_user
 
 LONGEST_ERROR = 200
 
@@ -28,6 +29,14 @@ _has_failed = False
 def has_failed() -> bool:
     """Whether a hook has had an error in this process."""
     return _has_failed
+
+
+def tell_unprotected(text: str) -> None:
+    """Warns that a training gets no snapshots. With ``--require-resume``, it ends the job by a RestartAbort."""
+    if REQUIRE_RESUME in os.environ:
+        abort_job(reason := f"--require-resume has stopped the job. Without that option, it would warn: {text}")
+        raise RestartAbort(reason)
+    tell_user(UNPROTECTED + text)
 
 
 def contained(*passing: type[Exception]) -> AbstractContextManager[list[Exception], bool]:
@@ -72,7 +81,7 @@ def _report(error: Exception) -> None:
         # With this prefix, ``seamark run`` keeps the lines off the terminal.
         sys.stderr.write(textwrap.indent("".join(traceback.format_exception(error)), NOTE_IN_LOG))
     summary = shortened(" ".join(f"{type(error).__name__}: {error}".split()), LONGEST_ERROR)
-    tell_user(
+    tell_unprotected(
         f"auto-resume has had an internal error ({summary}). The training continues without further snapshots: after "
         "a failure it resumes from the last one, or from the start if there is none. Please report the traceback, "
         "which seamark logs shows"

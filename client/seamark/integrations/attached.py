@@ -44,7 +44,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from seamark._base.environment import TRAINER_DIR
-from seamark._base.user_code import is_users_class
+from seamark._base.user_code import FRAMEWORKS, is_users_class
 from seamark._engine.save_schedule import FOR_AUTO_RESUME
 from seamark._engine.training_run import TrainingRun, explained
 from seamark._engine.trainings import remove_saved_states
@@ -76,11 +76,6 @@ ATTRIBUTES = "attributes"
 """The name of the `AttributeState` among the objects."""
 DATE = re.compile(r"20\d\d[-_./]?[01]\d[-_./]?[0-3]\d|1\d{9}")
 """A day, or the seconds of ``time.time()``."""
-FRAMEWORKS = (
-    "accelerate", "datasets", "deepspeed", "lightning", "lightning_fabric", "pytorch_lightning", "torchtitan",
-    "transformers", "trl",
-)  # fmt: skip
-"""The objects of these packages are restored by the integration for each, or belong to their process."""
 
 _has_ended: dict[str, bool] = {}
 """By their directories, whether the trainings of this process have ended."""

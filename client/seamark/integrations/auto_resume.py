@@ -7,6 +7,7 @@ set variables that these read when they are imported.
 from __future__ import annotations
 
 import atexit
+import contextlib
 import functools
 import importlib
 import logging
@@ -15,6 +16,7 @@ import sys
 
 from seamark._base.after_import import AfterImport
 from seamark._base.environment import AUTO_RESUME
+from seamark._base.exceptions import RestartAbort
 from seamark._worker import launched, script_handlers
 from seamark.integrations.attaching import attaching
 from seamark.integrations.found_trainings import tell_that_nothing_is_found
@@ -65,4 +67,6 @@ def _at_exit(pid: int) -> None:
     is_script = os.getpid() == pid and (worker is None or (worker.pid == pid and not launched.has_launched_ranks()))
     is_cut_off = RUN.is_refused or RUN.saved or script_handlers.stop_request()
     if is_script and not is_cut_off and not hasattr(sys, "last_value"):
-        tell_that_nothing_is_found()
+        # The job has been told to fail, and an exception could not change the exit code any more.
+        with contextlib.suppress(RestartAbort):
+            tell_that_nothing_is_found()

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import sys
 
-from seamark._worker.hook_errors import has_failed
-from seamark._worker.notices import tell_user
+from seamark._worker.hook_errors import has_failed, tell_unprotected
 from seamark.integrations.runs.run import RUN
 
 NOTHING = (
     "--auto-resume has found no training, so the script runs as without it. It needs a Trainer of transformers, "
-    "Lightning or torchtitan, or a for or while loop in the script's own files in which a torch.optim.Optimizer steps, "
-    "in the main thread and after init_process_group. SEAMARK_OWN_PACKAGES names installed packages that count too"
+    "Lightning or torchtitan, or a for or while loop that updates the weights, in the main thread and after "
+    "init_process_group"
 )
 
 _found: set[bool] = set()
@@ -31,12 +30,20 @@ def has_found_trainer() -> bool:
 def leave_alone(reason: str, *, is_trainer: bool = True) -> None:
     """Tells the user why a training gets no snapshots."""
     note_found(is_trainer=is_trainer)
+    tell_unprotected(f"this training runs as without auto-resume, because {reason}")
     RUN.leave_unprotected()
-    tell_user(f"this training runs as without auto-resume, because {reason}")
+
+
+def tell_of_updates(place: str, why: str) -> None:
+    """Warns of updates around which no loop with hooks runs."""
+    note_found(is_trainer=False)
+    tell_unprotected(f"--auto-resume has found no training loop around {place}, so a failure repeats its steps. {why}")
+    if not RUN.trainings:
+        RUN.leave_unprotected()
 
 
 def tell_that_nothing_is_found() -> None:
     """Does so once, unless the script uses ``track`` or ``call.live``."""
     trainings = sys.modules.get("seamark._engine.trainings")
     if not _found and not has_failed() and not (trainings and trainings.has_trainings()):
-        tell_user(NOTHING)
+        tell_unprotected(NOTHING)

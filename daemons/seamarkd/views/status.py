@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
-from seamark._base.shortening import without_whole_list
+from seamark._base.shortening import UNPROTECTED, without_whole_list
 from seamark.protocol.codec import Reason
 from seamark.protocol.legacy import FIRST
 from seamark.protocol.messages import (
@@ -435,7 +435,8 @@ def _jobs(report: Report, coordinator: CoordinatorStatus, waiting: Mapping[str, 
         for warning in warnings(job).values():
             report.add("warning", f"job {job.job}: {warning}", job.job)
         for note in filter(None, dict.fromkeys([*job.notes, job.notice])):
-            report.add("note", f"job {job.job}: {without_whole_list(note)}", job.job)
+            text = f"job {job.job}: {without_whole_list(note)}"
+            report.add("warning" if note.startswith(UNPROTECTED) else "note", text, job.job)
         if job.slowness and not has_changed(job.slowness):
             report.add("remark", f"job {job.job}: {describe_slowness(job.slowness)}", job.job)
         finished = set(coordinator.details.get(job.job, JobDetails()).finished)

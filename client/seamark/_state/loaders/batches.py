@@ -188,6 +188,12 @@ class Batches(Generic[Batch]):
         if on_all_ranks(is_same):
             return True
         self._keeps_batches |= self._passes.are_kept
+        if self._later_state and on_all_ranks(self._can_begin_again() and not has_state and not wanted.passes):
+            # The batches may come from what the weights have produced, as those of a rollout buffer do.
+            self._later_state()
+            is_same = reaches(wanted.taken, (0, None))
+            if on_all_ranks(is_same):
+                return True
         has_choice, name = (has_state or self._passes.has_skipped) and self._can_begin_again(), self._name
         is_needed = near > 0 or not is_same
         # A loader may still have the state that it got above, and then needs that of the epoch's begin.
@@ -228,11 +234,15 @@ class Batches(Generic[Batch]):
             return False
 
     def _can_begin_again(self) -> bool:
+        if not all(found.can_begin_again for found in self._passes):
+            return False
         return getattr(self._loader, "can_begin_again", not isinstance(self._loader, Iterator)) is True
 
     def _cure(self, wanted: Position) -> str:
         if not all(found.is_in_order for found in self._passes):
             return "leave out in_order=False"
+        if not all(found.can_begin_again for found in self._passes):
+            return "load without workers: these had kept their own copy of the data set since the first epoch"
         if any(found.is_persistent for found in self._passes) or getattr(self._loader, "persistent_workers", False):
             return "set persistent_workers=False: such workers keep their own copy of the data set from pass to pass"
         if self._seed is None and self._call.startswith("live"):

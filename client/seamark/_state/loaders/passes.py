@@ -73,6 +73,8 @@ class Pass:
         last_seconds: the time that torch has taken for the last batch.
     """
 
+    can_begin_again = True
+
     def __init__(self, loader: Any, workers: Workers, running: tuple[int, dict[int, States]] | None) -> None:
         self.workers, self.kind = workers, kind_of_loader(loader)
         self.dataset_name = type(loader.dataset).__name__
@@ -95,9 +97,16 @@ class Pass:
         self._orders: dict[int, int] = {}
         """By the same numbers, a digest of the indices."""
         self._ahead = self._first_take = 0
+        self._offset = 0
+        """The number of the iterator's first batch."""
         self._saved: Mapping[str, Any] | None = None
         self._jump = self._gap = range(0)
         """The batches that may be left out, and those that were."""
+
+    @property
+    def is_in_snapshots(self) -> bool:
+        """Whether its position is saved without the variable that holds its iterator."""
+        return not self.can_begin_again or ((passes := self.owner()) is not None and passes.is_in_snapshots)
 
     def has_begun(self, iterator: Any) -> None:
         """Call it when the loader has made the iterator."""
@@ -171,7 +180,7 @@ class Pass:
         order, answer, report = self.workers.receive(iterator, original)
         if report:
             self.busy_seconds += report.seconds / self.workers.count
-            number = order + (len(self._gap) if order >= self._gap.start else 0)
+            number = self._offset + order + (len(self._gap) if self._offset + order >= self._gap.start else 0)
             if self.can_skip and number >= self.first_real:
                 self._later[number] = report.worker, report.states
         return order, answer
@@ -197,7 +206,7 @@ class Pass:
         """Call it when the iterable around the loader has given a batch. So many were handed out before."""
         if count := self.handed - before:
             # A wrapper that loads ahead needs more batches for its first one than for later ones.
-            self._first_take = self._first_take or self.handed
+            self._first_take = self._first_take or self.handed - self._offset
             self._ahead = min(max(self._first_take - count, 0), REMEMBERED)
             self._forget_until(before - self._ahead)
 

@@ -7,7 +7,6 @@ pass. So a snapshot has the workers that were running, and a new process starts 
 from __future__ import annotations
 
 import functools
-import gc
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -17,6 +16,7 @@ from torch.utils.data import DataLoader
 from seamark._state.encoding import from_bytes
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.loaders.counters import put_back_counters
+from seamark._state.loaders.endless import EndlessPass, living_loaders
 from seamark._state.loaders.passes import Pass, kind_of_loader, taking_passes
 from seamark._state.loaders.workers import States, Workers
 from seamark._state.random_numbers import put_back_random_numbers
@@ -63,7 +63,7 @@ _unclaimed: list[tuple[SavedWorkers, list[weakref.ref[Any]]]] = []
 def watch_loaders() -> None:
     """From now on, each pass over a DataLoader has a `Pass`."""
     data_loader.watch_loaders(_begin_pass, _name_other_kind)
-    for loader in _living_loaders():
+    for loader in living_loaders():
         if data_loader.persistent_iterator(loader) is not None and type(loader).__iter__ is DataLoader.__iter__:
             _know(loader)
 
@@ -93,9 +93,7 @@ def expect_workers(saved: Sequence[tuple[Any, ...]] | None) -> None:
     """Takes that value over. It is None in the states of earlier releases."""
     if saved is None:
         return
-    living = [
-        (_name_of(loader), loader) for loader in (_living_loaders() if saved else ()) if loader.persistent_workers
-    ]
+    living = [(_name_of(loader), loader) for loader in (living_loaders() if saved else ()) if loader.persistent_workers]
     _unclaimed[:] = [
         (SavedWorkers(*each), [weakref.ref(loader) for name, loader in living if name == tuple(each[:2])])
         for each in saved
@@ -110,7 +108,8 @@ def _begin_pass(loader: Any, iterate: Callable[[Any], Any]) -> Any:
         return stand_ins
     saved = passes.next_saved if passes else None
     begin = from_bytes(saved["begin"]) if saved else None
-    if loader.persistent_workers:
+    is_endless = data_loader.is_endless(loader)
+    if loader.persistent_workers and not is_endless:
         _prepare_workers(loader, begin)
     if begin:
         put_back_counters(loader, begin["counters"])
@@ -122,7 +121,7 @@ def _begin_pass(loader: Any, iterate: Callable[[Any], Any]) -> Any:
             workers.settle(iterator)
             workers.forget_pass()
         running = data_loader.seed_of(iterator), dict(workers.latest)
-    found = Pass(loader, workers, running)
+    found = EndlessPass(loader) if is_endless and not running else Pass(loader, workers, running)
     if passes:
         passes.prepare(found, loader)
     iterator = data_loader.begin_pass(loader, iterate, found, saved["seed"] if saved else None)
@@ -174,11 +173,6 @@ def _know(loader: Any) -> _Known:
 
 def _name_of(loader: Any) -> tuple[str, int]:
     return kind_of_loader(loader), digest_of_batch(attributes_of(loader.dataset) or loader.dataset)
-
-
-def _living_loaders() -> list[Any]:
-    # Not isinstance, which would run the code of lazy proxies.
-    return [found for found in gc.get_objects() if issubclass(type(found), DataLoader) and "collate_fn" in vars(found)]
 
 
 def _name_other_kind(dataset: object) -> None:

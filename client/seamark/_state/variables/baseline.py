@@ -396,7 +396,7 @@ class _AllBut(frozenset[str]):
 
 
 def _has_room(node: Node, kind: type) -> bool:
-    if issubclass(kind, kinds.TRAINING_CLASSES) or is_users_class(kind):
+    if issubclass(kind, kinds.TRAINING_CLASSES) or is_users_class(kind) or kinds.is_environment(kind):
         node.room = None
     elif node.room is None and str(kind.__module__).partition(".")[0] not in sys.stdlib_module_names:
         node.room = [MOST_IN_LIBRARY]

@@ -17,7 +17,7 @@ from typing import Any
 
 import torch
 
-from seamark._base.user_code import codes_in, is_users_file
+from seamark._base.user_code import codes_in, is_training_file
 from seamark._state.variables.kinds import SCALARS, find_loaded
 
 LIBRARIES = ("torch.optim.lr_scheduler", "torch.optim.swa_utils", "transformers.optimization")
@@ -34,7 +34,7 @@ def is_restorable(thing: object) -> bool:
     if type(thing) is not FunctionType:
         return False
     # The wrapper that an LR scheduler puts around ``optimizer.step`` has a weak reference, and only sets a flag.
-    is_wrapper = "__wrapped__" in vars(thing) and not is_users_file(thing.__code__.co_filename)
+    is_wrapper = "__wrapped__" in vars(thing) and not is_training_file(thing.__code__.co_filename)
     return not is_wrapper and _is_allowed(thing.__globals__.get("__name__", ""), thing.__code__)
 
 
@@ -71,7 +71,7 @@ def restored(name: CodeName, slots: Mapping[str, Any]) -> FunctionType | None:
 
 
 def _is_allowed(module: str, code: CodeType) -> bool:
-    return module in LIBRARIES or is_users_file(code.co_filename)
+    return module in LIBRARIES or is_training_file(code.co_filename)
 
 
 def _checksum(code: CodeType) -> int:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import array
+import ctypes
 import datetime
 import decimal
 import enum
@@ -28,7 +29,7 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from seamark._base.user_code import is_users_class, is_users_function
+from seamark._base.user_code import has_hooks, is_users_class, is_users_function
 from seamark._state.megatron import DATA_PARALLEL
 from seamark._state.random_numbers import is_generator
 from seamark._torch import gpu
@@ -145,14 +146,35 @@ def _kind_of_class(kind: type) -> Kind | None:
     if issubclass(kind, (*CONTAINERS, *NAMESPACES, *TRAINING_CLASSES, *LEADING_ON, types.CellType)):
         return Kind.OPEN
     has_contents = bool(kind.__dictoffset__ or _slots_of(kind)) and not issubclass(kind, int | float | str | bytes)
-    if has_contents and is_users_class(kind):
-        return Kind.OPEN
-    if issubclass(kind, Iterator):
+    # Without hooks, the position of an iterator inside of this one is not known.
+    if issubclass(kind, Iterator) and not (has_contents and is_users_class(kind, has_hooks)):
         return Kind.ITERATOR
+    if has_contents and (is_users_class(kind) or is_environment(kind)):
+        return Kind.OPEN
     is_internal = package == "torch" and not module.startswith("torch.distributions.")
     if _is_standard(kind) or is_internal or hasattr(kind, "__del__"):
         return Kind.OF_PROCESS
     return _NEEDS_A_LOOK if has_contents else Kind.CLOSED
+
+
+def sort_again() -> None:
+    """Call it when other packages count as the script's code."""
+    _kind_of_class.cache_clear()  # type: ignore[attr-defined]
+
+
+@_by_class
+def is_environment(kind: type) -> bool:
+    """Whether a class has the interface of an environment for reinforcement learning."""
+    has_methods = all(any(name in vars(base) for base in kind.__mro__) for name in ("step", "reset"))
+    return has_methods and not issubclass(kind, TRAINING_CLASSES)
+
+
+def is_compiled(thing: Any) -> bool:
+    """Whether an object of a library keeps its state in compiled code, or points to such a state."""
+    kind = type(thing)
+    if issubclass(kind, ctypes.c_void_p | ctypes.CDLL):
+        return True
+    return kind_of(thing) is Kind.CLOSED or type(kind).__name__ == "pybind11_type" or kind.__name__ == "SwigPyObject"
 
 
 def _is_layer_or_sampler(kind: type) -> bool:

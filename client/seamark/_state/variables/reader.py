@@ -284,6 +284,7 @@ class VariableReader:
             # A function that the loop has made, such as a key for sorting, is seldom needed again.
             raise _Missing(is_loss=not name.endswith("<lambda>") and module != "builtins")
         is_data = issubclass(kind, kinds.CONTAINERS + kinds.NAMESPACES) or dataclasses.is_dataclass(kind)
+        is_data |= module.startswith("torch.distributions.")
         if not (is_data or is_users_class(kind) or issubclass(kind, kinds.TRAINING_CLASSES) or self._has_one(kind)):
             raise _Missing(is_loss=kind not in kinds.LEADING_ON)
         return kind

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import CodeType, FrameType
 from typing import Any
 
-from seamark._base.user_code import is_users_file
+from seamark._base.user_code import is_training_file
 from seamark._state.variables import liveness
 
 Variables = dict[str, Any]
@@ -104,7 +104,7 @@ def _frames() -> Iterator[tuple[str, FrameType]]:
     frame: FrameType | None = sys._getframe(1)
     main = vars(sys.modules["__main__"])
     while frame:
-        if is_users_file(frame.f_code.co_filename):
+        if is_training_file(frame.f_code.co_filename):
             frames.append(frame)
         # What has started the script is no part of it.
         frame = None if frame.f_globals is main and frame.f_code.co_name == "<module>" else frame.f_back

@@ -16,7 +16,7 @@ from seamark._state.restore_check import VariableComparison
 from seamark._state.schema import LARGE_VARIABLES, PackedState, entries, metadata
 from seamark._state.state_dicts import parameters_of
 from seamark._state.variables import kinds
-from seamark._state.variables.baseline import DEEPEST, MISSING, MOST_OBJECTS, Baseline, Path, shown
+from seamark._state.variables.baseline import DEEPEST, MISSING, MOST_OBJECTS, Baseline, Node, Path, shown
 from seamark._state.variables.kinds import ITEMS, SEQUENCE, Kind
 from seamark._state.variables.reader import VariableReader
 from seamark._state.variables.writer import SMALL, WHOLE, Budget, Others, VariableWriter
@@ -44,6 +44,7 @@ class Variables:
     Attributes:
         iterators: None if the script's calls of ``next()`` are not seen.
         optimizers: by name, those whose state the rest of a snapshot has.
+        has_whole_data_sets: returns whether snapshots need all that the data sets have cached.
     """
 
     def __init__(self, baseline: Baseline, iterators: Iterators | None = None) -> None:
@@ -55,6 +56,7 @@ class Variables:
         self._named: set[str] = set()
         self._named_inputs: set[str] = set()
         self._lost: list[str] = []
+        self.has_whole_data_sets: Callable[[], bool] = bool
         self._initial: dict[tuple[Path, str], dict[Any, Any]] = {}
         """By path and part, the numbers with which the first process has begun the loop."""
 
@@ -68,6 +70,12 @@ class Variables:
         self.baseline.watches.read_digests()
         nodes = self.baseline.nodes.values()
         self._name_inputs(node.path for node in nodes if not node.is_data_set and kinds.is_input(node.get()))
+        if names := tuple(dict.fromkeys(shown(node.path) for node in nodes if _is_simulator(node))):
+            tell_user(
+                f"snapshots can't contain {some(names, ', ')}, whose state is in compiled code. After a failure the "
+                "weights are restored, but not that simulator, so the result differs from that of an undisturbed run",
+                names,
+            )
         if left_out := self.baseline.left_out:
             limits = f"only {MOST_OBJECTS} objects are looked at, up to {DEEPEST} steps from a variable"
             self._name({path[:3]: f"may have changes that are not seen, because {limits}" for path in left_out})
@@ -135,9 +143,8 @@ class Variables:
         def is_kept(tensor: torch.Tensor) -> bool:
             return bool(tensor.numel()) and (local(tensor).data_ptr(), tensor.numel()) in addresses()
 
-        writer = VariableWriter(
-            baseline, Others(is_kept, self._parameter_like, lambda found: positions.get(id(found))), room
-        )
+        others = Others(is_kept, self._parameter_like, lambda found: positions.get(id(found)))
+        writer = VariableWriter(baseline, others, room, room if self.has_whole_data_sets() else SMALL)
         for scope, variables in baseline.variables().items():
             writer.add_variables(scope, variables)
         for holder in baseline.busy_holders(looks=looks):
@@ -324,6 +331,13 @@ class Variables:
         for why in dict.fromkeys(new.values()):
             names = tuple(name for name in new if new[name] == why)
             tell_user(f"a fault would lose what the loop puts into {some(names, ', ')}: it {why}. {CURE}", names)
+
+
+def _is_simulator(node: Node) -> bool:
+    """Whether a compiled object is an environment, or lies at most two attributes below one."""
+    owners = filter(None, (node, node.parent, node.parent and node.parent.parent))
+    is_inside = any(kinds.is_environment(type(owner.get())) for owner in owners)
+    return is_inside and node.get() is not None and kinds.is_compiled(node.get())
 
 
 def _of_snapshot(state: Mapping[str, Any]) -> dict[str, Any] | None:

@@ -42,7 +42,7 @@ from seamark._state.variables import functions, kinds
 from seamark._state.variables.baseline import LONG, Baseline, Contents, Path
 from seamark._state.variables.kinds import ATOMS, ATTRIBUTES, ITEMS, SCALARS, SEQUENCE, Kind
 from seamark._state.variables.watches import LongWatch, Watch
-from seamark._torch import gpu
+from seamark._torch import data_loader, gpu
 from seamark._torch.modules import INTERNALS, has_reducer
 from seamark._torch.tensors import has_memory, is_sharded, local
 
@@ -88,8 +88,8 @@ class VariableWriter:
         inputs: the paths of those that lead to a new queue, pipe or file to read.
     """
 
-    def __init__(self, baseline: Baseline, others: Others, room: Budget) -> None:
-        self._baseline, self._others, self._room = baseline, others, room
+    def __init__(self, baseline: Baseline, others: Others, room: Budget, of_data_sets: Budget = SMALL) -> None:
+        self._baseline, self._others, self._room, self._of_data_sets = baseline, others, room, of_data_sets
         self._changes: list[tuple[Any, ...]] = []
         self._data: list[tuple[Path, Any]] = []
         self._nodes: list[Any] = []
@@ -123,7 +123,7 @@ class VariableWriter:
     def add_holder(self, holder: Contents) -> None:
         """Adds its changes."""
         node, part, thing = holder.node, holder.part, holder.node.get()
-        room, items = SMALL if node.is_data_set else self._room, kinds.members(thing, part)
+        room, items = self._of_data_sets if node.is_data_set else self._room, kinds.members(thing, part)
         if part in (ITEMS, SEQUENCE) and len(items) > max(LONG, len(holder.first)):  # type: ignore[arg-type]
             self._add_whole(node.path, thing, part, room)
             return
@@ -143,7 +143,7 @@ class VariableWriter:
     def add_watched(self, number: int, watch: Watch) -> None:
         """Adds the object with this id, which has changed."""
         node, thing = self._baseline.nodes[number], watch.get()
-        room = SMALL if node.is_data_set and isinstance(watch, LongWatch) else self._room
+        room = self._of_data_sets if node.is_data_set and isinstance(watch, LongWatch) else self._room
         if not isinstance(watch, LongWatch):
             self._data.append((node.path, self._within(room, node.path, self._node_of_data, thing)))
         elif (order := watch.order()) is not None:
@@ -213,6 +213,8 @@ class VariableWriter:
             # A data set has a smaller budget. What it reads is a part of its loader's position.
             if self._bytes == WHOLE.bytes and kinds.is_input(thing):
                 self.inputs.append(self._path)
+            return NOT_NEEDED
+        if (watcher := data_loader.watcher_of(thing)) and watcher.is_in_snapshots:
             return NOT_NEEDED
         position = self._others.position_of(thing) if kind is Kind.ITERATOR else None
         if kind is Kind.CLOSED or (kind is Kind.ITERATOR and position is None):

@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING, Any
 from seamark._base.after_import import AfterImport
 from seamark._base.environment import STARTUP_DIRECTORY, WORKER
 from seamark._base.patching import after_call, before_call, patch
-from seamark._base.user_code import SEAMARK, is_users_file
+from seamark._base.user_code import HOOKED_FILES, SEAMARK, is_users_file
 from seamark._worker import script_handlers
 from seamark._worker.hook_errors import contained
 from seamark._worker.step_hooks import timed
-from seamark.integrations.own_loops import original_code
+from seamark.integrations.own_loops import original_code, packages
 from seamark.integrations.own_loops.rewriting import Site, rewritten
 from seamark.integrations.runs import file_hooks, loggers
 from seamark.integrations.runs.run import RUN
@@ -91,7 +91,7 @@ def tracker() -> Tracker:
 
 
 def install() -> None:
-    """From now on, the user's modules are rewritten as they are imported."""
+    """From now on, the user's modules and the installed ones that may train are rewritten as they are imported."""
     loader: Any = importlib.machinery.SourceFileLoader
     get_code = loader.get_code
 
@@ -101,7 +101,7 @@ def install() -> None:
             code = get_code(loader, name)
         except SyntaxError as error:
             raise error.with_traceback(None) from None
-        if code is None or not is_users_file(code.co_filename):
+        if code is None or not (is_users_file(code.co_filename) or packages.may_train(code)):
             return code
         return with_hooks(code, loader.get_data(loader.path), name)
 
@@ -124,16 +124,19 @@ def install() -> None:
 
 
 def with_hooks(code: CodeType, source: bytes, module: str) -> CodeType:
-    """The rewritten code of one of the user's files."""
-    if not is_users_file(code.co_filename):
+    """The rewritten code of one of the user's files, or of an installed module that may train."""
+    if is_own := is_users_file(path := code.co_filename):
+        RUN.add_source(path, source)
+    elif not packages.may_train(code):
         return code
-    RUN.add_source(code.co_filename, source)
     # The file may have changed meanwhile, or be nested too deeply.
     with contained(), contextlib.suppress(SyntaxError, ValueError, RecursionError):
-        new, found = rewritten(source, code.co_filename, module)
+        new, found = (rewritten if is_own else packages.rewritten)(source, path, module)
         sites.update({site.name: site for site in found})
-        original_code.BY_FILE[code.co_filename] = code
-        return new or code
+        if new:
+            original_code.BY_FILE[path] = code
+            HOOKED_FILES.add(path)
+            return new
     return code
 
 
@@ -225,11 +228,17 @@ def _watch_torch() -> None:
         if not is_compiling() and _is_script() and scaler.is_enabled() and hasattr(optimizer, "param_groups"):
             before_update(optimizer, (), {})
 
+    def before_backward(outputs: Any) -> None:
+        if _script and _script[0] == os.getpid() and (_tracker is None or _tracker.needs_backward_passes):
+            with contained():
+                tracker().before_backward(outputs, is_in_script=_is_script())
+
     _script = os.getpid(), threading.main_thread().ident or 0
     is_compiling, _is_under_compiler = torch.compiler.is_compiling, hooks.compiler_callback
     cold.clear()
     register_optimizer_step_pre_hook(hooks.never_compiled(before_update))
     before_call(torch.amp.GradScaler, "step", before_scaled_update)
+    hooks.before_each_backward(before_backward)
     after_call(torch.optim.Optimizer, "__init__", optimizers.add)
     # The tracker watches all loaders, also those that begin a pass before the first loop.
     after_call(torch.utils.data.DataLoader, "__init__", lambda _: _is_script() and tracker())

@@ -28,6 +28,8 @@ HOOKS_MODULE, HOOKS = "seamark.integrations.own_loops.hooks", "__seamark__"
 NEVER_TRAINING = re.compile(r"forward\w*|__(?!call__|next__)\w+__")
 """The names of functions that are left alone."""
 OF_TRAINING = re.compile("train|optim|step|epoch|fit", re.IGNORECASE)
+MAY_UPDATE = re.compile(r"(^|_)(step|backward|train|training|fit|learn|optimi[sz]e|epoch|(run|one)_(iter|batch))(_|$)")
+"""In an installed package, a loop gets hooks only if it calls a function with such a name, or counts epochs."""
 
 
 class Site(NamedTuple):
@@ -47,14 +49,16 @@ class Site(NamedTuple):
         return f"{os.path.basename(self.file)}:{self.lines.start}"
 
 
-def rewritten(source: bytes | str, path: str, module: str) -> tuple[CodeType | None, list[Site]]:
+def rewritten(
+    source: bytes | str, path: str, module: str, *, is_installed: bool = False
+) -> tuple[CodeType | None, list[Site]]:
     """The code of a file that Python has compiled without an error, and its loops; None if it needs no change."""
     with warnings.catch_warnings():
         # Python has shown them already.
         warnings.simplefilter("ignore")
-        tree, rewriter = ast.parse(source, path), _Rewriter(path, module)
+        tree, rewriter = ast.parse(source, path), _Rewriter(path, module, is_installed)
         rewriter.visit(tree)
-        if not rewriter.has_changed:
+        if not (rewriter.sites if is_installed else rewriter.has_changed):
             return None, []
         first = next(index for index, node in enumerate(tree.body) if not _has_to_be_first(node, index))
         line = ast.Import([ast.alias(HOOKS_MODULE, HOOKS)])
@@ -63,15 +67,15 @@ def rewritten(source: bytes | str, path: str, module: str) -> tuple[CodeType | N
 
 
 class _Rewriter(ast.NodeTransformer):
-    def __init__(self, path: str, module: str) -> None:
-        self._path, self._scope = path, [module]
+    def __init__(self, path: str, module: str, is_installed: bool) -> None:
+        self._path, self._scope, self._is_installed = path, [module], is_installed
         self._names = Counter[str]()
         self._is_in_class = False
         self.sites: list[Site] = []
         self.has_changed = False
 
     def visit_FunctionDef(self, node: ast.FunctionDef) -> ast.AST:
-        if NEVER_TRAINING.fullmatch(node.name) or _has(node.body, ast.Yield, ast.YieldFrom):
+        if NEVER_TRAINING.fullmatch(node.name) or _yields_items(node):
             return node
         return self._visit_scope(node, is_class=False)
 
@@ -122,8 +126,10 @@ class _Rewriter(ast.NodeTransformer):
         return ast.copy_location(ast.For(_at(ast.Tuple([], ast.Store()), node.test), forever, body, []), node)
 
     def _site(self, loop: ast.For | ast.While, head: str) -> Site | None:
-        calls = (node.func for part in loop.body for node in ast.walk(part) if isinstance(node, ast.Call))
+        calls = [node.func for part in loop.body for node in ast.walk(part) if isinstance(node, ast.Call)]
         if self._is_in_class or all(hasattr(builtins, getattr(function, "id", "")) for function in calls):
+            return None
+        if self._is_installed and not _may_update(loop, calls):
             return None
         self._names[name := f"{'.'.join(self._scope)}: {head}"] += 1
         name += f" ({self._names[name]})" * (self._names[name] > 1)
@@ -131,6 +137,19 @@ class _Rewriter(ast.NodeTransformer):
         self.sites.append(Site(name, self._path, lines, any(map(OF_TRAINING.search, _names([loop])))))
         self.has_changed = True
         return self.sites[-1]
+
+
+def _may_update(loop: ast.For | ast.While, calls: Iterable[ast.expr]) -> bool:
+    called = (getattr(function, "id", "") or getattr(function, "attr", "") for function in calls)
+    return any(map(MAY_UPDATE.search, called)) or any("epoch" in name for name in _names([loop]))
+
+
+def _yields_items(function: ast.FunctionDef) -> bool:
+    """A generator that only delegates, and returns a result, is a procedure that can be paused."""
+    if _has(function.body, ast.Yield):
+        return True
+    results = (node.value for node in ast.walk(function) if isinstance(node, ast.Return))
+    return _has(function.body, ast.YieldFrom) and not any(results)
 
 
 def _through_hook(site: Site, iterable: ast.expr) -> ast.expr:

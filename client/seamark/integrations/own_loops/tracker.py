@@ -13,6 +13,7 @@ import os
 import sys
 import time
 import traceback
+import weakref
 from collections import Counter
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from typing import Any
@@ -20,11 +21,13 @@ from typing import Any
 import torch.distributed as dist
 
 from seamark._base.exceptions import RestartAbort
+from seamark._base.user_code import TRAINING_PACKAGES, package_of
 from seamark._engine.training_run import TrainingRun, UnevenLoop, explained
 from seamark._engine.trainings import has_trainings
 from seamark._state.encoding import from_bytes
 from seamark._state.loaders.passes import taking_passes
 from seamark._state.loaders.process_loaders import watch_loaders
+from seamark._state.variables import kinds
 from seamark._torch import gpu
 from seamark._worker import script_handlers
 from seamark._worker.hook_errors import contained, has_failed
@@ -47,6 +50,8 @@ FAST_TURNS, FAST_SECONDS = 1_000, 0.005
 MOST_TRAININGS = 32
 MOST_ENDED = 16
 """A turn in which more training loops have ended gets no further snapshots inside of it."""
+SINGLE_TURNS = 16
+"""An inner loop that had one iteration so often in a row counts as a part of its parent's step."""
 UNNOTICED_UPDATES = 3
 """So many outside of any training say nothing: a script may make them to warm up, or to load a checkpoint."""
 UNEVEN = "a loop has ended on some ranks while the others make further steps"
@@ -71,10 +76,22 @@ class Tracker:
         """The sites that only go through the optimizers of one step. They stay cold."""
         self._reached: set[tuple[str, int]] = set()
         self._given_up: Level | None = None
-        self._has_updated = self._has_voted = False
+        self._has_updated = self._has_voted = self._has_told_of_no_loop = False
         self._unnoticed = self._updates_alone = 0
         self._unsaid = ""
         """A warning that waits for the next update. If the missing rank has failed, the restart comes first."""
+        self._backward = unseen_updates.BackwardWatch()
+        self._around_backward = weakref.WeakSet[Level]()
+        """The loops that ran at the last look of that watch."""
+        self._trained_packages: set[str] = set()
+        self._single_turns = Counter[str]()
+
+    @property
+    def needs_backward_passes(self) -> bool:
+        """Whether `before_backward` has to be called."""
+        if self._training:
+            return self._training.by_hand is not None
+        return not (self._given_up or self._is_left_to_others()) and self._backward.changes <= UNNOTICED_UPDATES
 
     @property
     def is_following(self) -> bool:
@@ -108,6 +125,7 @@ class Tracker:
         self._count_in_parent(level)
         if is_candidate:
             RUN.agree()
+            self._count_packages(level)
             # A saved training must not begin again as if there were none.
             with contained(*[Exception] * ((site.name, level.number) in RUN.saved_loops)):
                 level.start = Start(self._optimizers, is_first=not RUN.trainings)
@@ -151,6 +169,16 @@ class Tracker:
         for name in (saved["site"], *(name for name, _ in level.planned)):
             self._training_sites.add(name)
             self._cold.discard(name)
+        self._count_packages(level)
+
+    def _count_packages(self, *new: Level) -> None:
+        """A package counts as the script's code while its loop may train, and for good once it has trained."""
+        levels = [*self._levels, *new]
+        self._trained_packages |= {package_of(level.site.file) for level in levels if level.trains}
+        packages = {*self._trained_packages, *(package_of(level.site.file) for level in levels)} - {""}
+        if packages != TRAINING_PACKAGES:
+            TRAINING_PACKAGES.symmetric_difference_update(packages ^ TRAINING_PACKAGES)
+            kinds.sort_again()
 
     def _is_left_to_others(self) -> bool:
         return (
@@ -305,6 +333,7 @@ class Tracker:
             self._count_idle(level.site)
         elif training and level is training.outermost:
             self._training, self._last_run = None, training.run or self._last_run
+            self._backward, self._unnoticed = unseen_updates.BackwardWatch(), 0
             with contained():
                 training.close()
         elif training and not training.pending and self._levels:
@@ -318,6 +347,19 @@ class Tracker:
                 training.go_back_to(None, level.saved.get("final variables"))
         level.items.close()
         level.start = None
+        if self._training is None:
+            self._count_packages()
+        elif level.trains and not level.has_inner and not self._training.pending:
+            self._count_single_turn(level)
+
+    def _count_single_turn(self, level: Level) -> None:
+        """Stops following an inner loop that always has one iteration, as in off-policy reinforcement learning."""
+        name = level.site.name
+        self._single_turns[name] = (self._single_turns[name] + 1) * (level.items.length == 1)
+        if self._single_turns[name] >= SINGLE_TURNS and self._levels:
+            self._parts_of_steps.add(name)
+            self._cold.add(name)
+            self._levels[-1].has_inner = len(self._levels[-1].ended) > 1
 
     # --- the training --------------------------------------------------------------------------------------
 
@@ -345,12 +387,34 @@ class Tracker:
         parent = levels[-2] if len(levels) > 1 and not has_closure else None
         if levels and levels[-1].is_part_of_step(optimizer, parent):
             levels = levels[:-1]
+        self._note_update(optimizer, levels)
+
+    def before_backward(self, outputs: Any, *, is_in_script: bool) -> None:
+        """Finds and counts the steps of a loop without an optimizer of torch, or warns that they are not protected."""
+        if gpu.is_capturing():
+            return
+        if self._training and (by_hand := self._training.by_hand):
+            sites = [level.site.name for level in self._levels]
+            if is_in_script and by_hand.site in sites:
+                self._note_update(by_hand, self._levels[: sites.index(by_hand.site) + 1])
+            return
+        if (weights := self._backward.changed_weights(outputs)) is None:
+            return
+        # The innermost loop around both passes makes the steps. Any loop inside of it only accumulates gradients.
+        around = [level for level in self._levels if level in self._around_backward]
+        self._around_backward = weakref.WeakSet(self._levels if is_in_script else ())
+        if weights and around and not self._optimizers:
+            self._note_update(unseen_updates.HandUpdates(around[-1].site.name, weights), around)
+        elif self._backward.changes > UNNOTICED_UPDATES:
+            self._tell_that_no_loop_is_found()
+
+    def _note_update(self, optimizer: Any, levels: list[Level]) -> None:
         if self._training is None:
             self._begin_training(optimizer, levels)
         if (training := self._training) is None:
             return
         self._has_updated, self._has_voted = True, False
-        if not training.start.has_weights_of(optimizer):
+        if optimizer is not training.by_hand and not training.start.has_weights_of(optimizer):
             return
         own = levels[levels.index(training.outermost) :]
         if not own[-1].trains:
@@ -360,6 +424,7 @@ class Tracker:
                 level.items.count(max(level.counted, level.items.taken))
                 level.trains, level.has_inner = True, level.has_inner or inner is not None
                 self._training_sites.add(level.site.name)
+            self._count_packages()
         if self._cold and (training.run is None or training.has_snapshot or own[-1].has_inner):
             own[-1].to_warm |= self._cold_sites_around()
         training.before_update(optimizer, own[-1])
@@ -371,9 +436,8 @@ class Tracker:
             self._cold -= warmed
             self._training_sites |= warmed
             self._unnoticed += 1
-            if self._unnoticed > UNNOTICED_UPDATES and not RUN.trainings:
-                found_trainings.tell_that_nothing_is_found()
-                RUN.leave_unprotected()
+            if self._unnoticed > UNNOTICED_UPDATES:
+                self._tell_that_no_loop_is_found()
             return
         try:
             if len(RUN.trainings) >= MOST_TRAININGS:
@@ -382,6 +446,11 @@ class Tracker:
         except Exception as error:
             self._given_up = owner
             found_trainings.leave_alone(reason_of(error), is_trainer=False)
+
+    def _tell_that_no_loop_is_found(self) -> None:
+        if not self._has_told_of_no_loop and not self._unsaid:
+            self._has_told_of_no_loop = True
+            found_trainings.tell_of_updates(*unseen_updates.place_of_update())
 
     def _cold_sites_around(self) -> set[str]:
         """Those of the loops that the script is in."""

@@ -43,6 +43,7 @@ from seamark.integrations.own_loops.iterators import ScriptIterators
 from seamark.integrations.own_loops.level import Level, Saved
 from seamark.integrations.own_loops.meeting import Meeting
 from seamark.integrations.own_loops.replay_check import ReplayCheck
+from seamark.integrations.own_loops.unseen_updates import HandUpdates
 from seamark.integrations.runs import time_stamps
 from seamark.integrations.runs.record import DamagedRecord
 from seamark.integrations.runs.run import RUN
@@ -115,7 +116,10 @@ class Start:
         found: dict[str, Any] = {}
         for node, thing in self.baseline.things(kind):
             name = shown(node.path)
-            found[name if name not in found else f"{name} in {node.path[0]}"] = thing
+            name += f" in {node.path[0]}" * (name in found)
+            while name in found:
+                name += "'"
+            found[name] = thing
         return found
 
     def _models(self) -> dict[str, Any]:
@@ -127,7 +131,9 @@ class Start:
         for name in sorted(whole, key=lambda name: -len(tensors[name])):
             if not tensors[name] <= known:
                 models[name], known = whole[name], known | tensors[name]
-        return models
+        # Each method has its own "self", so one model may have the name of another one's layer.
+        paths = {path for name, model in models.items() for path, _ in model.named_modules(prefix=name) if path != name}
+        return {name + "'" * (name in paths): model for name, model in models.items()}
 
     def _optimizers(self) -> dict[str, Any]:
         """A wrapper such as Lookahead counts among the variables, unless it is torch's own."""
@@ -156,6 +162,9 @@ class OwnTraining:
         self.outermost, self.start, self._levels = outermost, outermost.start, levels
         refuse(why_no_rank())
         self.state = self.start.state(optimizer, self._position, iterators)
+        self.by_hand = optimizer if isinstance(optimizer, HandUpdates) else None
+        if self.by_hand and self.state.state.is_sharded:
+            raise Unsupported("it updates a sharded model without a torch.optim.Optimizer")
         self.state.epoch = lambda: levels[-1].items if levels and not levels[-1].has_inner else None
         self.run: TrainingRun | None = None
         self.pending: PendingState | None = None
@@ -172,7 +181,8 @@ class OwnTraining:
         return (level for level in self._levels if level.trains)
 
     def _position(self) -> PackedState:
-        return entries(levels=[level.packed() for level in self.levels()]) | packed_files()
+        by_hand = entries(loop_without_optimizer=self.by_hand.site) if self.by_hand else {}
+        return entries(levels=[level.packed() for level in self.levels()]) | by_hand | packed_files()
 
     def have_all_ranks_come(self) -> bool:
         """Only rank 0 may train a probe, and then no collective must wait for the others."""
@@ -209,6 +219,8 @@ class OwnTraining:
         if not self.pending:
             run.begin_step(self.state)
             return []
+        if site := self.pending.saved.get("loop_without_optimizer"):
+            self.by_hand = HandUpdates(site)
         if not self.pending.saved["levels"][0]["top"]:
             self.pending.go_back_to_start()
         return list(self.pending.saved["levels"])

@@ -1,21 +1,96 @@
-"""Warns of a loop that trains without calling an optimizer's hooks, as one that replays a CUDA graph does."""
+"""Notices updates that call no optimizer's hooks: those by hand, of another library's optimizer, or in a CUDA graph."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import inspect
+import os
+import sys
+import threading
+import traceback
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
+import torch
+
+from seamark._base.environment import OWN_PACKAGES
+from seamark._base.user_code import is_users_file, package_of
 from seamark._state.loaders.batch_digest import digest_of_batch
-from seamark._worker.notices import tell_user
+from seamark._torch.tensors import version_of
+from seamark._worker.hook_errors import tell_unprotected
+from seamark.integrations.own_loops.packages import LEFT_ALONE
 from seamark.integrations.own_loops.rewriting import Site
 
 TURNS = frozenset({8, 16, 32, 64})
 """A loop without updates is examined in these turns. One that only loads weights changes each of them once."""
+EACH_PASS_UP_TO, SAMPLED_WEIGHTS = 64, 4
+
+
+class HandUpdates:
+    """Stands for the optimizer of a loop that has none of torch's. Each backward pass then counts as an update.
+
+    Attributes:
+        site: the name of the loop whose iterations are the steps.
+    """
+
+    def __init__(self, site: str, weights: Sequence[torch.Tensor] = ()) -> None:
+        self.site, self.param_groups = site, [{"params": list(weights)}]
+
+
+class BackwardWatch:
+    """Tells whether weights change between backward passes. Mere gradients, as for a saliency map, are no training."""
+
+    def __init__(self) -> None:
+        self._passes = self.changes = 0
+        self._digests: dict[int, int] = {}
+
+    def changed_weights(self, outputs: Any) -> list[torch.Tensor] | None:
+        """The weights of a backward pass if they have changed since the last look; None if this one gets no look."""
+        self._passes += 1
+        # A look waits for the GPU, so looks become rare.
+        if self._passes > EACH_PASS_UP_TO and self._passes % EACH_PASS_UP_TO > 1:
+            return None
+        weights, before = list(weights_behind(outputs)), self._digests
+        self._digests = {id(each): digest_of_batch(each) for each in weights[:: 1 + len(weights) // SAMPLED_WEIGHTS]}
+        has_changed = any(before.get(key, digest) != digest for key, digest in self._digests.items())
+        self.changes += has_changed
+        return weights if has_changed else []
+
+
+def weights_behind(outputs: Any) -> Iterator[torch.Tensor]:
+    """The leaves of an autograd graph that are parameters, or that were updated in place several times."""
+    nodes = [node for output in outputs if (node := getattr(output, "grad_fn", None)) is not None]
+    seen = set(nodes)
+    for node in nodes:
+        leaf = getattr(node, "variable", None)
+        if isinstance(leaf, torch.nn.Parameter) or (isinstance(leaf, torch.Tensor) and version_of(leaf) > 2):
+            yield leaf
+        for following, _ in node.next_functions:
+            if following is not None and following not in seen:
+                seen.add(following)
+                nodes.append(following)
+
+
+def place_of_update() -> tuple[str, str]:
+    """The line that makes the present update or backward pass, and the likely reason why its loop was not found."""
+    frames = [(frame.f_code, line) for frame, line in traceback.walk_stack(sys._getframe())]
+    frames = [
+        each for each in frames if is_users_file(path := each[0].co_filename) or package_of(path) not in LEFT_ALONE
+    ]
+    path, line = (frames[0][0].co_filename, frames[0][1]) if frames else ("the script", 0)
+    if threading.current_thread() is not threading.main_thread():
+        why = "It runs in another thread: train in the main thread"
+    elif any(code.co_flags & (inspect.CO_GENERATOR | inspect.CO_COROUTINE) for code, _ in frames):
+        why = "Loops in generators and coroutines get no hooks"
+    elif package_of(path) and not is_users_file(path):
+        why = f"{OWN_PACKAGES}={package_of(path)} gives hooks to all loops of that package"
+    else:
+        why = "The for or while loop must begin after the weights and the process group exist, and not be in __init__"
+    return os.path.basename(path) + f":{line}" * bool(line), why
 
 
 def tell_of_capture() -> None:
     """Call it when an optimizer steps while a CUDA graph is captured."""
-    tell_user(
+    tell_unprotected(
         "a CUDA graph has captured optimizer.step(). Its replays get no snapshots, so a failure repeats all of them. "
         "To protect them, call optimizer.step() outside of the graph"
     )
@@ -26,7 +101,7 @@ def examine(site: Site, optimizers: Collection[Any], digests: set[int]) -> None:
     groups = (group for optimizer in optimizers for group in optimizer.param_groups[:1])
     digests.add(sum(digest_of_batch(next((p for p in group["params"] if p.requires_grad), 0)) for group in groups))
     if len(digests) == len(TURNS):
-        tell_user(
+        tell_unprotected(
             f"the loop at {site} changes the weights without a call of optimizer.step(), for example by replaying a "
             "CUDA graph. It gets no snapshots, so a failure repeats all of it"
         )

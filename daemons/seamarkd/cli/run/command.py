@@ -24,6 +24,7 @@ from seamark._base.environment import (
     FROM_SCRATCH,
     JOB_SECRET,
     LEAVE_SLOW_HOSTS,
+    REQUIRE_RESUME,
     SEPARATE_STDERR,
     VERIFY_SEED,
 )
@@ -137,7 +138,14 @@ class NodeRange(click.ParamType[tuple[int, int]]):
     "--auto-resume",
     is_flag=True,
     help="An unchanged script resumes from memory after a fault, and saves at SIGTERM: with a loop of its own "
-    "(docs/train/own-loops.md), or with the trainer of transformers, TRL, Lightning or torchtitan.",
+    "(docs/train/own-loops.md) or of an installed package, or with the trainer of transformers, TRL, Lightning or "
+    "torchtitan.",
+)
+@click.option(
+    "--require-resume",
+    is_flag=True,
+    help="Like --auto-resume, but a training that can't be protected ends the job with exit code 130, instead of "
+    "running on after a warning.",
 )
 @click.option(
     "--from-scratch",
@@ -255,6 +263,7 @@ def run(
     worker_group: str,
     max_restarts: int,
     auto_resume: bool,
+    require_resume: bool,
     from_scratch: bool,
     leave_slow_hosts: float | None,
     name: str | None,
@@ -289,6 +298,7 @@ def run(
     In front of a command that starts its own ranks (docs/start/launchers.md):
       seamark run --standalone --auto-resume -- accelerate launch --config_file fsdp.yaml train.py
       seamark run --standalone --auto-resume -- bash run.sh
+      seamark run --standalone --auto-resume -- yolo train model=yolo11n.pt data=coco.yaml
 
     \b
     On the suite that seamark up started:
@@ -378,7 +388,9 @@ def run(
     variables.setdefault(JOB_SECRET, secrets.token_hex(32))
     if is_command:
         variables[COMMAND] = "1"
-    if auto_resume:
+    if require_resume:
+        variables[REQUIRE_RESUME] = "1"
+    if auto_resume or require_resume:
         variables[AUTO_RESUME] = os.environ.get(VERIFY_SEED) or secrets.token_hex(8)
     elif from_scratch:
         raise click.UsageError("--from-scratch concerns the state of --auto-resume: add that option, or leave this out")

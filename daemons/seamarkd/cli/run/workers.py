@@ -22,6 +22,7 @@ from seamark._base.environment import (
     COMMAND,
     FROM_SCRATCH,
     MIRROR_INTERFACE,
+    REQUIRE_RESUME,
     SEPARATE_STDERR,
     TRAINER_DIR,
     VIRTUAL_LOCAL_RANK,
@@ -158,6 +159,7 @@ def worker_environment(
         raise click.UsageError(str(problem)) from None
     # Rank 0 makes the store at MASTER_PORT itself. A launcher around this command may have said otherwise.
     env |= {"ROLE_NAME": role, "TORCHELASTIC_USE_AGENT_STORE": "False"}
-    for name in (VIRTUAL_LOCAL_RANK, SEPARATE_STDERR, AUTO_RESUME, FROM_SCRATCH, COMMAND, WORKER, CHOSEN_THREADS):
+    of_options = (VIRTUAL_LOCAL_RANK, SEPARATE_STDERR, AUTO_RESUME, REQUIRE_RESUME, FROM_SCRATCH)
+    for name in (*of_options, COMMAND, WORKER, CHOSEN_THREADS):
         env.pop(name, None)
     return env | ({VIRTUAL_LOCAL_RANK: "1"} if virtual_local_rank else {})

@@ -1,0 +1,161 @@
+"""Loaders that keep one iterator for all epochs, over a sampler that repeats itself, as those of YOLO and timm do.
+
+A new pass can't lead back into their epoch. So a snapshot has the position of each such iterator, and a restore gives
+the loader a new one at that position. That takes the indices of at most two epochs, and loads no sample.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from seamark._state.encoding import NotCopied, from_bytes, to_bytes
+from seamark._state.loaders.batch_digest import digest_of_batch
+from seamark._state.loaders.counters import generators_in, numbers_of, set_numbers
+from seamark._state.loaders.passes import Pass, kind_of_loader, taking_passes
+from seamark._state.loaders.workers import Workers
+from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers, set_state, state_of
+from seamark._torch import data_loader
+from seamark._worker.notices import tell_user
+
+_passes: weakref.WeakSet[EndlessPass] = weakref.WeakSet()
+
+
+class EndlessPass(Pass):
+    """The one pass of such a loader. With ``start``, it begins at a saved position."""
+
+    can_begin_again = False
+
+    def __init__(self, loader: Any, start: Mapping[str, Any] | None = None) -> None:
+        super().__init__(loader, Workers(loader.num_workers), None)
+        self._period, self._start, self._held = max(len(loader), 1), start, None
+        self._epochs: dict[int, bytes] = dict(start["epochs"]) if start else {}
+        """By the number of its first batch, the state in which the sampler has begun each of the last epochs."""
+        self._last: tuple[Any, int] | None = None
+        """The last batch and its digest."""
+        _passes.add(self)
+
+    def has_begun(self, iterator: Any) -> None:
+        self.seed = data_loader.seed_of(iterator)
+        self._go_to_start(iterator)
+
+    def next_indices(self, iterator: Any, original: Callable[[Any], Any]) -> Any:
+        self._go_to_start(iterator)
+        if not self._issued % self._period:
+            sampler = data_loader.index_sampler(self._loader())
+            if self._issued in self._epochs:
+                _put_back(sampler, self._epochs[self._issued])
+            self._epochs = {at: state for at, state in self._epochs.items() if at + self._period >= self.handed}
+            self._epochs[self._issued] = _state_of(sampler)
+        return super().next_indices(iterator, original)
+
+    def next_batch(self, iterator: Any, original: Callable[[Any], Any]) -> Any:
+        if (passes := self.owner()) is None and (passes := taking_passes()):
+            passes.take_on(self, iterator)
+        if passes and self._saved and "batch" in self._saved:
+            if not passes.has_skipped:
+                passes.offer_stand_in(self.kind, from_bytes(self._saved["batch"]))
+            data_loader.take_indices(iterator)
+            batch, self.handed = passes.stand_in(self.kind), self.handed + 1
+        else:
+            batch = super().next_batch(iterator, original)
+        if passes and not self.workers.count:
+            self._last = batch, digest_of_batch(batch)
+        return batch
+
+    def packed(self) -> dict[str, Any]:
+        """A data set that mixes in earlier samples can't give a batch twice, so the unused one is saved."""
+        if self._last and not self._ahead and digest_of_batch(self._last[0]) == self._last[1]:
+            with contextlib.suppress(NotCopied):
+                return super().packed() | {"batch": to_bytes(self._last[0])}
+        return super().packed()
+
+    def position(self) -> dict[str, Any] | None:
+        """Where its next batch begins, as plain data; None if it has given none, or its loader has dropped it."""
+        if (loader := self._loader()) is None or not self.handed:
+            return None
+        names = (name for name, value in vars(loader).items() if data_loader.watcher_of(value) is self)
+        if not (attribute := max(names, default="")):
+            return None
+        if self.workers.count and self.owner():
+            tell_user(
+                f"the loader of {self.dataset_name} keeps its workers for all epochs. A resume restores their order "
+                "and RNG state, but not their caches. If a sample depends on earlier ones, as with YOLO's mosaic, the "
+                "augmentation then differs from that of an undisturbed run. Without workers it stays the same"
+            )
+        generators = self._generators | dict(found for at, found in sorted(self._later.items()) if at < self.handed)
+        return {
+            "loader": _name_of(loader),
+            "attribute": attribute,
+            "seed": self.seed,
+            "handed": self.handed,
+            "epochs": dict(self._epochs),
+            "generators": generators,
+        }
+
+    def _go_to_start(self, iterator: Any) -> None:
+        if (start := self._start) is None:
+            return
+        self._start, self._generators = None, dict(start["generators"])
+        self._offset = self._issued = self.first_real = self.handed = start["handed"]
+        epoch = max(at for at in self._epochs if at <= self.handed)
+        # A sampler may draw once more when its epoch before ends, so it has to be at the end of one.
+        data_loader.pass_over_indices(iterator, min(epoch, self._period), 0)
+        _put_back(data_loader.index_sampler(self._loader()), self._epochs[epoch])
+        data_loader.pass_over_indices(iterator, self.handed - epoch, self.handed)
+        self.workers.ask_for_reports(iterator)
+        self.workers.tell(iterator, self._generators)
+
+
+def positions() -> list[dict[str, Any]]:
+    """The value of ``Metadata.endless_passes``."""
+    return [position for found in list(_passes) if (position := found.position())]
+
+
+def has_data_set_in_process() -> bool:
+    """Whether such a loader has no workers. No replay can fill the caches of its data set again."""
+    return any(not found.workers.count for found in _passes)
+
+
+def restore(saved: Sequence[Mapping[str, Any]]) -> None:
+    """Brings the loaders to these positions. Call it after the variables, because new workers copy the data set."""
+    for position in saved:
+        alike = [
+            each for each in living_loaders() if data_loader.is_endless(each) and _name_of(each) == position["loader"]
+        ]
+        if len(alike) > 1:
+            tell_user(f"several loaders are alike ({position['loader']}), so their batches may differ after the resume")
+        for loader in alike:
+            present = data_loader.watcher_of(vars(loader).get(position["attribute"]))
+            if present is None or (present.seed, present.handed) != (position["seed"], position["handed"]):
+                before, found = _state_of(loader), EndlessPass(loader, position)
+                found.has_begun(data_loader.replace_iterator(loader, position["attribute"], found, position["seed"]))
+                _put_back(loader, before)
+
+
+def living_loaders() -> Iterator[Any]:
+    """All DataLoaders of the process."""
+    # Not isinstance, which would run the code of lazy proxies.
+    return (found for found in gc.get_objects() if issubclass(type(found), DataLoader) and "collate_fn" in vars(found))
+
+
+def _name_of(loader: Any) -> str:
+    return f"{kind_of_loader(loader)} {type(loader.sampler).__name__} {loader.drop_last}"
+
+
+def _state_of(thing: object) -> bytes:
+    generators = {path: state_of(generator) for path, generator in generators_in(thing).items()}
+    return to_bytes((numbers_of(thing), generators, get_random_numbers()))
+
+
+def _put_back(thing: object, state: bytes) -> None:
+    numbers, generators, random_numbers = from_bytes(state)
+    set_numbers(thing, numbers)
+    for path, generator in generators_in(thing).items():
+        set_state(generator, generators.get(path, state_of(generator)))
+    put_back_random_numbers(random_numbers)

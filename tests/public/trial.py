@@ -1,0 +1,94 @@
+"""Runs a training undisturbed, and then with a kill, a SIGTERM and the same command. Compares weights and files."""
+
+import contextlib
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import time
+from pathlib import Path
+
+from public.trainings import TWO_RANKS, Training
+from seamark.verifying.digests import digests_of
+from seamark.verifying.output_files import contents_of
+
+STOPPED, LONGEST_RUN = 143, 400
+OFFLINE = {"YOLO_OFFLINE": "true", "YOLO_AUTOINSTALL": "false", "HF_HUB_OFFLINE": "1", "WANDB_MODE": "disabled"}
+OF_A_START = re.compile(r"\d[-_\d]{9,}")
+"""A date in the name of a file."""
+
+
+def run(training: Training, home: Path, command: str, **variables) -> int:
+    """All runs are in ``home/now``, because outputs may contain their own paths."""
+    records, work = home / "now", home / "now/work"
+    if not work.exists():
+        shutil.copytree(home / "data", work / "data")
+    paths = filter(None, [str(Path(__file__).with_name("site-packages")), os.environ.get("PYTHONPATH")])
+    variables |= dict.fromkeys(["PUBLIC_RECORDS", "XDG_STATE_HOME"], records) | {
+        "XDG_CACHE_HOME": home.parent / "cache"
+    }
+    variables |= {
+        "PYTHONPATH": os.pathsep.join(paths),
+        "OMP_NUM_THREADS": 1,
+        "PUBLIC_SEEDS": "1" * training.needs_seeds,
+    }
+    env = os.environ | {name: str(value) for name, value in variables.items()}
+    with (
+        (records / "terminal").open("ab") as log,
+        subprocess.Popen(
+            shlex.split(command), cwd=work, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+        ) as job,
+    ):
+        end = time.monotonic() + LONGEST_RUN
+        while job.poll() is None:
+            if (records / "sigterm").exists() or time.monotonic() > end:
+                (records / "sigterm").unlink(missing_ok=True)
+                job.terminate()
+                job.wait()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                job.wait(0.05)
+    return job.returncode
+
+
+def results(records: Path) -> dict[str, object]:
+    """The final weights of each rank, the names of the files, and the numbers in these."""
+    found = {path.name: path.read_text()[-40:] for path in records.glob("weights-*")}
+    for path in sorted((records / "work").rglob("*")):
+        name = OF_A_START.sub("DATE", str(path.relative_to(records / "work")))
+        if path.is_file() and not name.startswith("data/") and ".tfevents." not in name:
+            found[name] = found.get(name, 0) + 1
+            found |= {key: digest.exact for key, digest in digests_of("file", f"{name}: ", contents_of(path)).items()}
+    return found
+
+
+def try_training(training: Training, home: Path) -> tuple[bool, str]:
+    """Returns whether it is right, and a report. An undisturbed run that is in ``home`` already is used again."""
+    plain, disturbed = home / "plain", home / "now"
+    # This process imports the packages too, when it reads their checkpoints.
+    os.environ.update(OFFLINE | dict.fromkeys(["YOLO_CONFIG_DIR", "KERAS_HOME", "PYSTOW_HOME"], str(home / "data")))
+    shutil.rmtree(disturbed, ignore_errors=True)
+    if not plain.exists():
+        (home / "data").mkdir(parents=True, exist_ok=True)
+        training.make_inputs(home / "data")
+        if run(training, home, training.command):
+            return False, f"fails without Seamark:\n{(disturbed / 'terminal').read_text()[-1500:]}"
+        disturbed.rename(plain)
+    passes = (plain / "passes").stat().st_size
+    words = training.command.removeprefix("python ").replace(TWO_RANKS, "--nproc-per-node 2")
+    command = f"seamark run --standalone --auto-resume --max-restarts 1 {words}"
+    codes = [run(training, home, command, PUBLIC_KILL=int(0.43 * passes), PUBLIC_SIGTERM=int(0.87 * passes))]
+    if codes == [STOPPED] and not training.warning:
+        codes.append(run(training, home, command))
+    terminal = (disturbed / "terminal").read_text(errors="replace")
+    notes = dict.fromkeys(
+        re.findall(r"^note: (?!an earlier run|the run keeps|the training continues from).*", terminal, re.MULTILINE)
+    )
+    if training.warning:
+        return training.warning in terminal.partition("now the kill")[0], "\n  ".join(["not protected", *notes])
+    expected, found = results(plain), results(disturbed)
+    differing = [name for name in expected | found if expected.get(name) != found.get(name)]
+    repeated = (disturbed / "passes").stat().st_size - passes
+    lines = [f"exit codes {codes}; {repeated} of {passes} backward passes repeated; {len(expected)} values", *notes]
+    lines += [f"{name}: {found.get(name)} instead of {expected.get(name)}" for name in differing[:8]]
+    return codes == [STOPPED, 0] and not differing and repeated < int(0.43 * passes), "\n  ".join(lines)
