@@ -4,6 +4,8 @@
 #
 #   scripts/test-frameworks.sh                       all sets
 #   scripts/test-frameworks.sh trl oldest            some of them: trl, deepspeed, torchtitan, megatron, loggers, oldest
+#   scripts/test-frameworks.sh public                the trainings of docs/train/packages.md that install from PyPI
+#   scripts/test-frameworks.sh public:litgpt         one of these
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -17,7 +19,7 @@ PATH=$copy/bin:$PATH
 install() {
     rm -rf "$copy"
     cp --archive --link .venv "$copy"
-    sed --in-place "1s|.*|#!$copy/bin/python|" "$copy/bin/seamark"
+    sed --in-place "1s|.*|#!$copy/bin/python|" "$copy/bin/seamark" "$copy/bin/torchrun"
     python -m pip install --quiet --no-compile --disable-pip-version-check "$@"
 }
 
@@ -30,7 +32,7 @@ on_gpus() { # how many, the command...
     fi
 }
 
-(($#)) || set -- trl deepspeed torchtitan megatron loggers oldest
+(($#)) || set -- trl deepspeed torchtitan megatron loggers oldest public
 for name; do
     echo "== $name"
     case $name in
@@ -60,6 +62,16 @@ for name; do
         install wandb mlflow-skinny sqlalchemy alembic optuna
         python -m pytest tests/integration/auto_resume/test_loggers_and_sweeps.py
         ;;
+    public | public:*)
+        chosen=()
+        [[ $name == public ]] || chosen=("${name#*:}")
+        rows=$(PYTHONPATH=tests .venv/bin/python -m public --requirements "${chosen[@]}")
+        # Each gets its own environment, because their requirements conflict.
+        while read -r -a row; do
+            install "${row[@]:1}"
+            PYTHONPATH=tests python -m public "${row[0]}"
+        done <<<"$rows"
+        ;;
     megatron)
         # This release needs torch.jit.script at its import, and torch 2.16 has removed that.
         PIP_CONSTRAINT=<(echo 'torch==2.14.*') install megatron-core==0.16.1 'torch==2.14.*'
@@ -76,7 +88,7 @@ for name; do
             python -m pytest tests/integration/frameworks/test_auto_resume_transformers.py -k change_no_step
         ;;
     *)
-        echo "test-frameworks.sh: no set is called $name: give trl, deepspeed, torchtitan, megatron, loggers or oldest" >&2
+        echo "test-frameworks.sh: no set is called $name: give trl, deepspeed, torchtitan, megatron, loggers, oldest or public" >&2
         exit 2
         ;;
     esac

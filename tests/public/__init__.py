@@ -1,1 +1,1 @@
-"""Compares public trainings under ``--auto-resume`` with their undisturbed runs (``scripts/test-public.sh``)."""
+"""Compares public trainings under ``--auto-resume`` with their undisturbed runs, for ``test-frameworks.sh``."""

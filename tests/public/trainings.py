@@ -10,13 +10,11 @@ PROGRAMS = Path(__file__).with_name("programs")
 
 
 class Training(NamedTuple):
-    """``warning`` is a text that the terminal must have before the kill. Then no result is compared."""
+    """What a training needs from PyPI, its command without Seamark, and what writes its data."""
 
     requirements: str
     command: str
     make_inputs: Callable[[Path], None] = lambda _: None
-    needs_seeds: bool = False
-    warning: str = ""
 
 
 YOLO = "yolo train model=yolo11n.yaml data=data/boxes.yaml epochs=4 close_mosaic=2 imgsz=64 batch=4 nbs=8 device=cpu"
@@ -36,7 +34,7 @@ TRAININGS = {
     "ultralytics": Training("ultralytics==8.4.190", YOLO, inputs.images),
     "open_clip": Training(OF_CLIP, f"python {CLIP}", inputs.images),
     "open_clip-2": Training(OF_CLIP, f"{TWO_RANKS} {CLIP}", inputs.images),
-    "litgpt": Training("litgpt==0.5.13", LITGPT, inputs.language_model),
+    "litgpt": Training("litgpt==0.5.13 transformers", LITGPT, inputs.language_model),
     "mmengine": Training("mmengine==0.10.7", f"python {PROGRAMS}/with_mmengine.py none"),
     "mmengine-2": Training("mmengine==0.10.7", f"{TWO_RANKS} {PROGRAMS}/with_mmengine.py pytorch"),
     "sb3-ppo": Training("stable-baselines3==2.9.2", f"python {PROGRAMS}/with_sb3.py PPO"),

@@ -19,7 +19,7 @@ OF_A_START = re.compile(r"\d[-_\d]{9,}")
 """A date in the name of a file."""
 
 
-def run(training: Training, home: Path, command: str, **variables) -> int:
+def run(home: Path, command: str, **variables) -> int:
     """All runs are in ``home/now``, because outputs may contain their own paths."""
     records, work = home / "now", home / "now/work"
     if not work.exists():
@@ -31,7 +31,6 @@ def run(training: Training, home: Path, command: str, **variables) -> int:
     variables |= {
         "PYTHONPATH": os.pathsep.join(paths),
         "OMP_NUM_THREADS": 1,
-        "PUBLIC_SEEDS": "1" * training.needs_seeds,
     }
     env = os.environ | {name: str(value) for name, value in variables.items()}
     with (
@@ -71,21 +70,19 @@ def try_training(training: Training, home: Path) -> tuple[bool, str]:
     if not plain.exists():
         (home / "data").mkdir(parents=True, exist_ok=True)
         training.make_inputs(home / "data")
-        if run(training, home, training.command):
+        if run(home, training.command):
             return False, f"fails without Seamark:\n{(disturbed / 'terminal').read_text()[-1500:]}"
         disturbed.rename(plain)
     passes = (plain / "passes").stat().st_size
     words = training.command.removeprefix("python ").replace(TWO_RANKS, "--nproc-per-node 2")
     command = f"seamark run --standalone --auto-resume --max-restarts 1 {words}"
-    codes = [run(training, home, command, PUBLIC_KILL=int(0.43 * passes), PUBLIC_SIGTERM=int(0.87 * passes))]
-    if codes == [STOPPED] and not training.warning:
-        codes.append(run(training, home, command))
+    codes = [run(home, command, PUBLIC_KILL=int(0.43 * passes), PUBLIC_SIGTERM=int(0.87 * passes))]
+    if codes == [STOPPED]:
+        codes.append(run(home, command))
     terminal = (disturbed / "terminal").read_text(errors="replace")
     notes = dict.fromkeys(
         re.findall(r"^note: (?!an earlier run|the run keeps|the training continues from).*", terminal, re.MULTILINE)
     )
-    if training.warning:
-        return training.warning in terminal.partition("now the kill")[0], "\n  ".join(["not protected", *notes])
     expected, found = results(plain), results(disturbed)
     differing = [name for name in expected | found if expected.get(name) != found.get(name)]
     repeated = (disturbed / "passes").stat().st_size - passes

@@ -30,6 +30,7 @@ SCHEDULERS = {
 _VALUES = {
     "loop": "for while next",
     "structure": "module functions class",
+    "place": "script package",
     "stages": "one in_turn in_a_loop new_optimizer",
     "accumulation": "no in_epoch across_epochs",
     "scaler": "no overflows",
@@ -46,10 +47,10 @@ _VALUES = {
     "dropout": "no yes",
     "weights": "plain tied frozen",
     "average": "no ema ema_by_hand late_ema swa late_swa",
-    "objects": "no meter teacher",
+    "objects": "no meter teacher timer",
     "activation_checkpointing": "no yes",
     "compile": "no yes",
-    "data": "shuffled generator weighted stream",
+    "data": "shuffled generator weighted stream endless",
     "workers": "no yes persistent",
     "split": "no unseeded",
     "evaluation": "no end start",
@@ -79,6 +80,8 @@ _CONFLICTS = {
     "checkpoints=resumed scaler compile clipping=value optimizer=Adafactor second_optimizer=Adafactor "
     "optimizer=Rprop second_optimizer=Rprop",
     "parallelism=accelerate": "scaler",
+    # With workers, such a loader gets a warning, and test_packages.py covers it.
+    "data=endless": "parallelism=accelerate workers",
     "device=gpu": "compile",  # The simulated GPUs lack it.
     "checkpoints=resumed": "stages",
     "average=late_swa": "checkpoints=resumed",

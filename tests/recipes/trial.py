@@ -54,15 +54,15 @@ class Verdict(NamedTuple):
 def try_recipe(runners: Runners, home: Path, recipe: Recipe, seed: int) -> Verdict:
     """The seed chooses the lines of the failures. The runs' files are in ``home/plain`` and ``home/job``."""
     script, plain, job = script_of(recipe), home / "plain", home / "job"
-    _prepare(plain, with_calls(script, {line: f"probe.visit({line})" for line in statements(script)}))
+    _prepare(plain, recipe, with_calls(script, {line: f"probe.visit({line})" for line in statements(script)}))
     if runners.run_plainly(plain, recipe):
         return Verdict("the reference fails", _last_error(plain))
-    _prepare(job, with_calls(script, failures := _planned_failures(script, plain, recipe, seed)))
+    _prepare(job, recipe, with_calls(script, failures := _planned_failures(script, plain, recipe, seed)))
     for _ in range(1 + list(recipe.values()).count("sigterm")):
         if (code := runners.run_job(job, recipe)) != PREEMPTED:
             break
     if recipe["split"] == "unseeded":
-        _prepare(plain, script)
+        _prepare(plain, recipe, script)
         for rank in range(ranks_of(recipe)):
             (plain / f"records/given-seed-{rank}").write_text(_records(job, f"seeds-{rank}")[-1])
         assert runners.run_plainly(plain, recipe) == 0
@@ -90,12 +90,14 @@ def reduced(recipe: Recipe, fails: Callable[[Recipe], bool]) -> Recipe:
     return recipe
 
 
-def _prepare(home: Path, script: str) -> None:
+def _prepare(home: Path, recipe: Recipe, script: str) -> None:
     shutil.rmtree(home, ignore_errors=True)
     for name in ("work", "records", "site-packages"):
         (home / name).mkdir(parents=True)
     shutil.copy(probe.__file__, home / "site-packages")
-    (home / "train.py").write_text(script)
+    if recipe["place"] == "package":
+        (home / "site-packages/trainer.py").write_text(script)
+    (home / "train.py").write_text("import trainer\n" if recipe["place"] == "package" else script)
 
 
 def _planned_failures(script: str, plain: Path, recipe: Recipe, seed: int) -> dict[int, str]:

@@ -41,6 +41,8 @@ if __name__ == "sitecustomize":
         _run_hidden_module()
     finally:
         try:
+            if "SEAMARK_VERIFY_RUN" in os.environ:
+                importlib.import_module("seamark.verifying.installing").install_below_command()
             if "SEAMARK_WORKER" in os.environ and "SEAMARK_AUTO_RESUME" in os.environ:
                 importlib.import_module("seamark.integrations.launched_programs").install()
         except Exception as error:

@@ -37,9 +37,10 @@ class VariableComparison:
 
     def differences(self) -> Iterator[Path]:
         """The paths of the variables, attributes and items that have other values now."""
-        present = dict(_changes(self._now))
-        for path, values in _changes(self._saved):
-            if path in present and not self._same_values(values, present[path]):
+        # An attribute and the list that it had at first have the same path.
+        changed = {(path, is_whole): values for path, is_whole, values in _changes(self._now)}
+        for path, is_whole, values in _changes(self._saved):
+            if (path, is_whole) in changed and not self._same_values(values, changed[path, is_whole]):
                 yield path
         present = dict(self._now["data"])
         yield from (
@@ -47,6 +48,8 @@ class VariableComparison:
         )
 
     def _same_values(self, saved: list[Any], now: list[Any]) -> bool:
+        if saved and all(value == ("left", None) for value in saved):
+            return True
         return len(saved) == len(now) and all(map(self._same_value, saved, now))
 
     def _same_value(self, saved: Any, now: Any) -> bool:
@@ -64,7 +67,7 @@ class VariableComparison:
             return True
         if words in ({"tensor"}, {"array"}, {"order"}):
             return is_restored(self._saved["tensors"][saved[1]], self._now["tensors"][now[1]])
-        if words == {"no_grad"}:
+        if words in ({"no_grad"}, {"subclass"}):
             return self._same_value(saved[1], now[1])
         if words != {"object"}:
             return is_restored(saved, now)
@@ -83,9 +86,9 @@ def _node(value: Any, written: Mapping[str, Any]) -> Any:
     return written["nodes"][value[1]] if type(value) is tuple and value[0] == "new" else value
 
 
-def _changes(written: Mapping[str, Any]) -> Iterator[tuple[Path, list[Any]]]:
+def _changes(written: Mapping[str, Any]) -> Iterator[tuple[Path, bool, list[Any]]]:
     for path, part, keys, values, removed in written["changes"]:
         if removed is None:
-            yield path, values
+            yield path, True, values
         else:
-            yield from (((*path, part, key), [value]) for key, value in zip(keys, values, strict=True))
+            yield from (((*path, part, key), False, [value]) for key, value in zip(keys, values, strict=True))

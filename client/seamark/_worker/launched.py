@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import re
 import resource
 import secrets
 import sys
@@ -19,7 +20,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from seamark._base.environment import GENERATION, MEMORY_FD, WORKER
+from seamark._base.environment import GENERATION, MEMORY_FD, PARENT_PROGRAM, WORKER
 from seamark._base.proc import stat_fields
 from seamark._worker import progress
 from seamark._worker.canaries import forget_worker_page
@@ -36,6 +37,7 @@ SETS = "launched ranks"
 RECORD = "record "
 """With the number of a set and a space, it begins the name of the area that has the record of its run."""
 TOKEN_KEY = "seamark/launched ranks"
+TEMPORARY_SCRIPT = re.compile(r"_?te?mp(_|(?=\w{8}\.))\w{8,}\.py")
 TOO_MANY = f"more than {progress.MOST_LAUNCHED} ranks were started below one worker"
 IN_TURN = "a fault starts the whole command again, with its earlier trainings: start a job for each training"
 
@@ -200,9 +202,15 @@ def _forget() -> None:
     _process.memory, _process.number, _process.refusal = None, 0, SIDE_PROCESS
 
 
+def program_of(argv: Sequence[str]) -> str:
+    """The name of a command's script. A temporary script counts as the program that has written it, as YOLO does."""
+    is_temporary = any(TEMPORARY_SCRIPT.fullmatch(os.path.basename(word)) for word in argv)
+    return (is_temporary and os.environ.get(PARENT_PROGRAM)) or os.path.basename(argv[0])
+
+
 def checksum_of(argv: Sequence[str]) -> int:
     """Tells a training's command from others. It is the same for all ranks, and in any directory."""
-    words = [os.path.basename(argv[0]), *(word for word in argv[1:] if not word.startswith("--local"))]
+    words = [program_of(argv), *(word for word in argv[1:] if not word.startswith("--local"))]
     return zlib.crc32(ascii(words).encode())
 
 

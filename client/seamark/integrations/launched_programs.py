@@ -53,7 +53,7 @@ def _begin_spawned(data: dict[str, Any]) -> None:
 
 def _seed(name: str) -> None:
     """Each process gets another seed, as without Seamark, and the same one after a fault."""
-    kind = (name, *map(os.environ.get, ("RANK", "LOCAL_RANK", "NODE_RANK")), os.path.basename(sys.argv[0]))
+    kind = (name, *map(os.environ.get, ("RANK", "LOCAL_RANK", "NODE_RANK")), launched.program_of(sys.argv))
     seed_as_at_first((*kind, launched.count_start(kind)))
 
 

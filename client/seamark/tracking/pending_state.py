@@ -108,6 +108,8 @@ class PendingState:
         rank, ranks, generators = self.saved.get("generators", (0, world_size(), None))
         if (rank, ranks) == (own_rank(), world_size()):
             self._check()
+        if self._objects.variables:
+            self._objects.variables.clocks.load(self.saved.get("variables", {}).get("clocks", ()))
         # A further rank keeps those that the script has seeded, or it would draw the same numbers as another.
         if generators and own_rank() < ranks:
             put_back_random_numbers(generators)

@@ -1,8 +1,4 @@
-"""``python -m seamark.verifying DIRECTORY SCRIPT ARGUMENTS``: a worker runs the script with a probe in it.
-
-The probe needs torch, but must not import it before the script does: variables that the script sets first would have no
-effect.
-"""
+"""``python -m seamark.verifying DIRECTORY SCRIPT ARGUMENTS``: runs a script or a command with the probe in it."""
 
 from __future__ import annotations
 
@@ -11,36 +7,25 @@ import runpy
 import sys
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING
 
-from seamark._base.after_import import AfterImport
+from seamark._base.environment import STARTUP_DIRECTORY, VERIFY_RUN
+from seamark._base.user_code import SEAMARK
 from seamark.integrations import auto_resume
 from seamark.integrations.own_loops import hooks
 from seamark.verifying.guard import FileGuard
+from seamark.verifying.installing import install
 from seamark.verifying.records import RunFiles
-
-if TYPE_CHECKING:
-    from seamark.verifying.probe import Probe
 
 
 def main(directory: str, script: str, *arguments: str) -> None:
     files = RunFiles(Path(directory))
     plan = files.plan()
-    guard = FileGuard(plan, files)
-    guard.install()
-    probes: list[Probe] = []
-
-    def begin() -> None:
-        from seamark.verifying.probe import Probe
-
-        probes.append(Probe(plan, files, guard))
-
-    AfterImport("torch", begin).install()
-    # Either may come first: this module may be the one that imports torch, or be preloaded while torch is still hidden.
-    AfterImport(
-        "seamark._engine.training_run", AfterImport("torch", lambda: probes[0].watch_tracked()).install
-    ).install()
-    AfterImport("deepspeed", AfterImport("torch", lambda: probes[0].watch_deepspeed()).install).install()
+    FileGuard(plan, files).restrict_writes()
+    if plan.is_command:
+        paths = os.path.dirname(SEAMARK) + STARTUP_DIRECTORY, os.environ.get("PYTHONPATH")
+        variables = {VERIFY_RUN: directory, "PYTHONPATH": os.pathsep.join(filter(None, paths))}
+        os.execvpe(script, [script, *arguments], os.environ | variables)
+    at_end = install(files)
     sys.argv = [script, *arguments]
     if auto_resume.is_on():
         # Otherwise the name of its directory would come from this module's arguments, and differ from run to run.
@@ -59,8 +44,7 @@ def main(directory: str, script: str, *arguments: str) -> None:
     except SystemExit as end:
         if end.code:
             raise
-    for probe in probes:
-        probe.script_has_ended()
+    at_end()
 
 
 if __name__ == "__main__":

@@ -52,12 +52,15 @@ class FileGuard:
         self._last_read = ""
         """The latest file that may be a checkpoint."""
 
-    def install(self) -> None:
-        """Call it before any thread starts: Landlock holds for the calling thread and for later ones."""
-        sys.dont_write_bytecode = True
-        os.environ.pop(source_files.LOG, None)
+    def restrict_writes(self) -> None:
+        """Call it before any thread starts: Landlock holds for the calling thread, later ones, and child processes."""
         if has_landlock():
             _restrict_writes([self._plan.work, *self._plan.writable, *SYSTEM])
+
+    def install(self) -> None:
+        """Checks the writes of this process."""
+        sys.dont_write_bytecode = True
+        os.environ.pop(source_files.LOG, None)
         sys.addaudithook(self._audit)
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:

@@ -16,17 +16,21 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Literal
 
+import psutil
 import torch
+import torch.distributed as dist
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from seamark._base.environment import AUTO_RESUME
 from seamark._base.patching import after_call, before_call, patch
 from seamark._torch.hooks import never_compiled
 from seamark._worker.call import Call
 from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.verifying.comparison import locate
 from seamark.verifying.guard import FileGuard
-from seamark.verifying.objects import Objects, gradients_of, written_files
+from seamark.verifying.objects import Objects, gradients_of
+from seamark.verifying.output_files import written_files
 from seamark.verifying.records import Kill, Moment, ProbePlan, RunFiles, Step, Stop, Values
 
 MEETING = 5.0
@@ -38,9 +42,9 @@ class Probe:
 
     def __init__(self, plan: ProbePlan, files: RunFiles, guard: FileGuard) -> None:
         self._plan, self._files, self._guard = plan, files, guard
-        self._pid = os.getpid()
-        self._rank, self._ranks = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-        files.put("world-size", self._ranks)
+        self._pid = 0
+        if not plan.is_command:
+            self._become_rank(int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]))
         self._objects = Objects()
         self._call: Call | None = None
         self._tracked: Callable[[], Any] = lambda: None
@@ -62,6 +66,10 @@ class Probe:
         before_call(torch, "save", self._before_save)
         after_call(Optimizer, "load_state_dict", lambda optimizer: guard.before_resume() if optimizer.state else None)
         self._adjust_arguments(CallWrapper, "live", then=self._follow)
+
+    def _become_rank(self, rank: int, ranks: int) -> None:
+        self._pid, self._rank, self._ranks = os.getpid(), rank, ranks
+        self._files.put("world-size", ranks)
 
     def _before_save(self, obj: object, f: object, *_: object, **__: object) -> None:
         if isinstance(f, str | os.PathLike):
@@ -123,6 +131,8 @@ class Probe:
         return True
 
     def _before_step(self, optimizer: Optimizer) -> None:
+        if not self._pid:
+            self._become_rank(*((dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)))
         if not self._is_rank():
             return
         if not self._open:
@@ -177,7 +187,7 @@ class Probe:
     def _meet(self, place: str, seconds: float, then: Callable[[], None] = lambda: None) -> bool:
         """Whether all ranks have come to this place in time. ``then`` is called even if a fault interrupts the wait."""
         try:
-            self._files.put(f"at-{place}-{self._rank}", True)
+            self._files.put(f"at-{place}-{self._rank}", [file.path for file in psutil.Process().open_files()])
             paths = [self._files.directory / f"at-{place}-{rank}" for rank in range(self._ranks)]
             return _wait_until(lambda: all(path.exists() for path in paths), seconds)
         finally:
@@ -189,7 +199,9 @@ class Probe:
             (self._files.directory / "finishing").touch(exist_ok=False)
         except FileExistsError:
             return
-        self._files.stop(Stop(why, files=written_files(self._plan.work, self._plan.cwd)))
+        are_open = {path for rank in range(self._ranks) for path in self._files.get(f"at-end-{rank}", list[str]) or ()}
+        found = written_files(self._plan.work, self._plan.cwd, are_open, with_tables=AUTO_RESUME in os.environ)
+        self._files.stop(Stop(why, files=found))
 
     def _stop(self, stop: Stop) -> None:
         """Waits for ``seamark verify`` to end the job."""

@@ -71,6 +71,7 @@ class ProbePlan(Struct):
         writable: the other directories in which the script may write.
         inputs: paths that the user has declared to be no output.
         reference: the directory of the first run without kills; empty in a run without kills.
+        is_command: the script is a command, and each of its processes in which an optimizer steps is a rank.
     """
 
     steps: int
@@ -81,6 +82,7 @@ class ProbePlan(Struct):
     inputs: list[str]
     kills: list[Kill] = []
     reference: str = ""
+    is_command: bool = False
 
 
 class Stop(Struct):

@@ -49,7 +49,7 @@ def count_moments(kill_at):
 def attempt(directory, command, resumes=True, kill_at=0, variables=None, ends_job=False, rare=False):
     os.setpgid(0, 0)
     os.chdir(directory)
-    os.environ.update({"SEAMARK_MAX_OVERHEAD": "none", **(variables or {})})
+    os.environ.update({"SEAMARK_MAX_OVERHEAD": "none", "XDG_CACHE_HOME": f"{directory}/../cache", **(variables or {})})
     if rare:
         pacing.CREDIT, os.environ["SEAMARK_MAX_OVERHEAD"] = 0.0, "auto"
     for number in (1, 2):

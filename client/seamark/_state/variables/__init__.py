@@ -6,5 +6,6 @@ process keeps its own files, devices and arguments.
 
 ``scopes`` reads and sets the variables, and ``liveness`` leaves out those that are never read again. ``kinds`` sorts
 objects, and ``watches`` finds changes in large ones. ``writer`` turns the changes into plain data, whose format it
-describes, and ``reader`` applies them, with ``functions`` for closures. ``variables`` puts all this together.
+describes, and ``reader`` applies them, with ``functions`` for closures. ``clocks`` keeps timers running, and
+``variables`` puts all this together.
 """

@@ -14,6 +14,7 @@ import dataclasses
 import enum
 import functools
 import random
+import sys
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Container, Mapping
 from types import CellType, MethodType, SimpleNamespace
@@ -70,6 +71,8 @@ class VariableReader:
         self._baseline, self._saved = baseline, saved
         self._made: dict[int, Any] = dict(ready)
         self._filled: set[int] = set()
+        self._helpers: set[type] = set()
+        """Classes whose objects are only made if all their attributes can be."""
         self._iterators: dict[int, Any] = {}
         self._path: Path = ()
         self.lost: list[Path] = []
@@ -207,6 +210,9 @@ class VariableReader:
         self._filled.add(id(present))
         if node[0] == "no_grad":
             made = torch.no_grad()(self._value(node[1], functions.inside_no_grad(present) or MISSING))
+        elif node[0] == "subclass":
+            made = torch.Tensor.as_subclass(self._value(node[1], MISSING), self._class_named(*node[2]))
+            vars(made).update(self._value(node[3], MISSING))
         else:
             made = self._object(number, present) if node[0] == "object" else self._data(node, present, in_place=False)
         self._made[number] = made
@@ -235,6 +241,8 @@ class VariableReader:
         try:
             for part in parts.keys() & kinds.parts_of(kind):
                 self._fill(thing, part, *parts[part])
+            if not is_there and kind in self._helpers and set(parts[kinds.ATTRIBUTES][0]) - vars(thing).keys():
+                raise _Missing
         except _Missing:
             del self._made[number]
             raise
@@ -286,8 +294,17 @@ class VariableReader:
         is_data = issubclass(kind, kinds.CONTAINERS + kinds.NAMESPACES) or dataclasses.is_dataclass(kind)
         is_data |= module.startswith("torch.distributions.")
         if not (is_data or is_users_class(kind) or issubclass(kind, kinds.TRAINING_CLASSES) or self._has_one(kind)):
-            raise _Missing(is_loss=kind not in kinds.LEADING_ON)
+            if not self._is_helper(kind):
+                raise _Missing(is_loss=kind not in kinds.LEADING_ON)
+            self._helpers.add(kind)
         return kind
+
+    def _is_helper(self, kind: type) -> bool:
+        """Whether an object of the baseline is from the same module, as a logger is that makes its writer lazily."""
+        is_plain = kinds.parts_of(kind) == (kinds.ATTRIBUTES,) and not hasattr(kind, "__del__")
+        alike = (thing for _, thing in self._baseline.things(object) if type(thing).__module__ == kind.__module__)
+        is_of_library = is_plain and kind.__module__.partition(".")[0] not in sys.stdlib_module_names
+        return is_of_library and any(kinds.kind_of(thing) is Kind.OPEN for thing in alike)
 
     def _has_one(self, kind: type) -> bool:
         found = (thing for _, thing in self._baseline.things(kind) if type(thing) is kind)

@@ -17,6 +17,7 @@ from seamark._state.schema import LARGE_VARIABLES, PackedState, entries, metadat
 from seamark._state.state_dicts import parameters_of
 from seamark._state.variables import kinds
 from seamark._state.variables.baseline import DEEPEST, MISSING, MOST_OBJECTS, Baseline, Node, Path, shown
+from seamark._state.variables.clocks import ClockReadings
 from seamark._state.variables.kinds import ITEMS, SEQUENCE, Kind
 from seamark._state.variables.reader import VariableReader
 from seamark._state.variables.writer import SMALL, WHOLE, Budget, Others, VariableWriter
@@ -50,6 +51,7 @@ class Variables:
     def __init__(self, baseline: Baseline, iterators: Iterators | None = None) -> None:
         self.baseline, self.iterators = baseline, iterators
         self.optimizers: dict[str, torch.optim.Optimizer] = {}
+        self.clocks = ClockReadings(baseline)
         self._weights: list[torch.Tensor] = []
         self._by_address: dict[int, torch.Tensor] = {}
         self._left: dict[Path, tuple[str, object]] = {}
@@ -107,6 +109,8 @@ class Variables:
                 large[number] = saved["tensors"].pop(number)
         if initial := list(self._initial_numbers(saved["changes"])):
             saved["initial"] = initial
+        if clocks := self.clocks.packed():
+            saved["clocks"] = clocks
         return entries(variables=saved) | ({LARGE_VARIABLES: large} if large else {})
 
     def small(self, *, looks: bool = True) -> dict[str, Any]:

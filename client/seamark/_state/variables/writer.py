@@ -9,8 +9,8 @@ new      number                        an entry of "nodes", which several values
 left     size                          stays as the new process has it. With None, nothing is lost by that
 =======  ============================  ======================================================================
 
-A *node* is a tuple that begins with "tensor", "alias", "array", "generator", "iterator", "no_grad" or "object"; the
-methods of `VariableWriter` show the rest. The result has these keys:
+A *node* is a tuple that begins with "tensor", "alias", "array", "generator", "iterator", "no_grad", "subclass" or
+"object"; the methods of `VariableWriter` show the rest. The result has these keys:
 
 =======  =====================================================================================================
 changes  for each part of an old object or each scope: its path, the part, the keys, their values, and the
@@ -217,13 +217,17 @@ class VariableWriter:
         if (watcher := data_loader.watcher_of(thing)) and watcher.is_in_snapshots:
             return NOT_NEEDED
         position = self._others.position_of(thing) if kind is Kind.ITERATOR else None
-        if kind is Kind.CLOSED or (kind is Kind.ITERATOR and position is None):
+        is_subclass = kind is Kind.CLOSED and _is_plain_subclass(thing)
+        if (kind is Kind.CLOSED and not is_subclass) or (kind is Kind.ITERATOR and position is None):
             return self._left(thing, f"has a {type(thing).__name__}, whose state can't be read")
         number = len(self._nodes)
         self._written[id(thing)] = number, thing
         self._nodes.append(None)
         if position:
             self._nodes[number] = "iterator", self.value(position[0]), position[1]
+        elif is_subclass:
+            plain = self.value(torch.Tensor.as_subclass(thing, torch.Tensor).detach())
+            self._nodes[number] = "subclass", plain, class_name(thing), self.value(dict(vars(thing)))
         elif inner:
             self._nodes[number] = "no_grad", self.value(inner)
         else:
@@ -310,6 +314,14 @@ def _atom(thing: Any) -> tuple[Any, ...]:
     if isinstance(thing, enum.Enum):
         return "atom", "enum", (*class_name(thing), thing.name)
     return next(("atom", name, plain(thing)) for name, (kind, plain, _) in ATOMS.items() if isinstance(thing, kind))
+
+
+def _is_plain_subclass(thing: Any) -> bool:
+    """Whether it is an untrained tensor of the script's own class, which only adds methods and attributes."""
+    if not issubclass(kind := type(thing), torch.Tensor) or not is_users_class(kind):
+        return False
+    is_plain = kind.__torch_dispatch__ is torch.Tensor.__torch_dispatch__
+    return is_plain and not (thing.is_leaf and thing.requires_grad) and has_memory(thing)
 
 
 def _is_wrapper(thing: Any) -> bool:

@@ -36,13 +36,13 @@ class ReplayCheck:
         self._first_time = msgspec.msgpack.decode(header, type=dict[int, Marks]) if header else {}
         self._marks: dict[int, Marks] = {}
 
-    def before_update(self, step: int, optimizer: Any, batch: int, counters: Mapping[str, Any]) -> None:
-        """Notes a step, and tells the user if it was different the first time."""
+    def before_update(self, step: int, optimizer: Any, batch: tuple[object, int], counters: Mapping[str, Any]) -> None:
+        """Notes a step, and warns if it was different the first time. ``batch`` has a loop and a digest."""
         if self._area is None or step in self._marks:
             return
         marks = {name: value for name, value in counters.items() if abs(value) < LARGEST_COUNTER}
         states = msgspec.msgpack.encode([state_of(generator) for generator in global_generators().values()])
-        marks |= {"the batch": batch} if batch else {}
+        marks |= {f"the batch at {batch[0]}": batch[1]} if batch[1] else {}
         marks |= {"the random numbers": zlib.crc32(states)} | _gradient_of(optimizer)
         first = self._first_time.pop(step, {})
         if differing := [name for name, mark in marks.items() if first.get(name, mark) != mark]:

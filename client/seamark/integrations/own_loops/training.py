@@ -244,7 +244,7 @@ class OwnTraining:
         """Call it before each step of an optimizer."""
         if self._replay_check and self.run and self.has_snapshot and not self.pending and self.state.variables:
             self._replay_check.before_update(
-                self.run.step, optimizer, level.items.last_digest, self.state.variables.counters()
+                self.run.step, optimizer, (level.site, level.items.last_digest), self.state.variables.counters()
             )
 
     def snapshot(self) -> None:

@@ -224,7 +224,9 @@ def _open(original: Original, file: Any, mode: Any = "r", *more: Any, **named: A
     outputs.make_again(path)
     # A library's binary stream, such as gzip's, can't be continued at any byte.
     is_plain = is_users_file(sys._getframe(1).f_code.co_filename) and threading.current_thread().name == "MainThread"
-    may_be_log = kind == "text" or (is_plain and "w" in mode)
+    # fsspec opens all files as binary. A trainer's integration looks after that trainer's tables.
+    is_table = path.endswith(".csv") and RUN.is_in_custom_loop
+    may_be_log = kind == "text" or is_table or (is_plain and "w" in mode)
     if outputs.is_replaying and may_be_log and ("a" in mode or outputs.journal.is_log(path)):
         outputs.logs.spare(path)
         named["opener"] = lambda name, flags: os.open(name, flags & ~os.O_TRUNC | os.O_APPEND, 0o666)

@@ -98,6 +98,7 @@ class Logs:
         self._truncated, self._appended, self._new = set[str](), set[str](), set[str]()
         """The files that this process has opened with "w", opened with "a", and made."""
         self._marked, self._changed = set[str](), set[str]()
+        self._headers: dict[str, bytes] = {}
         self._sizes: dict[str, int] = {}
         self._spared: dict[str, int] = {}
         """The size of each file before the code that runs again has opened it."""
@@ -120,8 +121,9 @@ class Logs:
             self._mark(path, "log" if path in self._truncated else "table")
         if "a" in mode or path in self._sizes:
             self._changed.add(path)
-        if ("a" in mode or path in self._spared) and "b" not in mode:
-            self._follow_writes(path, file.buffer.raw)
+        if ("a" in mode or path in self._spared) and ("b" not in mode or path.endswith(".csv")):
+            buffer = getattr(file, "buffer", file)
+            self._follow_writes(path, getattr(buffer, "raw", buffer))
 
     def add_event_file(self, path: str, writer: Any) -> None:
         """Call it when TensorBoard has begun a file. No other process writes that."""
@@ -158,9 +160,17 @@ class Logs:
                 doubled += [path] * (not self._cut_back(path, sizes.get(path)))
                 self._sizes[path] = os.path.getsize(path)
                 self._stop_appending(path)
+                self._note_header(path)
         self._spared.clear()
         if doubled:
             tell_user(f"the script has begun again, so {some(doubled, ', ')} may have some lines twice")
+
+    def _note_header(self, path: str) -> None:
+        """A logger that makes its ``csv.writer`` with the first row would write the header once more."""
+        if path.endswith((".csv", ".tsv")) and path in self._spared and path in self._open_paths():
+            with open(path, "rb") as file:
+                if (header := file.readline()) and not NUMBER.search(header) and header not in file:
+                    self._headers[path] = header
 
     def start_over(self, *, is_from_start: bool) -> None:
         """Removes the lines of earlier attempts when there is no state to restore.
@@ -241,6 +251,8 @@ class Logs:
         descriptor, weak, pid = raw.fileno(), weakref.ref(raw), os.getpid()
 
         def write(data: bytes) -> int:
+            if (header := self._headers.pop(path, b"")) and data[: len(header)] == header:
+                return len(header)
             with contextlib.suppress(OSError):
                 if os.getpid() == pid:
                     if data[:2] == b'{"':

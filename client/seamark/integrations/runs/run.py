@@ -15,7 +15,14 @@ from typing import Any
 
 import msgspec
 
-from seamark._base.environment import AUTO_RESUME, CHECKPOINT_DIR, FROM_SCRATCH, LOOPS_DIRECTORY, SAME_RUN
+from seamark._base.environment import (
+    AUTO_RESUME,
+    CHECKPOINT_DIR,
+    FROM_SCRATCH,
+    LOOPS_DIRECTORY,
+    PARENT_PROGRAM,
+    SAME_RUN,
+)
 from seamark._base.exceptions import ABORT_EXIT_CODE, RestartAbort
 from seamark._worker import launched, preemption, script_handlers
 from seamark._worker.notices import abort_job, print_line, report_found, some, tell_user
@@ -85,6 +92,8 @@ class ScriptRun:
         self._paths = os.path.join(parent, both.split()[0]), os.path.join(parent, both.split()[-1])
         roots = {"$CHECKPOINTS": parent} if os.environ.get(CHECKPOINT_DIR) else {}
         self.record = RunRecord(roots | {".": os.getcwd()})
+        if command[0] != "seamark.program":
+            os.environ[PARENT_PROGRAM] = launched.program_of(command)
         self.find_place()
 
     def find_place(self) -> None:
@@ -103,7 +112,7 @@ class ScriptRun:
         ending = f"-{number}-{launched.checksum_of(self._argv):08x}" * (number > 1)
         name, old_name = (path + ending for path in self._paths)
         old_name += "-1" * os.path.isdir(f"{old_name}-1")
-        memory, program = launched.job_memory() if number else None, os.path.basename(self._argv[0])
+        memory, program = launched.job_memory() if number else None, launched.program_of(self._argv)
         self.record = record = RunRecord(self.record.roots, program, memory, f"{launched.RECORD}{number} {ending}")
         in_memory = [each for each in only(TrainingStarted, record.read()) if not record.is_present(each)]
         discards = FROM_SCRATCH in os.environ and not in_memory
@@ -167,6 +176,8 @@ class ScriptRun:
 
     def add_source(self, path: str, content: bytes) -> None:
         """Notes a source or configuration file for the fingerprint."""
+        if launched.TEMPORARY_SCRIPT.fullmatch(os.path.basename(path)):
+            return
         self.sources.add(self.record.portable(os.path.abspath(path)).removeprefix("./"), content)
 
     def offer(self, store: Any, ranks: int) -> None:

@@ -18,7 +18,7 @@ from seamark.verifying.comparison import FEWEST_STEPS, Tolerance, lengths, plan_
 from seamark.verifying.guard import has_landlock
 from seamark.verifying.records import ProbePlan
 from seamarkd.cli.run.command import run
-from seamarkd.cli.run.launchers import is_program
+from seamarkd.cli.run.launchers import is_program, refuse_options_for_ranks
 from seamarkd.cli.run.torchrun_options import given_options
 from seamarkd.cli.verify.report import NAMES_SHOWN, judge, kill_lines
 from seamarkd.cli.verify.runs import FoundOutputs, Runs
@@ -92,10 +92,10 @@ def verify(
     arguments: tuple[str, ...],
     **run_options: Any,
 ) -> int:
-    """Tests whether SCRIPT really survives a fault.
+    """Tests whether SCRIPT, or a command, really survives a fault.
 
     It runs the script for a few optimizer steps, and then again while it kills rank 0, another rank, and all ranks. It
-    compares parameters, buffers, optimizers, learning rates, tracked objects and saved tensors, and names the first
+    compares parameters, buffers, optimizers, learning rates, tracked objects and output files, and names the first
     that differs.
 
     \b
@@ -103,6 +103,7 @@ def verify(
       seamark verify --nproc-per-node 2 train.py --lr 0.01
       seamark verify --nproc-per-node 2 -m mypackage.train
       seamark verify --nproc-per-node 2 --auto-resume finetune.py
+      seamark verify --auto-resume -- yolo train model=yolo11n.yaml data=boxes.yaml
 
     \b
     A script that saves every 100 steps needs twice as many:
@@ -118,7 +119,8 @@ def verify(
     """
     if script is None:
         raise click.UsageError("which SCRIPT? seamark verify --help has examples")
-    _check_options(script, run_options)
+    is_command = not run_options["module"] and not given_options().no_python and is_program(script)
+    _check_options(script, run_options, is_command=is_command)
     if not without_landlock and not has_landlock():
         raise CommandError(
             "this kernel can't keep compiled code from writing to your files (Landlock, Linux 5.19). With "
@@ -127,14 +129,20 @@ def verify(
         )
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(TERMINATED))
     home, cwd = Path(tempfile.mkdtemp(prefix="seamark-verify-")).resolve(), Path.cwd()
-    copied = None if run_options["module"] else Path(os.path.abspath(script))
+    copied = None if run_options["module"] or is_command else Path(os.path.abspath(script))
     scratch = Scratch(home / "files", cwd, _absolute(outputs), _absolute(inputs + writable), copied)
     options: list[str] = click.get_current_context().meta[__name__]
     if run_options["checkpoint_dir"] or os.environ.get(CHECKPOINT_DIR):
         options.append(f"--checkpoint-dir={scratch.root}/checkpoint-dir")
     real_inputs = [os.path.realpath(path) for path in inputs]
     plan = ProbePlan(
-        steps, run_options["module"], str(scratch.root), str(scratch.inside(cwd)), list(writable), real_inputs
+        steps,
+        run_options["module"],
+        str(scratch.root),
+        str(scratch.inside(cwd)),
+        list(writable),
+        real_inputs,
+        is_command=is_command,
     )
     runs = Runs(
         home, scratch, plan, options, [str(scratch.inside(copied) if copied else script), *arguments], step_timeout
@@ -154,12 +162,10 @@ def verify(
     return code
 
 
-def _check_options(script: str, run_options: dict[str, Any]) -> None:
-    if not run_options["module"] and not given_options().no_python and is_program(script):
-        raise click.UsageError(
-            f"{script} is a command, and verify has to start the ranks itself: seamark verify --nproc-per-node N SCRIPT"
-        )
-    if not run_options["module"] and not Path(script).is_file() and not given_options().no_python:
+def _check_options(script: str, run_options: dict[str, Any], *, is_command: bool) -> None:
+    if is_command:
+        refuse_options_for_ranks(script)
+    elif not run_options["module"] and not Path(script).is_file() and not given_options().no_python:
         raise click.UsageError(f"{script}: no such script (current directory: {Path.cwd()}); use -m for a module")
     refused = {
         "--attach: verify starts jobs of its own": run_options["attach"],

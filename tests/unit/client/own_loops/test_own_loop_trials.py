@@ -274,12 +274,13 @@ def test_a_step_that_is_repeated_because_it_was_bad_may_differ(trial, tmp_path: 
 @pytest.mark.parametrize(
     ("variables", "is_found"),
     [
-        ({}, False),
+        ({}, True),
+        ({"SEAMARK_IGNORED_FILES": "mine/*.py"}, False),
         ({"SEAMARK_OWN_PACKAGES": "other,mine"}, True),
         ({"SEAMARK_OWN_PACKAGES": "mine", "SEAMARK_IGNORED_FILES": "mine/*.py"}, False),
     ],
 )
-def test_an_installed_package_is_only_rewritten_on_request(trial, tmp_path, script, variables, is_found) -> None:
+def test_an_installed_package_is_rewritten_unless_it_is_ignored(trial, tmp_path, script, variables, is_found) -> None:
     os.makedirs(package := tmp_path / "site-packages/mine")
     (package / "__init__.py").write_text(SCRIPT)
     script.write_text(f"import sys\nsys.path.append({str(package.parent)!r})\nimport mine\n")

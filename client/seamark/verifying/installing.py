@@ -1,0 +1,48 @@
+"""Puts the guard and the probe into a process.
+
+The probe needs torch, but must not import it before the script does: variables that the script sets first would have no
+effect.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from seamark._base.after_import import AfterImport
+from seamark._base.environment import VERIFY_RUN
+from seamark.verifying.guard import FileGuard
+from seamark.verifying.records import RunFiles
+
+if TYPE_CHECKING:
+    from seamark.verifying.probe import Probe
+
+
+def install(files: RunFiles) -> Callable[[], None]:
+    """Returns the function to call when the script has ended without an error."""
+    guard = FileGuard(plan := files.plan(), files)
+    guard.install()
+    probes: list[Probe] = []
+
+    def begin() -> None:
+        from seamark.verifying.probe import Probe
+
+        probes.append(Probe(plan, files, guard))
+
+    AfterImport("torch", begin).install()
+    # Either may come first: this module may be the one that imports torch, or be preloaded while torch is still hidden.
+    AfterImport(
+        "seamark._engine.training_run", AfterImport("torch", lambda: probes[0].watch_tracked()).install
+    ).install()
+    AfterImport("deepspeed", AfterImport("torch", lambda: probes[0].watch_deepspeed()).install).install()
+    return lambda: probes[0].script_has_ended() if probes else None
+
+
+def install_below_command() -> None:
+    """Call it while a Python program of the verified command starts."""
+    at_end = install(RunFiles(Path(os.environ[VERIFY_RUN])))
+    atexit.register(lambda: None if hasattr(sys, "last_value") else at_end())
