@@ -37,7 +37,7 @@ def test_programs_in_the_path_and_python_itself_are_commands() -> None:
     [
         ("run --standalone --nproc-per-node 2 -- sh run.sh", "--nproc-per-node: sh is a command"),
         ("run --standalone --gpu-binding single sh run.sh", "--gpu-binding: sh is a command"),
-        ("verify -- sh run.sh", "verify has to start the ranks itself"),
+        ("verify --nproc-per-node 2 -- sh run.sh", "--nproc-per-node: sh is a command"),
     ],
 )
 def test_what_does_not_fit_a_command_is_refused(words: str, text: str) -> None:

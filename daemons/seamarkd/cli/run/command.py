@@ -144,7 +144,7 @@ class NodeRange(click.ParamType[tuple[int, int]]):
 @click.option(
     "--require-resume",
     is_flag=True,
-    help="Like --auto-resume, but a training that can't be protected ends the job with exit code 130, instead of "
+    help="Like --auto-resume, but a training that can't be protected ends the job with exit code 3, instead of "
     "running on after a warning.",
 )
 @click.option(
