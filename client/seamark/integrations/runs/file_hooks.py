@@ -22,7 +22,7 @@ from typing import Any, Self
 
 from seamark._base.patching import patch
 from seamark._base.system_calls import memfd_create
-from seamark._base.user_code import is_users_file
+from seamark._base.user_code import has_hooks
 from seamark._worker.step_hooks import STEP_HOOKS
 from seamark.integrations.runs.fingerprint import CONFIGURATIONS, LARGEST_SOURCE, MOST_SOURCES
 from seamark.integrations.runs.record import Kind
@@ -116,7 +116,7 @@ def _of_script(given: Any, *, follows: bool = True) -> str:
     is_direct = True
     for frame, _ in itertools.islice(traceback.walk_stack(sys._getframe(2)), DEEPEST):
         module = str(frame.f_globals.get("__name__"))
-        if is_users_file(frame.f_code.co_filename):
+        if has_hooks(frame.f_code.co_filename):
             break
         is_wrapper = module == "seamark._base.patching" or frame.f_code.co_name in WRAPPERS
         if module.startswith(WITH_OWN_FILES) or (is_direct and module.startswith("seamark") and not is_wrapper):
@@ -223,7 +223,7 @@ def _open(original: Original, file: Any, mode: Any = "r", *more: Any, **named: A
     mode = mode.replace("x", "w") if outputs.is_hidden(path) else mode
     outputs.make_again(path)
     # A library's binary stream, such as gzip's, can't be continued at any byte.
-    is_plain = is_users_file(sys._getframe(1).f_code.co_filename) and threading.current_thread().name == "MainThread"
+    is_plain = has_hooks(sys._getframe(1).f_code.co_filename) and threading.current_thread().name == "MainThread"
     # fsspec opens all files as binary. A trainer's integration looks after that trainer's tables.
     is_table = path.endswith(".csv") and RUN.is_in_custom_loop
     may_be_log = kind == "text" or is_table or (is_plain and "w" in mode)
