@@ -5,6 +5,8 @@ A thread finishes the copy from a GPU and holds the vote, whose result is needed
 
 from __future__ import annotations
 
+import math
+import time
 import weakref
 import zlib
 from collections.abc import Mapping
@@ -54,6 +56,8 @@ class Snapshots:
         self, call: Call, memory: MemoryStorage, disk: DiskStorage | None, guard: StepGuard, clock: StepClock
     ) -> None:
         self._call, self._memory, self._disk, self._guard = call, memory, disk, guard
+        self.next_save_at = math.inf
+        """By the monotonic clock, for ``seamark status``."""
         self._clock, self._pacing, self._plan = clock, clock.pacing, StepPlan()
         self._rank, self._ranks = own_rank(), world_size()
         self._watch = Stopwatch()
@@ -218,7 +222,8 @@ class Snapshots:
         self._plan = StepPlan(next_vote, next_snapshot)
         if self._rank == 0:
             cost = pacing.cost if memory.has_room else 0.0
-            self._call.show_snapshots(memory.summary(cost, cost and pacing.snapshot_share))
+            left = math.ceil(max(self.next_save_at - time.monotonic(), 0)) if self.next_save_at < 1e12 else -1
+            self._call.show_snapshots(memory.summary(cost, cost and pacing.snapshot_share)._replace(next_save=left))
 
     def _name_cost(self) -> None:
         pacing, memory = self._pacing, self._memory

@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+import os
 import sys
 import threading
 import time
@@ -23,18 +24,20 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from seamark._base.environment import RESUME_STEP
 from seamark._base.exceptions import RestartAbort
 from seamark._engine.bad_steps.guard import StepGuard
-from seamark._engine.save_schedule import SaveSchedule, SinceSave, patience
+from seamark._engine.save_schedule import EverySeconds, SaveSchedule, SinceSave, patience
 from seamark._engine.snapshots import Snapshots
 from seamark._engine.step_clock import StepClock
 from seamark._engine.trainings import OpenTraining
+from seamark._objects.store import StoreError
 from seamark._state.loop_state import CommittedState, LoopState
 from seamark._state.resharding import Indivisible
 from seamark._state.schema import PackedState, Shard, metadata
 from seamark._state.tracked_state import TrackedState
-from seamark._storage.disk.directory import Directory
 from seamark._storage.disk.disk_storage import DiskStorage, wait_for_writes, write_postponed
+from seamark._storage.disk.object_directory import open_directory
 from seamark._storage.disk.reader import has_saved_state
 from seamark._storage.interface import Found as Found
 from seamark._storage.interface import Storage
@@ -90,6 +93,7 @@ class TrainingRun:
         first_step: the one with which this attempt began.
         stops: whether `must_save` has found a rank with SIGTERM, which waits for the checkpoint.
         exits: whether this process is ending, because it got SIGTERM and has saved.
+        may_go_back: whether ``--resume-step`` concerns it. Only the last training of a run goes back.
     """
 
     def __init__(self, call: Call, schedule: SaveSchedule | None) -> None:
@@ -102,6 +106,7 @@ class TrainingRun:
         """This rank's last vote, until the loop has looked at the result."""
         self._snapshot_step: int | None = None
         self._guard: StepGuard | None = None
+        self.may_go_back = True
 
     # --- the sources of the state --------------------------------------------------------------------------
 
@@ -111,7 +116,7 @@ class TrainingRun:
         # A new training frees the memory of those that have ended.
         write_postponed()
         self.training = OpenTraining(call.next_place(), directory, after_restart=call.restarts > 0, call=entry)
-        self._directory = Directory(self.training.directory, kept) if self.training.directory else None
+        self._directory = open_directory(self.training.directory, kept) if self.training.directory else None
         call.begin_training(self.training.number)
         if own_rank() == 0:
             report_training(self._directory.path if self._directory else None)
@@ -128,7 +133,8 @@ class TrainingRun:
 
     def has_state(self) -> bool:
         """Whether there is a snapshot, or a saved step in the training's directory."""
-        return self.prefers_snapshot() or (self._directory is not None and has_saved_state(self._directory))
+        with explained():
+            return self.prefers_snapshot() or (self._directory is not None and has_saved_state(self._directory))
 
     def meet(self, own: Any) -> list[Any]:
         """Returns what each rank says. With that they have all accepted the directory, and the training begins."""
@@ -159,6 +165,9 @@ class TrainingRun:
             # A new host knows of no finished steps.
             peers = Peers(shards, min(filter(None, noted), default=0), read=lambda: None)
         storages = self._open_storages(peers.shards)
+        if self._disk and RESUME_STEP in os.environ and self.may_go_back:
+            is_meant = not self.training.number or self.has_state()
+            self._disk.wanted_step = int(os.environ[RESUME_STEP]) if is_meant else None
         self._guard = StepGuard(state.state, self.training.memory, peers.shards, bad_steps)
         clock, STEP_HOOKS.observe = StepClock(max_overhead, self.training.memory), True
         self._pacing = pacing = clock.pacing
@@ -167,6 +176,10 @@ class TrainingRun:
 
         found = peers.read() or next(filter(None, (storage.read(state.packed) for storage in storages)), None)
         if found and found.step < loaded_step:
+            if self._disk and self._disk.has_gone_back:
+                raise RestartAbort(
+                    f"--resume-step: the script has loaded its own checkpoint of step {loaded_step}: move that away"
+                )
             found = None
         # Not earlier: a new rank on another host waits for its peer, and would join no collective before that.
         self._guard.agree()
@@ -214,6 +227,9 @@ class TrainingRun:
     def begin_step(self, state: LoopState) -> None:
         """Call it when the objects have the state of `step`."""
         assert self._guard is not None
+        if self._disk and self._disk.has_gone_back:
+            with explained():
+                self._disk.confirm_rollback(self.step)
         self._guard.before_step(self.step)
         self.is_in_step, self._updates_before = True, state.state.optimizer_steps
 
@@ -263,6 +279,7 @@ class TrainingRun:
     def _outcome(self, error: str) -> str:
         if self._disk is None:
             return "the state is on no disk, because the training has no directory"
+        error = error or (self._directory.store.doubt if self._directory else "")
         return f"the state is not saved ({error})" if error else SAVED
 
     def _exit_at_sigterm(self, step: int, outcome: str) -> None:
@@ -355,11 +372,20 @@ class TrainingRun:
         self._secure(state)
         if self._disk:
             self._disk.cancel()
-            self._disk.let_last_save_pass()
-        error = self._save_now(state.for_snapshot)
+        if (error := self._leave_to_last_save(state)) is None:
+            if self._disk:
+                self._disk.let_last_save_pass()
+            error = self._save_now(state.for_snapshot)
         # If an earlier write to the disk had the last free slot, there is room now.
         self._secure(state)
         self._exit_at_sigterm(self.step, self._outcome(error))
+
+    def _leave_to_last_save(self, state: TrackedState) -> str | None:
+        if not (self._disk and self._directory and self._directory.has_manifests and self._memory.outlives):
+            return None
+        # The upload that was cancelled may have had the last free slot.
+        self._secure(state)
+        return self._disk.leave_to_last_save(self.step) if on_all_ranks(bool(self._memory.view(self.step))) else None
 
     def keep_until_exit(self, state: TrackedState) -> None:
         """In place of `finish`, if the directory goes when the script ends: the hosts' memory is enough, if it can be.
@@ -400,6 +426,8 @@ class TrainingRun:
         if self._disk and self._schedule:
             self._disk.report_if_slower(patience(self._schedule))
             interval = self._pacing.failures.between_saves(self._disk.last_seconds)
+            fixed = self._schedule.seconds if isinstance(self._schedule, EverySeconds) else math.inf
+            self.snapshots.next_save_at = self._disk.began + (interval if fixed is None else fixed)
             # A snapshot that comes anyway is saved a little early, which spares another one.
             interval *= 0.8 if self.snapshots.is_planned(self.step) else 1.0
             is_due = own_rank() == 0 and self._save_is_due(self.step, time.monotonic() - self._disk.began, interval)
@@ -543,7 +571,7 @@ def explained() -> Iterator[None]:
     """Without a wrapper, Python would end silently at a RestartAbort, and the job would be restarted."""
     try:
         yield
-    except Indivisible as error:
+    except (Indivisible, StoreError) as error:
         abort_job(str(error))
         raise RestartAbort(str(error)) from None
     except RestartAbort as abort:

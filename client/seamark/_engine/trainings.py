@@ -13,9 +13,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from seamark._base.urls import url_problem
+from seamark._base import urls
+from seamark._objects.locations import problem_with, store_at
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
 from seamark._storage.disk.directory import Directory
+from seamark._storage.disk.object_directory import open_directory
 from seamark._storage.memory.index import own_host
 from seamark._storage.save_order import FINISHED, Finished, SaveNotes
 from seamark._torch.group import gather, own_rank
@@ -109,8 +111,8 @@ def has_trainings() -> bool:
 
 def remove_saved_states(directory: str) -> None:
     """For a directory that Seamark has chosen itself, once no run needs it any more."""
-    Directory(directory).remove()
-    report_found(Directory(directory).path, None)
+    open_directory(directory).remove()
+    report_found(directory, None)
 
 
 class OpenTraining:
@@ -125,15 +127,17 @@ class OpenTraining:
         memory: its part of this host's memory; None if there is none.
 
     Raises:
-        WrongDirectory: the ranks name a URL or different directories, or another running job uses this one.
+        WrongDirectory: the ranks name a bucket that can't be used or different directories, or another running job
+            uses this one.
     """
 
     def __init__(self, place: CallSite, directory: str, *, after_restart: bool, call: str) -> None:
         self._host_memory = rank_memory()
+        directory = urls.absolute(directory) if urls.is_url(directory) else directory
         own = max(_process.known, self._read(), Known(job=new_job_label()))
-        told = gather((own, directory, directory and os.path.abspath(directory), own_host()))
+        told = gather((own, directory, directory and urls.absolute(directory), own_host()))
         lists, names, absolute, self._hosts = zip(*told, strict=True)
-        for problem in filter(None, map(url_problem, names)):
+        for problem in filter(None, map(problem_with, names)):
             raise WrongDirectory(problem)
         known: Known = max(lists)
         given, paths = (list(dict.fromkeys(filter(None, found))) or [""] for found in (names, absolute))
@@ -156,7 +160,9 @@ class OpenTraining:
             unlock_all()
         if own_rank() == 0:
             # A job that has lost all its hosts can't tell their locks from those of another job.
-            Directory(self.directory).lock(known.job, is_checked=bool(known.trainings) or not after_restart)
+            open_directory(self.directory).lock(
+                known.job, is_checked=bool(known.trainings) or not after_restart, is_new=self._is_new
+            )
             if not is_as_named:
                 tell_user(
                     f"after a restart, {call} got another directory than before. Its state stays in "
@@ -193,9 +199,9 @@ class OpenTraining:
 
     def begin(self) -> None:
         """Notes the training. Call it after a collective, which shows that rank 0 has not refused the directory."""
-        Directory(self.directory).lock(self._known.job, is_checked=False)
+        open_directory(self.directory).lock(self._known.job, is_checked=False)
         if self.directory:
-            SaveNotes(self.memory, own_rank()).order(os.path.abspath(self.directory), self._on_rank_0, self._known.job)
+            SaveNotes(self.memory, own_rank()).order(urls.absolute(self.directory), self._on_rank_0, self._known.job)
             self._check_hosts()
         if self._training not in self._known.trainings:
             self._known = self._known.updated(self._training)
@@ -206,7 +212,7 @@ class OpenTraining:
     def _check_hosts(self) -> None:
         """Names the hosts that don't see the directory of rank 0. Ranks can pass parts on, so the training goes on."""
         hosts = tuple(dict.fromkeys(self._hosts))
-        if len(hosts) == 1 or set(hosts) <= set(self._training.hosts):
+        if len(hosts) == 1 or set(hosts) <= set(self._training.hosts) or store_at(self.directory):
             return
         self._training, directory, probe = self._training._replace(hosts=hosts), Directory(self.directory), None
         with contextlib.ExitStack() as stack:

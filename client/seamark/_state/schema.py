@@ -118,7 +118,7 @@ class Metadata(TypedDict, total=False):
 
     # --- of seamark.track and --auto-resume ---
     objects: str
-    """JSON with the class of each object, and the whole shape of each parameter."""
+    """JSON with the class of each object, the whole shape of each parameter, and what an export needs of each model."""
     gradients: dict[str, Any]
     """By the full names of parameters, the gradients that the next step adds to. A sparse one is a tuple."""
     buckets: list[list[list[int]]]

@@ -34,8 +34,8 @@ from seamark._state.unchanged import UnchangedTensors
 from seamark._state.variables.variables import Variables
 from seamark._torch.ddp import find_earlier_wrappers
 from seamark._torch.group import gather, own_rank, world_size
-from seamark._torch.modules import all_buffers
-from seamark._torch.tensors import local, on_gpu, tensors_in, tree_leaves
+from seamark._torch.modules import all_buffers, non_persistent_buffers
+from seamark._torch.tensors import is_sharded, local, on_gpu, tensors_in, tree_leaves
 
 HOOKS = "state of DDP's communication hook"
 
@@ -82,6 +82,7 @@ class TrackedState(LoopState):
         self._described: dict[str, dict[str, Any]] = {
             "objects": {name: _kind_of(thing) for name, thing in objects.items()},
             "parameters": {name: list(parameter.shape) for name, parameter in self.state.named_parameters().items()},
+            "models": {name: _for_export(model, left_out) for name, model in self.state.models()},
         }
         self._as_json = json.dumps(self._described)
 
@@ -303,6 +304,24 @@ def does_not_fit(where: str, difference: str) -> RestartAbort:
         f"the saved state in {where} does not fit this script: {difference}. Continue with the script that has saved "
         "it, or start again in another directory"
     )
+
+
+def _for_export(model: nn.Module, left_out: Collection[int]) -> dict[str, Any]:
+    """How the model's ``state_dict`` differs from its saved parameters and buffers."""
+    tensors = [*model.named_parameters(remove_duplicate=False), *nn.Module.named_buffers(model, remove_duplicate=False)]
+    first, layers = (
+        {id(tensor): name for name, tensor in reversed(tensors)},
+        list(model.named_modules(remove_duplicate=False)),
+    )
+    return {
+        "tied": {name: first[id(tensor)] for name, tensor in tensors if first[id(tensor)] != name},
+        "temporary": sorted(
+            f"{path}.{key}".lstrip(".") for path, layer in layers for key in non_persistent_buffers(layer)
+        ),
+        "wrappers": [path for path, layer in layers if isinstance(layer, DistributedDataParallel | nn.DataParallel)],
+        "left out": sum(key in left_out for key in first),
+        "sharded buffers": any(map(is_sharded, all_buffers(model))),
+    }
 
 
 def _has_torch_state(thing: object) -> bool:

@@ -1,6 +1,6 @@
 """What the memory and the disk both offer to the engine. ``test_storages.py`` runs the same tests on them.
 
-Another place for checkpoints needs no new `Storage`: it takes over the work of ``disk/directory.py``.
+Another place for checkpoints needs no new `Storage`: it is a ``StateDirectory`` or an ``ObjectStore``.
 """
 
 from __future__ import annotations

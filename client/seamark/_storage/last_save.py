@@ -10,36 +10,44 @@ others do. If not, a host may be lost, so it writes all that it has, with its co
 from __future__ import annotations
 
 import contextlib
-import functools
+import json
+import math
 import os
+import select
 import signal
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 from msgspec.structs import replace
 
-from seamark._storage.disk import snapshot_files
+from seamark._base.environment import save_timeout
+from seamark._objects.locations import store_at
+from seamark._objects.store import StoreError
+from seamark._storage.disk.snapshot_places import InFolder, InStore
 from seamark._storage.memory.description import PREFIX, Description, decode, is_complete
 from seamark._storage.memory.retention import Version
-from seamark._storage.save_order import SaveOrder
+from seamark._storage.save_order import ACCESS, HANDED_OVER, LOOK_EVERY, UPLOADER, SaveOrder
 from seamark._worker.host_memory import SAVE_ORDER, Area, HostMemory, host_memory
 from seamark._worker.notices import print_line, report_last_save, report_save
-from seamark.checkpointing.job_lock import last_job
 
 PATIENCE = 5.0
 """Seconds in which no other host writes anything, after which this one stops waiting for them."""
-LOOK_EVERY = 0.05
+RANKS_STOP_WITHIN = 2.0
+"""Seconds that an upload waits for the snapshot with which the ranks stop."""
 
 
 class LastSave:
     """That of one training on this host."""
 
     def __init__(self, memory: HostMemory, order: SaveOrder) -> None:
-        self._memory, self._order, self._directory = memory, order, Path(order.directory)
-        self._reported = Path(order.reported)
-        self._description_in = functools.cache(snapshot_files.description_in)
+        self._memory, self._order, self._directory = memory, order, order.directory
+        self._reported, self.error = order.reported, ""
+        for variables in memory.headers(ACCESS):
+            os.environ.update(json.loads(variables))
+        store = store_at(order.directory, save_timeout(os.environ) / 2)
+        self._place = InStore(store, order.job) if store else InFolder(order.directory, order.job)
+        self._doubt = store.doubt if store else ""
         self._step, self._saved = order.finished, order.on_disk
 
     def run(self, *, ranks_have_ended: bool) -> bool:
@@ -47,15 +55,22 @@ class LastSave:
         try:
             self._save(ranks_have_ended=ranks_have_ended)
         except OSError as error:
+            self.error = (
+                str(error)
+                if isinstance(error, StoreError)
+                else f"can't write to {self._directory}: {error.strerror or error}"
+            )
             # A job that goes on elsewhere removes these files with its next checkpoint.
             if ranks_have_ended and not isinstance(error, FileNotFoundError):
-                report_save(self._reported, self._step, f"can't write to {self._directory}: {error.strerror or error}")
+                report_save(self._reported, self._step, self.error)
             return False
         return True
 
     def outcome(self) -> str:
         """For a job without a coordinator, which would say it."""
         lost = max(self._order.finished - self._saved, 0)
+        if self._doubt:
+            return f"step {self._saved} may not be saved: {self._doubt}"
         if self._saved == self._order.on_disk and lost:
             return f"the last save to {self._directory} is not complete: the same command goes on from an older one"
         return (
@@ -64,17 +79,17 @@ class LastSave:
 
     def _save(self, *, ranks_have_ended: bool) -> None:
         newer = {found.version for found in self._slots().values() if found.version.step > self._order.on_disk}
-        owner = last_job(self._directory)
-        if owner not in (None, self._order.job) or not self._directory.exists():
-            # A new run would find a state that the user, or the end of the script, has done away with.
+        try:
+            self._place.check_owner()
+        except OSError:
             if newer:
-                raise OSError(f"the job {owner} has used it since" if owner else "it does not exist any more")
+                raise
             return
         if not newer and self._order.on_disk:
             # The ranks have saved a later step themselves, perhaps while this one was written.
-            snapshot_files.remove_until(self._directory, self._order.on_disk - 1)
+            self._place.remove_until(self._order.on_disk - 1)
         # A host may have missed the last vote. But no other one would write a step that is not good.
-        while good := [version for version in newer if version in self._order.good or self._folder(version).exists()]:
+        while good := [version for version in newer if version in self._order.good or self._place.has_begun(version)]:
             version = max(good)
             newer.remove(version)
             self._write(version, is_whole=False)
@@ -83,9 +98,6 @@ class LastSave:
             self._write(version, is_whole=True)
             if self._is_saved(version, waits=len(good) == 1):
                 return
-
-    def _folder(self, version: Version) -> Path:
-        return snapshot_files.folder_of(self._directory, version)
 
     def _slots(self) -> dict[Area, Description]:
         areas = self._memory.areas(PREFIX).values()
@@ -105,41 +117,25 @@ class LastSave:
             list(threads.map(lambda write: self._write_slot(*write), writes))
 
     def _write_slot(self, area: Area, description: Description) -> None:
-        snapshot_files.write(self._directory, description, memoryview(area.map(description.size or 1)))
+        self._place.write(description, memoryview(area.map(description.size or 1)))
         if description.share is not None:
             # Only the coordinator can count the parts on hosts with disks of their own.
             step, attempt, ranks = description.version
-            report_save(self._reported, step, part=description.rank, parts=ranks, attempt=attempt)
+            report_save(self._reported, step, self._doubt, part=description.rank, parts=ranks, attempt=attempt)
 
     def _is_saved(self, version: Version, *, waits: bool) -> bool:
-        folder, size, changed_at = self._folder(version), -1, time.monotonic()
-        while not self._is_complete(folder):
-            if size != (size := _bytes_in(folder)):
+        size, changed_at = -1, time.monotonic()
+        while not is_complete(self._place.descriptions(version)):
+            if size != (size := self._place.progress(version)):
                 changed_at = time.monotonic()
             if not waits or time.monotonic() > changed_at + PATIENCE:
                 return False
-            time.sleep(LOOK_EVERY)
+            time.sleep(self._place.look_every)
         self._saved = version.step
-        report_save(self._reported, version.step)
+        report_save(self._reported, version.step, self._doubt)
         # The step from which this run began stays, because nobody has verified the new one yet.
-        snapshot_files.remove_until(self._directory, self._order.on_disk - 1)
+        self._place.remove_until(self._order.on_disk - 1)
         return True
-
-    def _is_complete(self, folder: Path) -> bool:
-        return is_complete([*filter(None, map(self._description_in, snapshot_files.files_in(folder)))])
-
-
-def _bytes_in(folder: Path) -> int:
-    """-1 if a file was renamed just now, or the folder is missing."""
-    with contextlib.suppress(FileNotFoundError):
-        return sum(map(_size_of, folder.iterdir()))
-    return -1
-
-
-def _size_of(path: Path) -> int:
-    """NFS caches a size for 3 s or more, unless the file is opened."""
-    with open(path, "rb", buffering=0) as file:
-        return os.fstat(file.fileno()).st_size
 
 
 def save_all(memory: HostMemory, *, ranks_have_ended: bool, prints: bool = False) -> bool:
@@ -154,6 +150,19 @@ def save_all(memory: HostMemory, *, ranks_have_ended: bool, prints: bool = False
     return has_no_error
 
 
+def upload_for_ranks(training: HostMemory) -> None:
+    """Until the ranks have ended, uploads the step with which they stop. If they are slow, an older one comes first."""
+    uploaded, hurry_at = -1, time.monotonic() + RANKS_STOP_WITHIN
+    with (area := training.area(UPLOADER)).held():
+        while not select.select([sys.stdin], [], [], LOOK_EVERY)[0] and (order := SaveOrder.read(training)):
+            handed = max(map(int, training.headers(HANDED_OVER)), default=-1)
+            is_final = handed != uploaded and handed == max(order.good, default=(-1,))[0]
+            if is_final or time.monotonic() > hurry_at:
+                (save := LastSave(training, order)).run(ranks_have_ended=False)
+                uploaded, hurry_at = handed if is_final else uploaded, math.inf
+                area.write_header(b"%d %s" % (uploaded, save.error.encode(errors="replace")))
+
+
 def main() -> int:
     """Returns 0 also after an error that it has reported."""
     # Slurm and systemd send their signals to each process of a job, and mean the ranks.
@@ -162,7 +171,11 @@ def main() -> int:
     if (memory := host_memory()) is None:
         print("seamark: this program is started by a keeper, which gives it the memory of a job", file=sys.stderr)
         return 2
-    save_all(memory, ranks_have_ended=False)
+    for latest in memory.groups_with(SAVE_ORDER)[-1:]:
+        if (order := SaveOrder.read(latest)) and store_at(order.directory):
+            upload_for_ranks(latest)
+        else:
+            save_all(memory, ranks_have_ended=False)
     sys.stdin.buffer.read()
     save_all(memory, ranks_have_ended=True, prints="--print" in sys.argv)
     return 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import time
 from collections.abc import Collection
@@ -10,12 +11,17 @@ from typing import NamedTuple
 
 import msgspec
 
+from seamark._base.urls import is_url
+from seamark._objects.credentials import variables_in
 from seamark._storage.memory.description import PREFIX
 from seamark._storage.memory.retention import Version
 from seamark._worker.host_memory import SAVE_ORDER, Area, HostMemory
 
 GOOD, ON_DISK, FINISHED = "good snapshots ", "step on the disk ", "finished steps "
 """Names of areas. These and `SAVE_ORDER` have the rank behind them."""
+ACCESS, HANDED_OVER, UPLOADER = "access to the bucket ", "step for the last save ", "uploader"
+"""More areas, for a bucket. The last save holds the third one while it runs, and writes its results there."""
+UPLOADER_STARTS_WITHIN, LOOK_EVERY = 3.0, 0.02
 
 
 class Finished(NamedTuple):
@@ -75,6 +81,9 @@ class SaveNotes:
 
     def order(self, directory: str, reported: str, job: str) -> None:
         """Says where the last save belongs."""
+        if is_url(directory):
+            # The script may have set these itself. Only the processes of this job can read its memory.
+            self._write(ACCESS, json.dumps(variables_in(os.environ)).encode())
         self._write(SAVE_ORDER, os.fsencode(f"{directory}\0{reported}\0{job}"))
 
     def good(self, versions: Collection[Version]) -> None:
@@ -91,6 +100,27 @@ class SaveNotes:
             if area.is_held():
                 with area.held():
                     pass
+
+    def hand_over(self, step: int) -> bool:
+        """Says that the ranks stop with the snapshot of this step. Returns whether a last save runs on this host."""
+        self._write(HANDED_OVER, b"%d" % step)
+        end = time.monotonic() + UPLOADER_STARTS_WITHIN
+        while self._memory and time.monotonic() < end:
+            if self._memory.area(UPLOADER).is_held():
+                return True
+            time.sleep(LOOK_EVERY)
+        return False
+
+    def wait_for_result(self, step: int) -> str:
+        """Waits until the last save has uploaded this host's share of a step. Returns its error, if it has one."""
+        assert self._memory is not None
+        area = self._memory.area(UPLOADER)
+        while area.is_held():
+            done, _, error = area.read_header().partition(b" ")
+            if done == b"%d" % step:
+                return error.decode(errors="replace")
+            time.sleep(LOOK_EVERY)
+        return "the process of the last save has ended"
 
     def _write(self, name: str, header: bytes) -> None:
         # If the memory is full, no snapshot is taken either, and that is reported.

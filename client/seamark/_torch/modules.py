@@ -16,6 +16,8 @@ STRUCTURE = frozenset({SUBMODULES, "_parameters", "_buffers"})
 """The attributes with all that a module has registered."""
 INTERNALS = frozenset(name for name in vars(nn.Module()) if "hook" in name) - {"_forward_hooks", "_forward_pre_hooks"}
 """Its other private attributes, but for the hooks that can change what it computes."""
+WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module", "_forward_module")
+"""The attributes in which wrappers of torch and Lightning keep a module."""
 
 own_buffers: Callable[[Any], dict[str, Any]] = attrgetter("_buffers")
 """The dict in which a module keeps them. Unlike ``named_buffers``, it has those that are None, and can be changed."""
@@ -42,3 +44,11 @@ def has_reducer(thing: object) -> bool:
 def scaler_stages(scaler: object) -> Any:
     """A GradScaler's dict of how far each optimizer is in this step; None if the scaler is turned off."""
     return getattr(scaler, "_per_optimizer_states", None)
+
+
+def public_name(name: str, wrappers: Iterable[str] = ()) -> str:
+    """A parameter's name without what compilation, activation checkpointing and these DDP wrappers have added."""
+    for path in sorted(wrappers, reverse=True):
+        inner = f"{path}.module.".lstrip(".")
+        name = f"{path}.".lstrip(".") + name.removeprefix(inner) if name.startswith(inner) else name
+    return ".".join(part for part in name.split(".") if part not in WRAPPED)

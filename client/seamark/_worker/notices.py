@@ -5,12 +5,12 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-import os
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from seamark._base import urls
 from seamark._base.environment import WorkerEnvironment
 from seamark._base.exceptions import MissingEnvironmentError
 from seamark._base.passwords import without_passwords
@@ -75,7 +75,7 @@ def some(texts: Sequence[str], between: str) -> str:
 
 
 def report_save(
-    directory: Path | None, step: int, error: str = "", *, part: int = 0, parts: int = 1, attempt: str = ""
+    directory: str | Path | None, step: int, error: str = "", *, part: int = 0, parts: int = 1, attempt: str = ""
 ) -> None:
     """Report that a step is on the disk, or why it is not. A failure is a problem of the job until a save succeeds.
 
@@ -98,23 +98,23 @@ def report_save(
     _send_save(directory=name, step=step, error=_sendable(error), part=part, parts=parts, attempt=attempt)
 
 
-def report_found(directory: Path | None, step: int | None) -> None:
+def report_found(directory: str | Path | None, step: int | None) -> None:
     """Report the newest complete step in a directory, which an earlier run may have saved; None if it has none."""
     _send_save(directory=_name(directory), step=-1 if step is None else step, found=True)
 
 
-def report_training(directory: Path | None) -> None:
+def report_training(directory: str | Path | None) -> None:
     """Report that the steps from now on are those of the training with this directory; None if it has none."""
     _send_save(training=_name(directory))
 
 
-def report_last_save(directory: Path, step: int, finished: int) -> None:
+def report_last_save(directory: str | Path, step: int, finished: int) -> None:
     """Report that this host begins to save a step from its memory, and that it knows of so many finished steps."""
     _send_save(training=_name(directory), saves=step, finished=finished)
 
 
-def _name(directory: Path | None) -> str:
-    return _sendable(os.path.abspath(directory)) if directory else ""
+def _name(directory: str | Path | None) -> str:
+    return _sendable(urls.absolute(directory)) if directory else ""
 
 
 def _sendable(text: str) -> str:

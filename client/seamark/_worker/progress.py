@@ -53,7 +53,7 @@ _PID, _START_TIME, _MARK, _NAMES_BYTES, _NAMES = range(160, 165)
 _LAUNCHED = range(400, 400 + MOST_LAUNCHED)
 _FIELD_BITS = 21
 # The fields of ``KeptSnapshots``. The first word is 0 until there are any.
-_SNAPSHOTS = range(464, 472)
+_SNAPSHOTS = range(464, 473)
 # The number of the ``ping()`` for which the agent waits longer (``_worker/hangs/slow_lines.py``); 0 for none.
 _SLOW_PING = 479
 # How far the function has got since it was entered (``_worker/progress_signs.py``).
@@ -195,6 +195,7 @@ class KeptSnapshots(NamedTuple):
     has_room: bool
     wants_copies: bool
     has_room_for_copies: bool
+    next_save: int = -1
 
 
 class _Number:
@@ -536,16 +537,18 @@ class ProgressPage:
     @property
     def snapshots(self) -> KeptSnapshots | None:
         """None unless the worker is rank 0 of a training."""
-        is_set, in_memory, on_other_host, microseconds, millionths, *flags = map(self._words.__getitem__, _SNAPSHOTS)
+        is_set, in_memory, on_other_host, microseconds, millionths, *flags, left = map(
+            self._words.__getitem__, _SNAPSHOTS
+        )
         numbers = in_memory - 1, on_other_host - 1, microseconds / 1e6, min(millionths / 1e6, 1.0)
-        return KeptSnapshots(*numbers, *map(bool, flags)) if is_set else None
+        return KeptSnapshots(*numbers, *map(bool, flags))._replace(next_save=left - 1) if is_set else None
 
     @snapshots.setter
     def snapshots(self, kept: KeptSnapshots | None) -> None:
         if kept is not None:
             words = kept.in_memory + 1, kept.on_other_host + 1, round(kept.seconds * 1e6), round(kept.share * 1e6)
             flags = kept.has_room, kept.wants_copies, kept.has_room_for_copies
-            for word, value in zip(_SNAPSHOTS[1:], (*words, *flags), strict=True):
+            for word, value in zip(_SNAPSHOTS[1:], (*words, *flags, kept.next_save + 1), strict=True):
                 self._words[word] = value
         self._words[_SNAPSHOTS[0]] = kept is not None
 

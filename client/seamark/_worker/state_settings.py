@@ -10,6 +10,7 @@ from typing import Any, Literal, NamedTuple
 
 from seamark._base.environment import (
     DEFAULT_SAVE_TIMEOUT,
+    KEEP_HOURS,
     KEPT_SAVES,
     MAX_OVERHEAD,
     MIRROR_EVERY,
@@ -33,6 +34,7 @@ class StateSettings(NamedTuple):
         mirror_every: the least seconds between two copies to another host; None as for saves.
         mirror_interface: the network interface for these copies; empty for that of all Gloo groups.
         save_timeout: seconds that a save may take when the job is stopped.
+        keep_hours: one further checkpoint stays for every so many hours.
     """
 
     max_overhead: Overhead = "auto"
@@ -41,6 +43,7 @@ class StateSettings(NamedTuple):
     mirror_every: float | None = None
     mirror_interface: str = ""
     save_timeout: float = DEFAULT_SAVE_TIMEOUT
+    keep_hours: float | None = None
 
     @classmethod
     def read(cls, environ: Mapping[str, str] = os.environ) -> StateSettings:
@@ -73,6 +76,13 @@ def _seconds(text: str) -> float:
     raise ValueError("is no number of seconds: set it to 0 or more, such as 60, or to never")
 
 
+def _hours(text: str) -> float:
+    with contextlib.suppress(ValueError):
+        if 0 < (hours := float(text)) < math.inf:
+            return hours
+    raise ValueError("is no number of hours: set it to more than 0, such as 6 or 0.5")
+
+
 def _count(text: str) -> int:
     if text.isdecimal() and int(text) > 0:
         return int(text)
@@ -90,6 +100,7 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     MAX_OVERHEAD: _share,
     SAVE_EVERY: _seconds,
     KEPT_SAVES: _count,
+    KEEP_HOURS: _hours,
     MIRROR_EVERY: _seconds,
     MIRROR_INTERFACE: _interface,
     SAVE_TIMEOUT: parse_save_timeout,

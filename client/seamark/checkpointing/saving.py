@@ -9,7 +9,7 @@ import os
 import stat
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from pathlib import Path
@@ -102,6 +102,7 @@ def save_behind(
     payload: object,
     keep: int,
     streaming: Streaming | None = None,
+    spared: Collection[int] = (),
 ) -> Path:
     """Do what `save` promises, unless the guard refuses. None is for a state that can't be wrong.
 
@@ -116,14 +117,19 @@ def save_behind(
     page = _page()
     with page.saving() if page is not None else nullcontext(), writing():
         _save(folder, path, payload, guard, streaming)
-    if page is not None:
-        page.saved(step)
+    note_saved(step)
     try:
         with writing():
-            remove_older(folder, step, keep - 1)
+            remove_older(folder, step, keep - 1, spared)
     except OSError as error:
         _log.warning("Old checkpoints in %s stay: %s. That of step %d is saved.", folder, error, step)
     return path
+
+
+def note_saved(step: int) -> None:
+    """Tell the agent that the job has got further."""
+    if (page := _page()) is not None:
+        page.saved(step)
 
 
 @contextmanager
@@ -400,8 +406,8 @@ def _has_content(path: Path, size: int, digest: str) -> bool:
         return False
 
 
-def remove_older(folder: Path, step: int, keep: int) -> None:
-    """Keep the `keep` newest complete checkpoints before `step`, and remove Seamark's older ones.
+def remove_older(folder: Path, step: int, keep: int, spared: Collection[int] = ()) -> None:
+    """Keep the `keep` newest complete checkpoints before `step` and the `spared` ones. Remove Seamark's others.
 
     Each ``.pt`` is removed from disk before its marker. Without the marker it would look like another program's, and
     stay.
@@ -413,7 +419,7 @@ def remove_older(folder: Path, step: int, keep: int) -> None:
             continue
         state = _state_of_own(path)
         if state is not None and keep == 0:
-            doomed.append(path)
+            doomed += [path] * (older not in spared)
         elif state == "whole":
             keep -= 1
     # A process may have a thousand open files, and each lock needs one.

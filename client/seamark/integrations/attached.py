@@ -43,6 +43,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
+from seamark._base import urls
 from seamark._base.environment import TRAINER_DIR
 from seamark._base.user_code import FRAMEWORKS, is_users_class
 from seamark._engine.save_schedule import FOR_AUTO_RESUME
@@ -111,10 +112,11 @@ class AttachedTraining:
             self.recorded = None if output is None else RecordedTraining(None, str(output), name, is_first=is_first)
             directory = self.recorded.directory if self.recorded else ""
             self._was_interrupted = (
-                self.recorded is not None and self.recorded.was_there and os.path.abspath(directory) not in _has_ended
+                self.recorded is not None and self.recorded.was_there and urls.absolute(directory) not in _has_ended
             )
             self.run.open(directory, "the trainer")
             if self.recorded:
+                self.run.may_go_back = self.recorded.is_last_saved
                 self.recorded.open(has_begun=self.has_begun)
         # With the flag, the run's record leads a later job to the directory.
         is_lost = is_first and not RUN.pid and not os.environ.get(TRAINER_DIR)
@@ -336,7 +338,7 @@ class AttachedTraining:
 
     def _note_end(self, *, has_ended: bool) -> None:
         if self.directory:
-            _has_ended[os.path.abspath(self.directory)] = has_ended
+            _has_ended[urls.absolute(self.directory)] = has_ended
             if RUN.pid:
                 RUN.is_unfinished = not all(_has_ended.values())
             else:
@@ -345,8 +347,8 @@ class AttachedTraining:
 
 def about_later_runs(directory: str, command: Sequence[str]) -> str:
     """How a later run finds the state in this directory, if it probably won't by itself; otherwise an empty text."""
-    output = os.path.dirname(os.path.abspath(directory))
-    dates = DATE.findall(os.path.relpath(output))
+    output = os.path.dirname(urls.absolute(directory))
+    dates = DATE.findall(urls.relative(output))
     # The user's own words are the same in the next run, but a launcher's command may make new ones each time.
     is_typed = not launched.is_below_launcher() and all(date in " ".join(command) for date in dates)
     if not dates or is_typed:

@@ -20,7 +20,9 @@ from torch.utils.data import DataLoader, Dataset
 
 from seamark._base.exceptions import RestartAbort
 from seamark._base.patching import replaced, wrapped
+from seamark._base.urls import is_url
 from seamark._engine.training_run import explained
+from seamark._objects.locations import problem_with
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
 from seamark._state.stateful import Value
 from seamark._torch.group import own_rank, world_size
@@ -32,6 +34,7 @@ from seamark.integrations.attaching import Unsupported, attaching, refuse, relea
 from seamark.integrations.attributes import SCALARS, Holder
 from seamark.integrations.lightning_data import Loaders
 from seamark.integrations.lightning_files import Files
+from seamark.integrations.runs.directory import saved_at
 from seamark.integrations.runs.names import DIRECTORY
 
 OLDEST, NEWEST = (2, 5), (2, 6)
@@ -66,8 +69,7 @@ def _resuming(trainer: Any) -> Iterator[None]:
         elif auto_resume.is_on() or _has_callback(trainer, "AutoResume"):
             with attaching(hooks := stack.enter_context(contextlib.ExitStack())):
                 refuse(why_not(trainer))
-                root = os.getcwd() if "://" in trainer.default_root_dir else trainer.default_root_dir
-                training = hooks.enter_context(AttachedTraining(root, _directory_of_command()))
+                training = hooks.enter_context(AttachedTraining(_root_of(trainer), _directory_of_command()))
                 hooks.enter_context(AsWithoutSeamark(trainer, training).attached())
 
     with contextlib.ExitStack() as stack:
@@ -77,6 +79,16 @@ def _resuming(trainer: Any) -> Iterator[None]:
         _fitting.append(trainer)
         stack.callback(_fitting.pop)
         yield
+
+
+def _root_of(trainer: Any) -> str:
+    """Where the state belongs. Up to release 0.4.0, that was the working directory for any URL."""
+    root, local = str(trainer.default_root_dir), os.getcwd()
+    if not is_url(root):
+        return root
+    if problem := problem_with(root):
+        tell_user(f"the state is not saved to default_root_dir, because {problem}")
+    return local if problem or saved_at(f"{local}/{_directory_of_command()}") else root
 
 
 def _directory_of_command() -> str:

@@ -17,6 +17,7 @@ import torch
 from torchtitan.trainer import Trainer
 
 from seamark._base.patching import patch, replaced, wrapped
+from seamark._objects.locations import problem_with
 from seamark._state.stateful import Value
 from seamark._torch.group import own_rank
 from seamark._torch.hooks import replayed_update
@@ -62,7 +63,7 @@ def why_not(trainer: Trainer) -> str:
         return f"it needs torchtitan {' or '.join(TESTED)}, and this is {VERSION} ({error})"
     reasons = {
         f"its communication is {parts.communication}": parts.communication != "default",
-        "its dump_folder is a URL: name a directory": "://" in str(parts.directory),
+        f"its dump_folder can't be used ({(problem := problem_with(str(parts.directory)))})": problem,
         f"it runs on {parts.device.type}": parts.device.type != "cuda",
     }
     return next((reason for reason, holds in reasons.items() if holds), "")

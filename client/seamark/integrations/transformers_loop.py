@@ -23,6 +23,7 @@ import transformers.trainer
 from transformers import Trainer, TrainerCallback
 
 from seamark._base.patching import patch, replaced, wrapped
+from seamark._base.urls import is_url
 from seamark._torch.group import gather
 from seamark._worker.notices import tell_user
 from seamark.integrations import auto_resume, deepspeed_engine, found_trainings
@@ -94,6 +95,10 @@ def attach() -> None:
             with attaching(hooks):
                 refuse(why_not(trainer, is_trial=trial is not None))
                 training = hooks.enter_context(AttachedTraining(trainer.args.output_dir))
+                if is_url(output := trainer.args.output_dir):
+                    tell_user(
+                        f"transformers knows no URLs: it writes its own checkpoints to the local folder {Path(output)}"
+                    )
                 hooks.enter_context(TrainerLoop(trainer, training, is_named=True).attached())
                 has_snapshot = training.run.prefers_snapshot()
                 resume_from_checkpoint = None if has_snapshot else _usable(resume_from_checkpoint, trainer)

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from seamark._base import source_files
+from seamark._base.urls import absolute, is_url
 from seamark.verifying.records import ProbePlan, RunFiles, Stop
 
 TORCH_FILES = (".pt", ".pth", ".ckpt", ".bin", ".tar")
@@ -80,7 +81,7 @@ class FileGuard:
     def before_write(self, path: Any) -> None:
         """Raises a PermissionError, and stops the run, if the path leads to a place of the user."""
         if not self._is_own(os.fsdecode(path)):
-            self._refuse("write", os.path.abspath(os.fsdecode(path)))
+            self._refuse("write", absolute(os.fsdecode(path)))
 
     def before_resume(self) -> None:
         """The same if an optimizer is about to get its state from a file of the user."""
@@ -91,6 +92,8 @@ class FileGuard:
             self._refuse("resume", path)
 
     def _is_own(self, path: str) -> bool:
+        if is_url(path):
+            return False
         real = os.path.realpath(path)
         # Libraries share memory by files in /dev/shm itself. A directory there may have the user's checkpoints.
         is_system = is_within(real, SYSTEM) and not is_within(os.path.dirname(os.path.dirname(real)), ["/dev/shm"])

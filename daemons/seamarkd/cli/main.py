@@ -27,6 +27,7 @@ Exit codes:
 
 COMMANDS = {
     "cancel": "control",
+    "checkpoints": "checkpoints",
     "doctor": "checks.doctor",
     "down": "suite.down",
     "drain": "control",
@@ -71,6 +72,7 @@ def cli() -> None:
       seamark run --standalone --nproc-per-node 4 train.py --steps 1000
       seamark verify --nproc-per-node 2 train.py      does the script really survive a fault?
       seamark why                     what failed, and how long each restart took
+      seamark checkpoints list .      the saved steps; export writes the weights of one
 
     \b
     Several jobs or hosts, with the daemons in the background (the suite):

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from seamark._base.urls import url_problem
+from seamark._base.urls import real, url_problem
 
 config_option = click.option(
     "--config",
@@ -30,3 +30,24 @@ class LocalPath(click.Path):
         if problem := url_problem(value):
             self.fail(problem, param, ctx)
         return super().convert(value, param, ctx)
+
+
+class PathOrBucket(click.ParamType[str]):
+    """A directory, or the URL of a folder in a bucket. The value is absolute."""
+
+    name = "PATH|URL"
+
+    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        # Imported only here: most commands have no such option.
+        from seamark._objects.locations import problem_with
+
+        if problem := problem_with(str(value)):
+            self.fail(problem, param, ctx)
+        return real(str(value))
+
+
+jobs_option = click.option(
+    "--checkpoint-dir",
+    type=PathOrBucket(),
+    help="Show the jobs that had this --checkpoint-dir, also those of other machines.",
+)

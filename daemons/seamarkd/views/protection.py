@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from seamark._base.urls import is_url
 from seamark.protocol.messages import IN_MEMORY, ON_DISK, ON_OTHER_HOST, JobStatus, Protection
+from seamarkd.common.counts import counted
 from seamarkd.views.pace import describe_slowness, has_changed, step_time
 from seamarkd.views.text import duration
 
@@ -24,7 +26,15 @@ def protection_facts(job: JobStatus) -> list[tuple[str, str]]:
         return []
     has_snapshots = job.tracked or IN_MEMORY in found.kept
     places = [*[IN_MEMORY] * has_snapshots, *[ON_OTHER_HOST] * found.wants_copies, ON_DISK]
-    facts = [(PLACES[place], _kept(found, place)) for place in places if has_snapshots or place in found.kept]
+    names = PLACES | ({ON_DISK: "in the bucket"} if is_url(found.directory) else {})
+    facts = [(names[place], _kept(found, place)) for place in places if has_snapshots or place in found.kept]
+    if found.next_save >= 0:
+        facts.append(("next save", f"in {duration(found.next_save)}" if found.next_save else "due"))
+    if found.host_loss >= 0 and found.directory:
+        is_safe = is_url(found.directory) or ON_OTHER_HOST in found.kept or ON_DISK not in found.kept
+        facts.append(
+            ("a lost machine costs", counted(found.host_loss, "step") + ", or all if it has the disk" * (not is_safe))
+        )
     if not has_snapshots:
         facts.insert(0, ("snapshots", "none"))
     elif found.seconds:

@@ -3,26 +3,28 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import mmap
 import os
 import secrets
 import shutil
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
 
+from seamark._objects.mount import Mount
 from seamark._state.schema import Metadata, PackedState, Shard, metadata
 from seamark._storage.disk import snapshot_files
+from seamark._storage.disk.state_directory import SavedFile, StateDirectory, name_of_part
 from seamark._worker.notices import tell_user
 from seamark.checkpointing.files import make_directory, names_in, path_of, steps
 from seamark.checkpointing.job_lock import lock_directory
 from seamark.checkpointing.places import place_for_saving
 from seamark.checkpointing.reading import examine, load
 from seamark.checkpointing.saving import SaveGuard, remove, remove_older, save_behind
-from seamark.checkpointing.streams import Streaming
 
 KEPT = 3
 """The least saved steps of a part while it is not known which are complete. Faults may have interrupted two saves."""
@@ -64,56 +66,45 @@ class SavedSnapshot:
             return memoryview(bytearray(self._path.read_bytes()))
 
 
-class Directory:
-    """That of one training, as this rank sees it. No method needs another rank, and any thread may call one.
+class Directory(StateDirectory):
+    """An ordinary directory."""
 
-    Attributes:
-        kept: the number of saves that the user wants to keep.
-        streaming: can cancel a write.
-    """
+    path: Path
 
     def __init__(self, path: str, kept: int = KEPT) -> None:
-        self._name, self.path, self.kept = path, Path(path), kept
-        self.streaming = Streaming()
+        super().__init__(Mount(path), kept)
+        self._name, self.path = path, Path(path)
 
-    def lock(self, job: str, *, is_checked: bool) -> None:
-        """Marks it as used by a job. If it is checked, raises `WrongDirectory` while another job does so."""
+    def lock(self, job: str, *, is_checked: bool, is_new: bool = False) -> None:
         lock_directory(self._name, job, is_checked=is_checked)
 
     def remove(self) -> None:
-        """Removes it with all that is in it."""
         shutil.rmtree(self.path, ignore_errors=True)
 
     def of(self, part: Shard) -> Path:
         """Where the checkpoints of a part are."""
-        return self.path / "-".join(["shard", *map(str, part)]) if part else self.path
+        return self.path / name_of_part(part)
 
     def parts(self) -> list[Shard]:
-        """Those that have a place here, with or without steps."""
         names = (found.name.split("-")[1:] for found in self.path.glob("shard-*"))
         return [(), *(tuple(map(int, numbers)) for numbers in names if all(map(str.isdecimal, numbers)))]
 
     def add(self, part: Shard) -> None:
-        """Makes the place for a part. If that fails, the first write reports it."""
         with contextlib.suppress(OSError):
             make_directory(self.of(part))
 
     def steps(self, part: Shard) -> set[int]:
-        """Those that were written to their end."""
         names = names_in(self.of(part))
         return steps(names, ".pt") & steps(names, ".done")
 
     def snapshot_steps(self) -> set[int]:
-        """Those of which the last save of a job has written anything."""
         return set(snapshot_files.folders_in(self.path).values())
 
     def snapshots(self, step: int) -> list[SavedSnapshot]:
-        """The files of such a step."""
         folders = (folder for folder, saved in snapshot_files.folders_in(self.path).items() if saved == step)
         return [SavedSnapshot(path) for folder in folders for path in snapshot_files.files_in(folder)]
 
     def drop_snapshots(self, step: int) -> None:
-        """Removes those that a complete checkpoint of this step replaces."""
         snapshot_files.remove_until(self.path, step)
 
     @contextlib.contextmanager
@@ -137,7 +128,6 @@ class Directory:
         return False
 
     def seconds_for(self, size: int) -> float:
-        """Measures how long so many bytes take to reach the disk."""
         # Some file systems compress zeros.
         piece = os.urandom(1 << 20)
         with self.probe() as name, open(self.path / name, "wb") as file:
@@ -148,7 +138,6 @@ class Directory:
             return time.monotonic() - began
 
     def verify(self, part: Shard, step: int) -> None:
-        """Raises a CheckpointError if a part is missing or damaged."""
         examine(path_of(self.of(part), step))
 
     def read(self, part: Shard, step: int) -> Any:
@@ -169,7 +158,6 @@ class Directory:
         return load(checkpoint)
 
     def read_metadata(self, part: Shard, step: int) -> Metadata | None:
-        """That of a part, whose tensors are neither read nor verified; None if it can't be read."""
         try:
             return metadata(_mapped(path_of(self.of(part), step)))
         except Exception:  # torch has many errors for a damaged file
@@ -178,20 +166,42 @@ class Directory:
     def write(
         self, part: Shard, step: int, state: PackedState, guard: SaveGuard | None, complete: int | None = None
     ) -> None:
-        """Writes a part whole or not at all, and removes old ones (`steps_to_keep`). ``guard`` may refuse it."""
-        earlier: set[int] = set()
+        earlier, pinned = set[int](), set[int]()
         # The save explains what is wrong with the directory.
         with contextlib.suppress(OSError):
+            pinned = set(self.pinned())
             earlier = {other for other in self.steps(part) if other < step}
             if complete is not None and complete in earlier:
                 # The last write may have had to keep more than is wanted.
-                remove_older(self.of(part), complete, self.kept - 1)
+                remove_older(self.of(part), complete, self.kept - 1, pinned)
         keep = steps_to_keep(self.kept, earlier, complete, is_divided=bool(part))
-        save_behind(guard, self.of(part), step, state, keep, self.streaming)
+        save_behind(guard, self.of(part), step, state, keep, self.streaming, pinned)
 
     def drop(self, part: Shard, step: int) -> None:
-        """Removes a part."""
         remove(self.of(part), step)
+
+    def drop_after(self, step: int) -> None:
+        snapshot_files.remove_until(self.path, math.inf, after=step)
+        for part in self.parts():
+            for later in self.steps(part):
+                if later > step:
+                    self.drop(part, later)
+
+    def drop_other_parts(self, parts: Sequence[Shard], complete: int) -> None:
+        with contextlib.suppress(OSError):
+            own = self.steps(parts[0])
+            for part in set(self.parts()) - set(parts) if complete in own and len(own) >= self.kept else ():
+                for step in self.steps(part).difference(own, self.pinned()):
+                    if step < complete:
+                        self.drop(part, step)
+
+    def files(self) -> Iterator[SavedFile]:
+        paths = [(step, False, path_of(self.of(part), step)) for part in self.parts() for step in self.steps(part)]
+        folders = snapshot_files.folders_in(self.path).items()
+        paths += [(step, True, path) for folder, step in folders for path in snapshot_files.files_in(folder)]
+        for step, is_snapshot, path in paths:
+            with contextlib.suppress(FileNotFoundError):
+                yield SavedFile(step, is_snapshot, path.stat().st_size, path.stat().st_mtime)
 
 
 def _mapped(path: Path) -> Any:

@@ -14,12 +14,15 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
+from seamark._base import urls
 from seamark._base.environment import SAVE_TIMEOUT
 from seamark._state.layout import Fingerprint, layout_of
 from seamark._state.schema import PackedState, Shard, entries, metadata
 from seamark._state.state_dicts import copied
-from seamark._storage.disk.directory import Directory
+from seamark._storage.disk import rollback
+from seamark._storage.disk.object_directory import open_directory
 from seamark._storage.disk.reader import StateReader, newest_step
+from seamark._storage.disk.state_directory import StateDirectory
 from seamark._storage.interface import Found, Storage, Template
 from seamark._storage.memory.index import SnapshotView
 from seamark._storage.memory.packing import Packed
@@ -58,9 +61,13 @@ class DiskStorage(Storage):
         last_seconds: how long this rank's last write has taken.
         kept: the number of saves that are kept. The disk needs room for one more.
         has_left_out: whether `read` has passed a step that is not complete.
+        wanted_step: set it to have `read` go back to that step.
+        has_gone_back: whether it has done so, and `confirm_rollback` is still due.
     """
 
-    def __init__(self, directory: Directory, call: Call, shards: Sequence[Shard], memory: HostMemory | None) -> None:
+    def __init__(
+        self, directory: StateDirectory, call: Call, shards: Sequence[Shard], memory: HostMemory | None
+    ) -> None:
         self._directory, self._call, self._shards, self._rank = directory, call, shards, own_rank()
         if os.getpid() not in _writers:
             # Starting a thread takes locks of Python's own, which the interrupt of a restart would leave locked.
@@ -79,6 +86,8 @@ class DiskStorage(Storage):
         self._unreported: int | None = None
         """The step of the snapshot that this rank writes."""
         self.kept, self.has_left_out, self.last_seconds = directory.kept, False, 0.0
+        self.wanted_step: int | None = None
+        self.has_gone_back = False
         # The time is in the host's memory, so that a job with frequent faults saves too.
         self._clock = memory.area("last save") if memory and self._rank == 0 else None
         self.began = float((self._clock and self._clock.read_header()) or time.monotonic())
@@ -86,20 +95,31 @@ class DiskStorage(Storage):
 
     def read(self, template: Template) -> Found | None:
         """See `Storage`. Raises `MissingPart` if more is missing than an interrupted save can explain."""
+        self._directory.look_again()
         if self._rank == 0:
             # The job may be stopped before it saves anything, and then says what an earlier run has saved.
             report_found(self._directory.path, newest_step(self._directory))
         reader = StateReader(self._directory, list(self._shards))
-        found, self.has_left_out = (
-            reader.read_newest(template, is_new_job=not self._call.restarts),
-            bool(reader.left_out),
+        found = (
+            None
+            if self.wanted_step is None
+            else rollback.roll_back(self._directory, reader, template, self.wanted_step)
         )
+        self.has_gone_back = found is not None
+        found = found or reader.read_newest(template, is_new_job=not self._call.restarts)
+        self.has_left_out = bool(reader.left_out)
         self._complete = found.step if found and not found.is_snapshot else None
         self._notes.on_disk(found.step if found else 0)
         if self._rank == 0 and self._directory.snapshot_steps():
             # Only now are the other hosts' files known, and the checksums verified.
             report_found(self._directory.path, found.step if found else None)
         return found
+
+    def confirm_rollback(self, step: int) -> None:
+        """Deletes the steps after the one to which `read` has gone back."""
+        self.has_gone_back = False
+        rollback.confirm(self._directory, step)
+        report_found(self._directory.path, step)
 
     def write(self, step: int, state: PackedState) -> str:
         """See `Storage`. Raises an InvalidStateError if NCCL has failed on a rank, which may have sent wrong values."""
@@ -127,6 +147,21 @@ class DiskStorage(Storage):
             with self._call.saving():
                 self._notes.wait_for_writer()
 
+    def leave_to_last_save(self, step: int) -> str | None:
+        """Lets the hosts upload the snapshot of this step, so that a bucket gets the state only once.
+
+        Returns:
+            Why the step is not saved, or an empty text. None if the ranks have to write it themselves.
+        """
+        if not self._directory.has_manifests or not on_all_ranks(has_sigterm()):
+            return None
+        with self._call.saving():
+            if not on_all_ranks(self._notes.hand_over(step)):
+                return None
+            with writing():
+                error = self._notes.wait_for_result(step)
+            return next(filter(None, gather(error)), "")
+
     def measure_speed(self, share: int) -> None:
         """Warns if the last save would take too long. All ranks write a probe at the same time, as they would then."""
 
@@ -147,9 +182,11 @@ class DiskStorage(Storage):
         """Prepares the last write, which `write_postponed` can then make without the other ranks."""
         if part := self._own_part(snapshot.fingerprints(), snapshot.select, None):
             # Until then the script may change its working directory, or remove its output.
-            self._directory = directory = Directory(os.path.abspath(self._directory.path), self.kept)
+            self._directory = directory = open_directory(urls.absolute(self._directory.path), self.kept)
             directory.add(())
-            _postponed[os.getpid()] = lambda: self._write(step, part, snapshot) if directory.path.exists() else None
+            _postponed[os.getpid()] = lambda: (
+                self._write(step, part, snapshot) if directory.has_manifests or os.path.exists(directory.path) else None
+            )
 
     # --- in the background ---------------------------------------------------------------------------------
 
@@ -194,8 +231,8 @@ class DiskStorage(Storage):
                 with writing():
                     self._directory.verify(part, step)
                     if part and (self._directory.read_metadata(part, step) or {}).get("attempt") != attempt:
-                        why = self._last[1] or f"step {step} in {self._directory.of(part)} is of another attempt"
-            except CheckpointError as error:
+                        why = self._last[1] or f"step {step} in {self._directory.path} is of another attempt"
+            except (CheckpointError, OSError) as error:
                 why = self._last[1] or str(error)
         return self._agree_on_error(step, why)
 
@@ -243,6 +280,10 @@ class DiskStorage(Storage):
                     self._incomplete = None
                 if self._complete is not None:
                     self._directory.drop_snapshots(self._complete)
+                    if self._rank == 0:
+                        self._directory.drop_other_parts(parts, self._complete)
+                    if self._rank == 0 and (hours := StateSettings.read().keep_hours):
+                        self._directory.pin_if_due(self._complete, hours)
                 state = state_of_part() | entries(parts=parts)
                 attempt = metadata(state).get("attempt") or ""
                 self._replace(parts[self._rank], step, state, guard)
@@ -252,9 +293,9 @@ class DiskStorage(Storage):
             self._last = step, str(error) or repr(error)
             if self._directory.streaming.is_cancelled:
                 return
-        known = sorted(set(parts))
+        known, failure = sorted(set(parts)), self._last[1] or self._directory.store.doubt
         report_save(
-            self._directory.path, *self._last, part=known.index(parts[self._rank]), parts=len(known), attempt=attempt
+            self._directory.path, step, failure, part=known.index(parts[self._rank]), parts=len(known), attempt=attempt
         )
 
     def _replace(self, part: Shard, step: int, state: PackedState, guard: SaveGuard | None) -> None:

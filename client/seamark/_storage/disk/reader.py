@@ -12,10 +12,11 @@ from seamark._state.layout import check_divisible, similar_rank
 from seamark._state.resharding import NewPart
 from seamark._state.schema import KEYS, Shard, metadata
 from seamark._state.transfer import exchange
-from seamark._storage.disk.directory import KEPT, Directory
+from seamark._storage.disk.directory import KEPT
+from seamark._storage.disk.state_directory import StateDirectory, name_of_part
 from seamark._storage.interface import Found, Template
 from seamark._storage.memory.description import is_complete
-from seamark._storage.memory.index import SnapshotFinder, own_host
+from seamark._storage.memory.index import HasSnapshot, SnapshotFinder, own_host
 from seamark._torch.group import gather, own_rank
 from seamark._worker.notices import tell_user
 from seamark.checkpointing.marks import CheckpointError
@@ -45,20 +46,22 @@ class StateReader:
         parts: by rank, its place in the device mesh.
     """
 
-    def __init__(self, directory: Directory, parts: list[Shard]) -> None:
+    def __init__(self, directory: StateDirectory, parts: list[Shard]) -> None:
         self._rank = own_rank()
         self._shards = self._parts = parts
         self._directory = directory
         self.left_out: dict[int, list[Shard]] = {}
         """The saved steps that were not complete, newest first, and the parts that the model had then."""
 
-    def read_newest(self, template: Template, *, is_new_job: bool = False) -> Found | None:
-        """As ``DiskStorage.read``."""
+    def read_newest(self, template: Template, *, is_new_job: bool = False, only: int | None = None) -> Found | None:
+        """As ``DiskStorage.read``. With ``only``, no other step counts."""
         parts = {*self._parts, *self._directory.parts()}
         told = gather(({part: self._directory.steps(part) for part in parts}, self._directory.snapshot_steps()))
         seen: list[dict[Shard, set[int]]] = [checkpoints for checkpoints, _ in told]
         of_checkpoints = set().union(*(found for rank in seen for found in rank.values()))
         of_snapshots: set[int] = set().union(*(steps for _, steps in told))
+        if only is not None:
+            of_checkpoints, of_snapshots = of_checkpoints & {only}, of_snapshots & {only}
         newest = None
         for step in sorted(of_checkpoints | of_snapshots, reverse=True):
             newest = self._read_checkpoint(step, seen, template) if step in of_checkpoints else None
@@ -71,12 +74,14 @@ class StateReader:
                     raise
                 of_snapshots.remove(step)
                 tell_user(f"step {step} gives way to an older checkpoint: {abort.reason.partition(':')[0]}")
-        self._check_losses(has_complete_step=newest is not None)
+        if only is None:
+            self._check_losses(has_complete_step=newest is not None)
         latest = max([*of_snapshots, *(self.left_out if is_new_job else ())], default=0)
         if self._rank == 0 and latest > (first := newest.step if newest else 0):
+            cause = "That" if self._directory.has_manifests else f"{LIKELY_CAUSE}, or that"
             tell_user(
                 f"{self._directory.path} has only parts of step {latest}, so the training begins at step {first}. "
-                f"{LIKELY_CAUSE}, or that save was cut off or damaged"
+                f"{cause} save was cut off or damaged"
             )
         if (own := self._parts[self._rank]) and self._parts.index(own) == self._rank:
             # If each part has its place before the first save, a missing one is lost, and not merely late.
@@ -133,14 +138,22 @@ class StateReader:
 
     def _check_losses(self, *, has_complete_step: bool) -> None:
         """Raises MissingPart if saved parts are lost. One that was never saved, because of a fault, is no loss."""
-        if not self.left_out:
+        disk = self._directory
+        if disk.has_manifests and not has_complete_step:
+            if disk.complete_steps() and not disk.store.has_write_back_cache:
+                raise MissingPart(
+                    f"all checkpoints in {disk.path} are damaged, and nothing was deleted. Restore the objects, or "
+                    "start again with --from-scratch or in another directory"
+                )
+            if self._rank == 0 and (steps := [file.step for file in disk.files() if not file.is_snapshot]):
+                tell_user(f"{disk.path} has only parts of step {max(steps)}, so the training begins at step 0")
+        if not self.left_out or disk.has_manifests:
             return
         step, needed = next(iter(self.left_out.items()))
-        disk = self._directory
         told = gather({part: bool(disk.steps(part)) for part in disk.parts() if part})
         if not any(any(has_steps.values()) for has_steps in told):
             return
-        missing = ", ".join(disk.of(part).name for part in sorted(set(needed).difference(*told)))
+        missing = ", ".join(name_of_part(part) for part in sorted(set(needed).difference(*told)))
         # If few saves are kept, the loss of one part leaves only two steps of the others.
         too_many = len(self.left_out) >= (KEPT if has_complete_step or disk.kept >= KEPT else 2)
         if missing and (too_many or not has_complete_step):
@@ -207,20 +220,34 @@ class StateReader:
         return state if origin in (None, _origin(state)) else None
 
 
-def newest_step(directory: Directory) -> int | None:
+def newest_step(directory: StateDirectory) -> int | None:
     """The newest step of which one attempt has left all parts, as far as this rank sees without reading tensors."""
-    parts = directory.parts()
-    for step in sorted(directory.snapshot_steps().union(*map(directory.steps, parts)), reverse=True):
-        if is_complete([file.description for file in directory.snapshots(step) if file.description]):
-            return step
-        saved = {part: found for part in parts if (found := directory.read_metadata(part, step)) is not None}
-        origins = {part: (found.get("attempt"), found.get("parts") or [()]) for part, found in saved.items()}
-        if any(all(origins.get(part) == origin for part in origin[1]) for origin in origins.values()):
-            return step
-    return None
+    steps = sorted(directory.snapshot_steps().union(*map(directory.steps, directory.parts())), reverse=True)
+    proven = directory.complete_steps()
+    return next(
+        (at for at in steps if at in proven or snapshot_of_step(directory, at) or parts_of_step(directory, at)), None
+    )
 
 
-def has_saved_state(directory: Directory) -> bool:
+def snapshot_of_step(directory: StateDirectory, step: int) -> list[HasSnapshot]:
+    """The files of a complete last save; none if no attempt has left all."""
+    files = [(file, file.description) for file in directory.snapshots(step) if file.description]
+    for version in sorted({found.version for _, found in files}):
+        if is_complete([found for _, found in files if found.version == version]):
+            return [file for file, found in files if found.version == version]
+    return []
+
+
+def parts_of_step(directory: StateDirectory, step: int) -> list[Shard]:
+    """The parts of a complete checkpoint; none if no attempt has left all."""
+    parts = (part for part in directory.parts() if step in directory.steps(part))
+    saved = {part: found for part in parts if (found := directory.read_metadata(part, step)) is not None}
+    origins = {part: (found.get("attempt"), found.get("parts") or [()]) for part, found in saved.items()}
+    complete = (origin[1] for origin in origins.values() if all(origins.get(part) == origin for part in origin[1]))
+    return list(dict.fromkeys(next(complete, [])))
+
+
+def has_saved_state(directory: StateDirectory) -> bool:
     """Whether the ranks see a part of a checkpoint, or a snapshot of all ranks. They call this together."""
     if any(gather(any(map(directory.steps, directory.parts())))):
         return True

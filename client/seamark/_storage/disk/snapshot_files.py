@@ -42,10 +42,15 @@ def files_in(folder: Path) -> list[Path]:
     return [folder / name for name in names_in(folder) if (match := _FILE.fullmatch(name)) and not match["unfinished"]]
 
 
+def name_of(description: Description) -> str:
+    """The name of its file."""
+    kind = "copy" if description.share is None else "share" if description.size == description.share else "whole"
+    return f"rank-{description.rank}.{kind}"
+
+
 def write(directory: Path, description: Description, data: memoryview) -> None:
     """Writes the first ``description.size`` bytes whole or not at all, unless they are there already."""
-    kind = "copy" if description.share is None else "share" if description.size == description.share else "whole"
-    path = folder_of(directory, description.version) / f"rank-{description.rank}.{kind}"
+    path = folder_of(directory, description.version) / name_of(description)
     if path.exists():
         return
     make_directory(path.parent)
@@ -73,11 +78,11 @@ def description_in(path: Path) -> Description | None:
     return found if found and found.size == end - length else None
 
 
-def remove_until(directory: Path, step: int) -> None:
+def remove_until(directory: Path, step: float, *, after: int = -1) -> None:
     """Removes the versions up to this step, as far as that is possible. Files with other names stay."""
     with contextlib.suppress(OSError):
         for folder, saved in folders_in(directory).items():
-            if saved <= step and not folder.is_symlink():
+            if after < saved <= step and not folder.is_symlink():
                 with contextlib.suppress(OSError):
                     for name in filter(_FILE.fullmatch, names_in(folder)):
                         (folder / name).unlink(missing_ok=True)

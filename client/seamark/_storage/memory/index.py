@@ -39,7 +39,7 @@ Wanted = Content | int
 
 
 class HasSnapshot(Protocol):
-    """A slot, or its file."""
+    """A slot, or its file. One in a bucket also has ``fetch(offset, size)``, which must precede a read."""
 
     description: Description | None
 
@@ -52,21 +52,24 @@ class OnHost:
 
     def __init__(self, slots: Iterable[HasSnapshot], version: Version) -> None:
         self._descriptions: dict[int, Description] = {}
-        self._places: dict[Content, list[tuple[memoryview, int]]] = {}
+        self._places: dict[Content, list[tuple[memoryview, int, Any]]] = {}
         self.is_damaged = False
         for slot in slots:
             if (description := slot.description) and description.version == version:
                 self._descriptions[description.rank] = description
                 data = slot.for_reading() if description.size else memoryview(b"")
+                fetch = getattr(slot, "fetch", None)
                 for content, offset in description.stored():
-                    self._places.setdefault(content, []).append((data, offset))
+                    self._places.setdefault(content, []).append((data, offset, fetch))
 
     def unchecked(self, content: Content) -> torch.Tensor:
         """The bytes of a tensor that the host is known to have."""
         return next(self._candidates(content))
 
     def _candidates(self, content: Content) -> Iterator[torch.Tensor]:
-        for data, offset in self._places.get(content, ()):
+        for data, offset, fetch in self._places.get(content, ()):
+            if fetch:
+                fetch(offset, content.size)
             yield torch.frombuffer(data, dtype=torch.uint8, count=content.size, offset=offset)
 
     def read(self, wanted: Wanted) -> torch.Tensor | None:
@@ -81,7 +84,9 @@ class OnHost:
         return None if wanted.size else torch.empty(0, dtype=torch.uint8, device="cpu")
 
 
-def state_of(entries: Mapping[str, Entry], bytes_with: Callable[[Content], torch.Tensor]) -> dict[str, Any]:
+def state_of(
+    entries: Mapping[str, Entry], bytes_with: Callable[[Content], torch.Tensor], *, may_copy: bool = True
+) -> dict[str, Any]:
     """The packed state. Its tensors are views of these bytes, so equal ones share their memory."""
     state: dict[str, Any] = {}
     dtypes: dict[Content, torch.dtype] = {}
@@ -92,7 +97,9 @@ def state_of(entries: Mapping[str, Entry], bytes_with: Callable[[Content], torch
             if (content := next(contents)).size:  # noqa: B023 - it is called in this turn of the loop
                 data = bytes_with(content)
                 # torch.save refuses views of the same memory with two dtypes, as zeros of the same size would be.
-                data = data if dtypes.setdefault(content, tensor.dtype) == tensor.dtype else data.clone()
+                data = (
+                    data if dtypes.setdefault(content, tensor.dtype) == tensor.dtype or not may_copy else data.clone()
+                )
                 tensor.set_(data.view(tensor.dtype).view(tensor.shape))
 
         state |= cast(dict[str, Any], unpack(entry.skeleton, fill_next))
@@ -196,7 +203,9 @@ class SnapshotFinder:
         return [] if found is None else [*filter(None, (decode(bytes(found[rank].numpy())) for rank in ranks))]
 
     def _entries(self, on_host: OnHost, entries: Mapping[str, Entry]) -> dict[str, Any] | None:
-        found = self._obtain(on_host, {content for entry in entries.values() for content in entry.contents})
+        found = self._obtain(
+            on_host, dict.fromkeys(content for entry in entries.values() for content in entry.contents)
+        )
         if found is None:
             return None
         return state_of(entries, found.__getitem__)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
@@ -18,6 +17,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
+from seamark._base import urls
 from seamark._engine.save_schedule import FOR_AUTO_RESUME
 from seamark._engine.training_run import TrainingRun, explained
 from seamark._state import megatron
@@ -197,6 +197,7 @@ class OwnTraining:
         with explained():
             self._recorded = recorded = RecordedTraining(key)
             run.open(directory := recorded.directory, "the loop")
+            run.may_go_back = recorded.is_last_saved
             recorded.open(has_begun=is_at_begin)
             found = run.restore(self.state, max_overhead=settings.max_overhead)
             RUN.cancel_save = run.save_canceller
@@ -230,7 +231,7 @@ class OwnTraining:
         if own_rank() == 0:
             *outer, inner = self.levels()
             around = f", inside of that at {outer[0].site}" if outer else ""
-            where = os.path.relpath(RUN.directory)
+            where = urls.relative(RUN.directory)
             tell_user(f"auto-resume is attached to the loop at {inner.site}{around}, and saves to {where}")
 
     # --- the steps -----------------------------------------------------------------------------------------

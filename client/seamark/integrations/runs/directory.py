@@ -16,7 +16,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from seamark._base.exceptions import RestartAbort
+from seamark._base.urls import is_url
+from seamark._objects import saves
+from seamark._objects.archive import CHUNKS, Archive
+from seamark._objects.locations import any_store, store_at
 from seamark._worker.notices import tell_user
+from seamark.integrations.runs import stored_records
 from seamark.integrations.runs.fingerprint import Sources
 from seamark.integrations.runs.names import DIRECTORY, checksum
 from seamark.integrations.runs.record import DamagedRecord, Event, RunRecord, TrainingStarted, Wrote, only, read_events
@@ -37,6 +42,11 @@ def find(name: str, old_name: str, record: RunRecord, sources: Sources, *, disca
     Raises:
         RestartAbort: the record is damaged, or a running job has the same run.
     """
+    if store_at(name) and not (old_name != name and os.path.isdir(old_name)):
+        # Object storage has no locks. The newest job takes the run over when its training begins.
+        if discards:
+            discard(name, record)
+        return name if read_events(name) or only(TrainingStarted, record.read()) or saved_at(name) else ""
     parent, identity = os.path.split(name)
     paths = dict.fromkeys([name, *sorted(map(str, Path(parent).glob(f"{identity}.[0-9]*"))), old_name])
     found = {path: _events_in(path, tolerates=discards) for path in paths if os.path.isdir(path)}
@@ -53,7 +63,8 @@ def find(name: str, old_name: str, record: RunRecord, sources: Sources, *, disca
             # To start again, users remove the trainer's output directory.
             trainings = only(TrainingStarted, found[path])
             is_gone = trainings and not any(
-                each.loop[0] or os.path.isdir(record.absolute(each.directory)) for each in trainings
+                each.loop[0] or (own and is_url(each.directory)) or exists(record.absolute(each.directory))
+                for each in trainings
             )
             if is_free and is_gone and not own and not discards:
                 tell_user(f"{record.absolute(trainings[-1].directory)} is gone, so this job begins a new run")
@@ -71,6 +82,8 @@ def find(name: str, old_name: str, record: RunRecord, sources: Sources, *, disca
 
 def create(name: str, job: str) -> str:
     """Makes and locks the directory of a new run. If that is not possible, the first save explains why."""
+    if store_at(name):
+        return name
     for path in itertools.chain([name], (f"{name}.{number}" for number in itertools.count(2))):
         with contextlib.suppress(OSError):
             try:
@@ -87,6 +100,9 @@ def create(name: str, job: str) -> str:
 def locking(path: str, job: str) -> Iterator[bool]:
     """Yields whether no other job has the directory, and then keeps it. No other process gets here during the block."""
     own, is_free = 2 + checksum(job) // 4, True
+    if store_at(path):
+        yield True
+        return
     with contextlib.ExitStack() as stack:
         # Where the directory can't be written, or has no locks, nothing is checked.
         with contextlib.suppress(OSError):
@@ -106,6 +122,8 @@ def discard(path: str, record: RunRecord) -> None:
         for training in only(TrainingStarted, events):
             if not f"{(state := record.absolute(training.directory))}/".startswith(f"{path}/"):
                 remove(state)
+        if store_at(path):
+            remove(path)
         for entry in Path(path).glob("*"):
             if entry.name not in (LOCK, ".seamark-unfinished"):
                 shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
@@ -115,15 +133,44 @@ def remove(path: str) -> None:
     """Removes one of Seamark's directories. It is renamed first, so that a kill leaves no state without a record."""
     if path in _locks:
         os.close(_locks.pop(path))
-    if os.path.basename(path).startswith(DIRECTORY):
+    if os.path.basename(path).startswith(DIRECTORY) and (store := store_at(path)):
+        # The states go first, for the same reason.
+        for folder in (*(name for name in store.listing().folders if name != CHUNKS), ""):
+            store.delete_folder(folder)
+        stored_records.forget(path)
+    elif os.path.basename(path).startswith(DIRECTORY):
         with contextlib.suppress(OSError):
             os.rename(path, removed := f"{path}.removed-{os.getpid()}")
             path = removed
         shutil.rmtree(path, ignore_errors=True)
 
 
+def remove_finished(path: str, states: list[str]) -> bool:
+    """Removes a run that has finished, unless a newer job has taken it over. Returns whether it is gone."""
+    try:
+        for store in filter(None, map(store_at, states)):
+            if names := store.listing().objects:
+                Archive(store).check_owner(names)
+        for each in (path, *states):
+            remove(each)
+    except OSError as error:
+        tell_user(f"the run has finished, but its checkpoints stay, and the same command would resume them: {error}")
+        return False
+    return True
+
+
+def exists(path: str) -> bool:
+    """Whether a directory exists, or a store has anything at a URL."""
+    return any(any_store(path).listing()) if is_url(path) else os.path.isdir(path)
+
+
 def saved_at(path: str) -> float:
-    """When the newest state in a directory was saved; 0 if it has none."""
+    """When the newest state in a directory was saved; 0 if it has none. Raises an OSError if a store fails."""
+    if store := store_at(path):
+        found = store.listing()
+        published = Archive(store).published(found.objects)
+        times = [published[save[0]] for save in saves.grouped(published) if saves.has_all_parts(save)]
+        return max([0.0, *times, *(saved_at(f"{path}/{name}") for name in found.folders if name != CHUNKS)])
     with contextlib.suppress(OSError):
         files = (file for pattern in ("step_*.done", "snapshot_*") for file in Path(path).rglob(pattern))
         return max((file.stat().st_mtime for file in files), default=0.0)
@@ -132,11 +179,15 @@ def saved_at(path: str) -> float:
 
 def unused_states(own: str, record: RunRecord) -> Iterator[str]:
     """The directories beside this one in which the same script has left a state, and which no running job has."""
-    others = (str(path) for path in Path(own).parent.glob(f"{DIRECTORY}-*") if str(path) != own)
+    parent, folders = os.path.dirname(own), []
+    with contextlib.suppress(OSError):
+        folders = any_store(parent, 0).listing().folders
+    others = (path for name in folders if name.startswith(f"{DIRECTORY}-") and (path := f"{parent}/{name}") != own)
     for path in itertools.islice(others, MOST_NEIGHBOURS):
         trainings = only(TrainingStarted, _events_in(path, tolerates=True))
         states = {record.absolute(each.directory) for each in trainings if each.program == record.program}
         if any(map(saved_at, states)):
+            yield from [path] * bool(store_at(path))
             with contextlib.suppress(OSError), open(os.path.join(path, LOCK), "r+b") as file:
                 fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 yield path

@@ -78,7 +78,7 @@ class Tails:
             os.pwrite(table, SLOT.pack(*tail), at)
 
     def _places(self, file: int) -> list[tuple[int, int]]:
-        if self._record.places and not self._has_disk:
+        if self._record.local_places and not self._has_disk:
             self._has_disk = True
             with contextlib.suppress(OSError):
                 self._tables.append((os.open(f"{self._record.places[0]}/{TAILS}", os.O_RDWR | os.O_CREAT, 0o666), 0))

@@ -21,9 +21,11 @@ import msgspec
 
 from seamark._base.environment import AUTO_RESUME, GENERATION, JOB
 from seamark._base.exceptions import RestartAbort
+from seamark._objects.locations import store_at
 from seamark._worker.host_memory import HostMemory
-from seamark.integrations.runs import names
+from seamark.integrations.runs import names, stored_records
 from seamark.integrations.runs.fingerprint import RunFingerprint
+from seamark.integrations.runs.stored_records import RecordUploader
 
 FILES = "record-*.jsonl"
 Kind = Literal["directory", "text", "binary", "checkpoint", "link"]
@@ -159,6 +161,7 @@ class RunRecord:
         self._file, self._lock, self._without_area = f"record-{self.host}.jsonl", threading.RLock(), bytearray()
         self._read_up_to: dict[str, int] = {}
         self._events: list[Event] = []
+        self._uploaders: dict[tuple[str, int], RecordUploader | None] = {}
 
     def portable(self, path: str) -> str:
         """An absolute path as the record has it."""
@@ -172,18 +175,34 @@ class RunRecord:
         """Whether an event is of this attempt."""
         return event.job == self.job and event.restarts == self.restarts
 
-    def add(self, event: Event) -> None:
+    @property
+    def local_places(self) -> list[str]:
+        """The first place, unless it is object storage, whose files can't be changed."""
+        return [place for place in self.places[:1] if not self._uploader(place)]
+
+    def add(self, event: Event, *, uploads: bool = True) -> None:
         """Appends an event. Any thread may call it."""
         event.at, event.job, event.restarts = round(time.time(), 3), self.job, self.restarts
         event.program, event.rank = self.program, self.rank
         text = json.dumps(msgspec.to_builtins(event), separators=(",", ":")).encode()
         with contextlib.suppress(OSError), self._locked():
             (self.area.append if self.area else self._without_area.extend)(b"[%d,%s]\n" % (zlib.crc32(text), text))
-        self.flush(syncs=isinstance(event, TrainingStarted))
+        # The set-up on another host may look for the path next.
+        is_awaited = isinstance(event, Marked) and event.mark == "made again" and stored_records.has_peers()
+        self.flush(syncs=isinstance(event, TrainingStarted) or is_awaited, uploads=uploads)
 
-    def flush(self, *, syncs: bool) -> None:
+    def wait_for_uploads(self) -> None:
+        """Call it before the record is removed, which an upload would make again."""
+        for uploader in filter(None, map(self._uploader, self.places)):
+            uploader.wait()
+
+    def flush(self, *, syncs: bool, uploads: bool = True) -> None:
         """Appends to this host's files what they lack."""
         for place in self.places:
+            if uploader := self._uploader(place):
+                if uploads:
+                    uploader.flush(waits=syncs)
+                continue
             with contextlib.suppress(OSError), self._locked(), open(os.path.join(place, self._file), "ab") as file:
                 file.write(self._of_host(file.tell()))
                 if syncs:
@@ -194,7 +213,9 @@ class RunRecord:
         """All events so far, the oldest first. Raises `DamagedRecord`."""
         with self._lock:
             self._take(self._file, self._of_host(self._read_up_to.get(self._file, 0)))
-            for path in Path(self.places[0]).glob(FILES) if self.places and not only_host else ():
+            if self.places and not self.local_places and not only_host:
+                self._read_stored(self.places[0])
+            for path in Path(self.places[0]).glob(FILES) if self.local_places and not only_host else ():
                 try:
                     with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
                         file.seek(self._read_up_to.get(path.name, 0))
@@ -215,6 +236,21 @@ class RunRecord:
             for number, loop in enumerate(index.trainings):
                 events.append(TrainingStarted(number, loop, f"{directory}/loop-{number + 1}", seed=index.seed, at=at))
         return events
+
+    def _read_stored(self, place: str) -> None:
+        try:
+            for name, data in stored_records.read(place).items():
+                self._take(name, data[self._read_up_to.get(name, 0) :])
+        except OSError as error:
+            raise RestartAbort(f"it is not known whether the run has a checkpoint: {error}") from None
+        except (ValueError, msgspec.ValidationError) as error:
+            raise DamagedRecord(place, f"a file can't be read ({error})") from None
+
+    def _uploader(self, place: str) -> RecordUploader | None:
+        if (key := (place, os.getpid())) not in self._uploaders:
+            store = store_at(place)
+            self._uploaders[key] = RecordUploader(store, self.host, lambda: self._of_host(0)) if store else None
+        return self._uploaders[key]
 
     def _take(self, name: str, data: bytes) -> None:
         # A last line without an end is being written, or was cut off by a power loss.

@@ -10,20 +10,23 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
-from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from seamark._base import urls
 from seamark._base.environment import (
     AUTO_RESUME,
     CHECKPOINT_DIR,
     FROM_SCRATCH,
     LOOPS_DIRECTORY,
     PARENT_PROGRAM,
+    RESUME_STEP,
     SAME_RUN,
 )
 from seamark._base.exceptions import ABORT_EXIT_CODE, RestartAbort
+from seamark._objects.locations import any_store
+from seamark._objects.store import StoreError
 from seamark._worker import launched, preemption, script_handlers
 from seamark._worker.notices import abort_job, print_line, report_found, some, tell_user
 from seamark.integrations.runs import directory, names
@@ -31,6 +34,7 @@ from seamark.integrations.runs.fingerprint import ARGUMENTS, Sources
 from seamark.integrations.runs.journal import UPDATED, Journal, ancestors
 from seamark.integrations.runs.outputs import RESUMED, Outputs
 from seamark.integrations.runs.record import DamagedRecord, Event, Note, RunRecord, TrainingStarted, Wrote, only
+from seamark.integrations.runs.stored_records import has_peers
 
 KEY = "seamark/run"
 EXIT_PATIENCE = 5.0
@@ -87,7 +91,7 @@ class ScriptRun:
         if not launched.is_below_launcher() or LOOPS_DIRECTORY not in os.environ:
             # What the user has typed counts, because a shell script may give its ranks other arguments each time.
             both = f"{names.identity_of(command, os.environ)} {names.DIRECTORY}-{launched.checksum_of(command):08x}"
-            os.environ[LOOPS_DIRECTORY] = os.path.join(os.path.realpath(os.environ.get(CHECKPOINT_DIR, "")), both)
+            os.environ[LOOPS_DIRECTORY] = os.path.join(urls.real(os.environ.get(CHECKPOINT_DIR, "")), both)
         parent, both = os.path.split(os.environ[LOOPS_DIRECTORY])
         self._paths = os.path.join(parent, both.split()[0]), os.path.join(parent, both.split()[-1])
         roots = {"$CHECKPOINTS": parent} if os.environ.get(CHECKPOINT_DIR) else {}
@@ -102,10 +106,11 @@ class ScriptRun:
             self._set = number
             try:
                 self._read(number)
-            except RestartAbort as abort:
+            except (RestartAbort, StoreError) as error:
                 self.is_unfinished = self.is_refused = True
+                abort = error if isinstance(error, RestartAbort) else RestartAbort(str(error))
                 abort_job(abort.reason)
-                raise
+                raise abort from None
         self.record.rank = launched.own_rank()
 
     def _read(self, number: int) -> None:
@@ -120,7 +125,12 @@ class ScriptRun:
         self.directory, self.identity, record.places = found or name, os.path.basename(name), [found] * bool(found)
         events = [*(record.read_index(found) if found else ()), *record.read()]
         trainings = only(TrainingStarted, events)
-        if found and not trainings and directory.saved_at(found) and any(Path(found).glob("*-1")):
+        if (
+            found
+            and not trainings
+            and directory.saved_at(found)
+            and any(name.endswith("-1") for name in any_store(found).listing().folders)
+        ):
             raise DamagedRecord(found, "it names no training, but there is a saved state")
         self.seed = next((each.seed for each in trainings if each.seed), os.environ.get(AUTO_RESUME, ""))
         earlier = [event for event in events if event.program in ("", program) and not record.is_present(event)]
@@ -146,14 +156,20 @@ class ScriptRun:
             )
         if changed:
             tell_user(text)
+        journal = self.outputs.journal
+        written = [path for path in first if journal.is_changed_after(path, 0) and first[path].rank == 0]
+        if written and self.has_state and not launched.own_rank() and not any(map(os.path.lexists, written)):
+            tell_user(
+                f"the run resumes without the files that its script has written on an earlier machine: "
+                f"{some([*map(os.path.relpath, written)], ', ')}. To keep them, let it write to storage that lasts"
+            )
 
     def _prepare_replay(self, earlier: list[Event], *, is_in_memory: bool) -> None:
         trainings, record = only(TrainingStarted, earlier), self.record
         self.saved = [each for _, each in sorted({each.number: each for each in trainings}.items())]
         self.notes = {note.name: note.value for note in only(Note, earlier)}
         # A new host gets the snapshots of the others.
-        has_peers = os.environ.get("GROUP_WORLD_SIZE", os.environ.get("NNODES", "1")) != "1"
-        is_in_memory |= has_peers and any(each.job == record.job for each in trainings)
+        is_in_memory |= has_peers() and any(each.job == record.job for each in trainings)
         self.has_state = hides = is_in_memory or not trainings
         if not hides:
             saved_at = max(directory.saved_at(record.absolute(each.directory)) for each in self.saved)
@@ -164,7 +180,8 @@ class ScriptRun:
             )
             newest = max(map(os.path.getmtime, filter(os.path.exists, own)), default=0.0)
             self.has_state = saved_at > 0
-            hides = newest <= saved_at or (self.has_state and not self.saved[-1].prefers_newer)
+            prefers_newer = self.saved[-1].prefers_newer and RESUME_STEP not in os.environ
+            hides = newest <= saved_at or (self.has_state and not prefers_newer)
         if self.notes.get(UNPROTECTED):
             # Only the script's own checkpoints have the progress.
             earlier, hides = earlier if trainings else [], False
@@ -277,7 +294,10 @@ class ScriptRun:
             self.remove_links(links)
             return
         self.cancel_save()
-        self.record.add(Note(FINISHED, links))
+        self.record.wait_for_uploads()
+        self.record.add(Note(FINISHED, links), uploads=False)
+        if has_peers():
+            self.record.flush(syncs=True)
         # In Lightning, rank 0 has started the others, and they may be killed when it exits.
         end = time.monotonic() + EXIT_PATIENCE
         while len(finished := self._present(FINISHED)) < sum(note.value for note in self._present(RANKS)):
@@ -289,10 +309,8 @@ class ScriptRun:
         earlier = [path for path, first in self.outputs.journal.first.items() if first.kind == "link"]
         self.remove_links([*earlier, *(path for note in finished for path in note.value)])
         states = [self.record.absolute(each.directory) for each in self.trainings]
-        for path in (self.directory, *states):
-            directory.remove(path)
-        for path in states:
-            report_found(Path(path), None)
+        for path in states if directory.remove_finished(self.directory, states) else ():
+            report_found(path, None)
 
     def remove_links(self, links: Iterable[str]) -> None:
         """Removes links of Seamark, and the directories that the script has made only for them."""

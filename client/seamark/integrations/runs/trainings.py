@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from seamark._base import urls
 from seamark._base.environment import CHECKPOINT_DIR, FROM_SCRATCH, SAME_RUN, TRAINER_DIR
 from seamark._base.exceptions import RestartAbort
 from seamark._state.loaders.batch_digest import digest_of_batch
@@ -82,11 +83,11 @@ class RecordedTraining:
                 f"{RUN.directory}/loop-{number + 1}" if loop[0] else self._of_trainer(number, output, name, is_first)
             )
             # Lightning's state may be in the run's own directory.
-            was_there |= os.path.isdir(state) and os.path.realpath(state) != RUN.directory
+            was_there = was_there or (directory.exists(state) and urls.real(state) != RUN.directory)
         told = gather((record.host, RUN.directory, state, was_there))
         hosts, (_, RUN.directory, self.directory, self.was_there) = [host for host, *_ in told], told[0]
         self._leads_host, self.notes = hosts.index(record.host) == own_rank(), dict[str, Any]()
-        place, output = (path and record.portable(os.path.realpath(path)) for path in (self.directory, output))
+        place, output = (path and record.portable(urls.real(path)) for path in (self.directory, output))
         self._event = TrainingStarted(number, loop, place, output, RUN.identity, RUN.seed, RUN.command)
         self._event.prefers_newer = name == names.DIRECTORY
         self._event.fingerprint = saved.fingerprint if saved else None
@@ -100,10 +101,10 @@ class RecordedTraining:
 
     def open(self, *, has_begun: bool) -> None:
         """Call it when this job has the lock of the directory, and before a state is read or saved."""
-        notes, is_apart = RUN.notes, not os.path.realpath(self.directory).startswith(f"{RUN.directory}/") or not RUN.pid
+        notes, is_apart = RUN.notes, not urls.real(self.directory).startswith(f"{RUN.directory}/") or not RUN.pid
         if is_apart:
             # Only the trainer's directory may have outlived the last host, so it has a copy of the record.
-            real = os.path.realpath(self.directory)
+            real = urls.real(self.directory)
             if FROM_SCRATCH in os.environ and not has_begun:
                 if self._leads_host:
                     directory.discard(real, self._record)
@@ -117,6 +118,15 @@ class RecordedTraining:
         self.notes = dict(notes)
         if self._leads_host and self._saved is None:
             self._record.add(self._event)
+        if urls.is_url(self.directory) and self._saved is None and own_rank() == 0:
+            tell_user(
+                "the bucket gets the training's state. Files that the script writes to this machine are lost with it"
+            )
+
+    @property
+    def is_last_saved(self) -> bool:
+        """Whether no earlier attempt has come to a later training."""
+        return self._event.number >= len(RUN.saved) - 1
 
     def note(self, name: str, value: Any) -> None:
         """Records a value for later attempts."""
@@ -124,7 +134,7 @@ class RecordedTraining:
 
     def portable(self, path: str) -> str:
         """A path as the record has it."""
-        return self._record.portable(os.path.realpath(path))
+        return self._record.portable(urls.real(path))
 
     def accept(self, built: dict[str, str], *, has_state: bool) -> None:
         """Records the fingerprint. Raises a RestartAbort if the state that was found is of another run."""
@@ -153,7 +163,7 @@ class RecordedTraining:
     def resume(self, saved: Metadata | None, step: int) -> None:
         """Call it when the training gets its state. If it is the newest one, the script has caught up."""
         RUN.outputs.end_later_weights()
-        if not RUN.pid or self._event.number < len(RUN.saved) - 1:
+        if not RUN.pid or not self.is_last_saved:
             return
         if saved is not None:
             RUN.outputs.resume(saved.get("logs", {}))
@@ -162,13 +172,16 @@ class RecordedTraining:
         if self._leads_host:
             self.note(RESUMED, step)
         if saved is None and self._event.number == own_rank() == 0:
-            _name_unused(directory.unused_states(RUN.directory, self._record))
+            with contextlib.suppress(OSError):
+                _name_unused(directory.unused_states(RUN.directory, self._record))
 
     def _of_trainer(self, number: int, output: str, name: str, is_first: bool) -> str:
         chosen = os.environ.get(TRAINER_DIR) if is_first else None
         if self._saved and self._saved.output and not chosen and self._joins_first_output(self._saved, output):
-            return os.path.relpath(self._record.absolute(self._saved.directory))
+            return urls.relative(self._record.absolute(self._saved.directory))
         usual, task = os.path.join(chosen or output, name), names.task_of(os.environ)
+        if urls.is_url(usual) and RUN.pid and os.environ.get(CHECKPOINT_DIR) and not chosen:
+            return f"{RUN.directory}/trainer-{number + 1}"
         is_of_old_release = directory.saved_at(usual) and not only(TrainingStarted, read_events(usual))
         if is_of_old_release or not RUN.pid:
             return usual
@@ -178,11 +191,13 @@ class RecordedTraining:
 
     def _joins_first_output(self, saved: TrainingStarted, output: str) -> bool:
         """Whether this is the trainer's first output directory, or differs from that only in a time."""
-        first, new = self._record.absolute(saved.output), os.path.realpath(output)
+        first, new = self._record.absolute(saved.output), urls.real(output)
         if new == first:
             return True
         if names.with_stamps(new, names.STAMP.findall(first)) != first or not RUN.has_state:
             return False
+        if urls.is_url(new):
+            return True
         with contextlib.suppress(OSError):
             os.makedirs(first, exist_ok=True)
             os.makedirs(os.path.dirname(new), exist_ok=True)
@@ -192,12 +207,13 @@ class RecordedTraining:
 
     def _add_place(self, path: str) -> None:
         with contextlib.suppress(OSError):
-            os.makedirs(path, exist_ok=True)
+            if not urls.is_url(path):
+                os.makedirs(path, exist_ok=True)
         self._record.places += [path] * (path not in self._record.places)
 
 
 def _name_unused(directories: Iterable[str]) -> None:
-    if found := sorted(map(os.path.relpath, directories)):
+    if found := sorted(map(urls.relative, directories)):
         tell_user(
             f"this job starts from step 0. The same script has left a state in {some(found, ', ')}, with other "
             "arguments or as another task: its own command resumes that"

@@ -53,7 +53,7 @@ class Seals:
 
     def _write(self, path: str, size: int, sample: int) -> None:
         key, position = self._slot(path)
-        for place in self._record.places[:1]:
+        for place in self._record.local_places:
             with contextlib.suppress(OSError), open(os.open(f"{place}/{SEALS}", os.O_RDWR | os.O_CREAT, 0o666)) as file:
                 os.pwrite(file.fileno(), SEAL.pack(key, size, sample), position)
 
@@ -75,7 +75,7 @@ class FirstReads:
 
     def before_read(self, path: str, phase: int) -> str:
         """Returns the file that has what this phase has read the first time; empty if that is the path itself."""
-        if not self._record.places or (path, phase) in self._replaced:
+        if not self._record.local_places or (path, phase) in self._replaced:
             return ""
         self._phases.setdefault(path, set()).add(phase)
         return kept if os.path.exists(kept := self._kept(path, phase)) else ""

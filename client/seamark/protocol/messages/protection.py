@@ -19,6 +19,7 @@ class SnapshotReport(Part, frozen=True):
             since the last restart; 0 until that is measured.
         has_room: whether the hosts have memory for snapshots.
         wants_copies, has_room_for_copies: whether snapshots should go to other hosts, and whether they can.
+        next_save: the seconds until the next save is due; -1 if that is not known.
     """
 
     step: Count
@@ -29,6 +30,7 @@ class SnapshotReport(Part, frozen=True):
     has_room: bool = True
     wants_copies: bool = False
     has_room_for_copies: bool = True
+    next_save: Iteration = -1
 
 
 class KeptStep(Part, frozen=True):
@@ -48,6 +50,9 @@ class Protection(Part, frozen=True):
         spare: a free node that is being prepared for the job; empty if there is none.
         is_spare_warm: it has imported the job's modules.
         dropped: why the job has less protection than it should; empty if it has all.
+        host_loss: the finished steps that the loss of a host would undo, if the directory outlives it.
+        next_save: as in ``SnapshotReport``.
+        directory: the path or URL of the present training's saves.
     """
 
     kept: dict[str, KeptStep] = {}
@@ -58,3 +63,6 @@ class Protection(Part, frozen=True):
     spare: Short = ""
     is_spare_warm: bool = False
     dropped: Text = ""
+    host_loss: Iteration = -1
+    next_save: Iteration = -1
+    directory: Text = ""

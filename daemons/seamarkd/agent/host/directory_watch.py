@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from seamark._base.urls import is_url
 from seamark.protocol.messages import SaveReport, SharedState
 from seamarkd.agent.rules.state import Node
 
@@ -73,7 +74,7 @@ class DirectoryWatch:
             directory: name
             for name, job in jobs.items()
             for directory in (job.spec.log_dir, job.spec.checkpoint_dir, self._saves.get(name))
-            if directory
+            if directory and not is_url(directory)
         }
         # Nothing is written to a working directory, because editors and other tools watch it for changes.
         users = {job.spec.cwd: name for name, job in jobs.items()} | written

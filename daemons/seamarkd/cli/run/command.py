@@ -25,14 +25,16 @@ from seamark._base.environment import (
     JOB_SECRET,
     LEAVE_SLOW_HOSTS,
     REQUIRE_RESUME,
+    RESUME_STEP,
     SEPARATE_STDERR,
     VERIFY_SEED,
 )
 from seamark.protocol.messages import CpuBinding, FailurePattern, GpuBinding, JobSpec, Policy, Resume
 from seamark.runtime_config import RuntimeConfig
 from seamarkd.agent.keeper.imports.preload import PRELOAD
-from seamarkd.cli.options import LocalPath, config_option
+from seamarkd.cli.options import LocalPath, PathOrBucket, config_option
 from seamarkd.cli.run.follower import Follower
+from seamarkd.cli.run.job_recorder import JobRecorder
 from seamarkd.cli.run.launchers import is_program, named_after, refuse_options_for_ranks
 from seamarkd.cli.run.nonblocking_output import make_stderr_nonblocking
 from seamarkd.cli.run.rank_logs import RankLogs
@@ -175,7 +177,19 @@ class NodeRange(click.ParamType[tuple[int, int]]):
     help="Copy the records of the job's shards to DIR. On shared storage, the next run of this name can then continue "
     "on any host. Without --name, the job has the script's name.",
 )
-@click.option("--checkpoint-dir", type=LocalPath(path_type=Path), help="The script gets it as SEAMARK_CHECKPOINT_DIR.")
+@click.option(
+    "--checkpoint-dir",
+    type=PathOrBucket(),
+    help="Where --auto-resume saves: a directory, or s3://, gs:// or az:// with a bucket and a folder "
+    "(docs/train/buckets.md). The script gets it as SEAMARK_CHECKPOINT_DIR.",
+)
+@click.option(
+    "--resume-step",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Go back to the checkpoint of this step, as after a loss spike, and delete the later ones. That happens once, "
+    "also if the command runs again. seamark checkpoints list shows the steps.",
+)
 @click.option(
     "--log-dir",
     type=LocalPath(path_type=Path),
@@ -269,7 +283,8 @@ def run(
     name: str | None,
     resume: bool | None,
     copies: Path | None,
-    checkpoint_dir: Path | None,
+    checkpoint_dir: str | None,
+    resume_step: int | None,
     log_dir: Path | None,
     env: tuple[str, ...],
     master_port: int | None,
@@ -293,6 +308,7 @@ def run(
     On this host alone, without seamark up:
       seamark run --standalone --nproc-per-node 4 train.py --steps 1000
       seamark run --standalone --nproc-per-node 4 --auto-resume finetune.py      a Trainer, unchanged
+      seamark run --standalone --auto-resume --checkpoint-dir s3://bucket/run train.py      on a spot machine
 
     \b
     In front of a command that starts its own ranks (docs/start/launchers.md):
@@ -396,6 +412,10 @@ def run(
         raise click.UsageError("--from-scratch concerns the state of --auto-resume: add that option, or leave this out")
     if from_scratch and os.environ.get("SLURM_RESTART_COUNT", "0") == "0":
         variables[FROM_SCRATCH] = "1"
+    if resume_step and from_scratch:
+        raise click.UsageError("--resume-step and --from-scratch contradict each other: remove one of them")
+    if resume_step:
+        variables[RESUME_STEP] = str(resume_step)
     if leave_slow_hosts:
         variables[LEAVE_SLOW_HOSTS] = str(leave_slow_hosts)
     if separate:
@@ -415,7 +435,7 @@ def run(
         nproc_per_node=workers,
         policy=policy,
         max_restarts=max_restarts,
-        checkpoint_dir=str(checkpoint_dir.resolve()) if checkpoint_dir else "",
+        checkpoint_dir=checkpoint_dir or "",
         log_dir=str(log_dir.resolve() if log_dir else home / "logs"),
         master_port=master_port or 0,
         join_timeout=join_timeout,
@@ -440,15 +460,18 @@ def run(
     if common and not quiet:
         click.echo(ONLY_THIS_HOST.format(job), err=True)
 
-    def follow(coordinator: DaemonClient, host: str = "") -> int:
+    def follow(coordinator: DaemonClient, connect: Callable[[], DaemonClient], host: str = "") -> int:
         # If each host has a command, as under torchrun, each prints the ranks of its host.
         logs = RankLogs(job, Path(spec.log_dir), None if settings is None or common else _connector(settings))
         follower = Follower(coordinator, job, None if quiet else RankOutput(logs, shown), grace=given.shutdown_timeout)
-        return follower.run(spec, resume_mode, str(copies.resolve()) if copies else "", continue_options, host)
+        with JobRecorder(spec, connect, follower):
+            return follower.run(spec, resume_mode, str(copies.resolve()) if copies else "", continue_options, host)
 
     if settings is not None:
         with _connector(settings)() as coordinator:
-            return follow(coordinator, f"{socket.gethostname()}/{given.node_rank or 0}" if common else "")
+            return follow(
+                coordinator, _connector(settings), f"{socket.gethostname()}/{given.node_rank or 0}" if common else ""
+            )
     # Imported only here: it imports all daemons, which takes time.
     from seamarkd.standalone import Standalone
 
@@ -458,12 +481,13 @@ def run(
         signal.signal(signum, signal.SIG_IGN)
     agent = host_watch_settings(config, os.environ, lambda problem: click.echo(f"ignored: {problem}", err=True))
     with Standalone(home, spec, agent) as embedded, DaemonClient(embedded.coordinator) as coordinator:
+        follow_here = partial(follow, coordinator, partial(DaemonClient, embedded.coordinator))
         if not (source := agent.preemption_notice):
-            return follow(coordinator)
+            return follow_here()
         # Imported only here: it imports an HTTP client.
         from seamarkd.cli.run.preemption import until_notice
 
-        return until_notice(partial(follow, coordinator), source, embedded.coordinator, job, given.shutdown_timeout)
+        return until_notice(follow_here, source, embedded.coordinator, job, given.shutdown_timeout)
 
 
 def default_name(stem: str, last_run: str, *, continues: bool, has_copies: bool) -> str:

@@ -93,7 +93,7 @@ class Follower:
     ) -> None:
         self._coordinator = coordinator
         self._job = job
-        self._submission = secrets.token_hex(8)
+        self.submission = secrets.token_hex(8)
         self._console = Console(stderr=True)
         self._live: Live | None = None
         self._output = output
@@ -116,6 +116,12 @@ class Follower:
         """Readable when a signal has arrived."""
         self._printed = ""
         self._printed_at = 0.0
+        self.on_status: Callable[[JobStatus], None] = lambda _: None
+
+    @property
+    def was_terminated(self) -> bool:
+        """Whether this command has got SIGTERM."""
+        return self._signals.terminated
 
     def run(self, spec: JobSpec, resume: Resume, copies: str, continue_options: str, host: str = "") -> int:
         """Submits the job and follows it; returns the command's exit code.
@@ -144,7 +150,7 @@ class Follower:
         submit = partial(
             SubmitJob,
             spec=spec,
-            submission=self._submission,
+            submission=self.submission,
             resume=resume if newer else "",
             books=copies,
             host=host if newer else "",
@@ -235,6 +241,7 @@ class Follower:
         return status
 
     def _show(self, status: JobStatus) -> None:
+        self.on_status(status)
         self._show_restart(status)
         if status.state == "RUNNING" and status.pids != self._pids and len(status.pids) == status.world_size:
             new, self._pids = status.pids.items() - self._pids.items(), status.pids

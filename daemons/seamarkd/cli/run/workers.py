@@ -23,12 +23,13 @@ from seamark._base.environment import (
     FROM_SCRATCH,
     MIRROR_INTERFACE,
     REQUIRE_RESUME,
+    RESUME_STEP,
     SEPARATE_STDERR,
     TRAINER_DIR,
     VIRTUAL_LOCAL_RANK,
     WORKER,
 )
-from seamark._base.urls import url_problem
+from seamark._objects.locations import problem_with
 from seamark._worker.state_settings import StateSettings
 from seamark.protocol.messages import CoordinatorStatus, StatusRequest
 from seamarkd.config.slots import Gpus, find_gpus, visible_devices
@@ -150,7 +151,7 @@ def worker_environment(
             raise click.UsageError(f"--env number {number} has no {what}: write NAME=VALUE")
         env[name] = value
     for name in (CHECKPOINT_DIR, TRAINER_DIR):
-        if reason := url_problem(env.get(name, "")):
+        if reason := problem_with(env.get(name, "")):
             raise click.UsageError(f"{name}: {reason}")
     try:
         # The job's hosts may have other network interfaces than this one.
@@ -159,7 +160,7 @@ def worker_environment(
         raise click.UsageError(str(problem)) from None
     # Rank 0 makes the store at MASTER_PORT itself. A launcher around this command may have said otherwise.
     env |= {"ROLE_NAME": role, "TORCHELASTIC_USE_AGENT_STORE": "False"}
-    of_options = (VIRTUAL_LOCAL_RANK, SEPARATE_STDERR, AUTO_RESUME, REQUIRE_RESUME, FROM_SCRATCH)
+    of_options = (VIRTUAL_LOCAL_RANK, SEPARATE_STDERR, AUTO_RESUME, REQUIRE_RESUME, RESUME_STEP, FROM_SCRATCH)
     for name in (*of_options, COMMAND, WORKER, CHOSEN_THREADS):
         env.pop(name, None)
     return env | ({VIRTUAL_LOCAL_RANK: "1"} if virtual_local_rank else {})

@@ -13,7 +13,9 @@ import click
 from rich.console import Console
 
 from seamark.protocol.messages import Report, ReportRequest
-from seamarkd.cli.options import config_option
+from seamarkd.cli import job_history
+from seamarkd.cli.job_history import PastJob
+from seamarkd.cli.options import config_option, jobs_option
 from seamarkd.cli.records import stored_accounts
 from seamarkd.cli.show.report_output import as_csv, as_json, as_tables
 from seamarkd.config.addresses import connectable, on_loopback
@@ -49,8 +51,11 @@ class SinceParam(click.ParamType[datetime]):
 @click.option("--by", type=click.Choice(["host", "job", "user", "cause"]), help="Add up the faults by this.")
 @click.option("--json", "json_output", is_flag=True, help="Print all records as JSON.")
 @click.option("--csv", "csv_output", is_flag=True, help="Print the faults, or the sums of --by, as CSV.")
+@jobs_option
 @config_option
-def report(since: datetime, by: By | None, json_output: bool, csv_output: bool, config: Path | None) -> int:
+def report(
+    since: datetime, by: By | None, json_output: bool, csv_output: bool, checkpoint_dir: str | None, config: Path | None
+) -> int:
     """Shows what the ranks of all jobs did with their time, and what each fault cost.
 
     Records are kept for a year, by day: the report begins with the midnight before --since. If no suite runs on this
@@ -62,13 +67,20 @@ def report(since: datetime, by: By | None, json_output: bool, csv_output: bool, 
       seamark report --by host               which host fails most often?
       seamark report --since 4w --by job
       seamark report --since 2026-03-01 --csv > faults.csv
+      seamark report --checkpoint-dir s3://bucket/run      its jobs and preemptions, from any machine
     """
     if json_output and csv_output:
         raise click.UsageError("choose one of --json and --csv")
     try:
-        accounts = accounts_of(load(config, os.environ, {}), max(0.0, since.timestamp()))
+        if checkpoint_dir:
+            accounts = Accounts(max(0.0, since.timestamp()), f"the jobs of {checkpoint_dir}")
+        else:
+            accounts = accounts_of(load(config, os.environ, {}), max(0.0, since.timestamp()))
     except RefusedError as error:
         raise click.UsageError(str(error)) from None
+    job_history.add_accounts(
+        accounts, job_history.of_directory(checkpoint_dir) if checkpoint_dir else _same_runs(accounts)
+    )
     if json_output:
         click.echo(printable_json(as_json(accounts, by)))
     elif csv_output:
@@ -81,6 +93,13 @@ def report(since: datetime, by: By | None, json_output: bool, csv_output: bool, 
     else:
         Console().print(as_tables(accounts, by))
     return 0
+
+
+def _same_runs(accounts: Accounts) -> list[PastJob]:
+    """All jobs of the runs that have a job in these accounts."""
+    jobs, known = job_history.of_this_host(), {each.run for each in accounts.times}
+    runs = {job.run for job in jobs if job.id in known}
+    return [job for job in jobs if job.run in runs]
 
 
 def accounts_of(settings: Settings, since: float) -> Accounts:

@@ -12,7 +12,9 @@ import msgspec
 
 from seamark._base.shortening import listed
 from seamark.protocol.messages import Incident
-from seamarkd.cli.options import config_option, copies_option
+from seamarkd.cli import job_history
+from seamarkd.cli.job_history import PastJob
+from seamarkd.cli.options import config_option, copies_option, jobs_option
 from seamarkd.cli.records import latest_in
 from seamarkd.cli.show.history import History, Target, history_of
 from seamarkd.cli.show.perfetto import write_trace
@@ -58,6 +60,7 @@ class TargetParam(click.ParamType[Target]):
     type=click.Path(path_type=Path, dir_okay=False),
     help="Write the incidents to this file, for ui.perfetto.dev.",
 )
+@jobs_option
 @copies_option
 @config_option
 def why(
@@ -65,6 +68,7 @@ def why(
     number: int | None,
     as_json: bool,
     trace: Path | None,
+    checkpoint_dir: str | None,
     copies: Path | None,
     config: Path | None,
 ) -> int:
@@ -80,7 +84,12 @@ def why(
       seamark why train --perfetto t.json   a track for each rank, for ui.perfetto.dev
       seamark why infer-41c7/3              only rank 3
       seamark why infer-41c7/inputs/12      only shard 12 of data set inputs
+      seamark why --checkpoint-dir s3://bucket/run      all jobs that have saved there, from any machine
     """
+    if checkpoint_dir:
+        if target or number or trace:
+            raise click.UsageError("--checkpoint-dir shows all its jobs: remove JOB, --incident and --perfetto")
+        return _show_jobs(job_history.of_directory(checkpoint_dir), as_json=as_json)
     home = standalone_directory()
     if target is None:
         job = latest_in(copies) if copies is not None else _latest_job(home)
@@ -95,6 +104,8 @@ def why(
         known = listed(sorted(path.name for path in home.glob("*") if path.is_dir())) or "none"
         raise click.UsageError(f"{error}; standalone jobs in {home}: {known}") from None
     _select(history, target, number)
+    is_whole = number is None and target == Target(target.job)
+    earlier = job_history.before(target.job, job_history.of_this_host()) if is_whole else []
     if trace is not None:
         write_trace(trace, target.job, history.incidents)
         click.echo(f"{trace}: open it at https://ui.perfetto.dev", err=True)
@@ -105,20 +116,37 @@ def why(
             "notes": history.notes,
         }
         records["outcomes"] = [_outcome(incident, history) for incident in history.incidents]
-        click.echo(printable_json(msgspec.json.format(msgspec.json.encode(with_all_fields(records))).decode()))
+        _print_json(records | ({"earlier_jobs": earlier} if earlier else {}))
         return 0
     # Importing rich takes a seventh of the time of this command, and --json does not need it.
     from rich.console import Console
 
-    from seamarkd.cli.show.why_output import show_decisions, show_incidents, show_notes
+    from seamarkd.cli.show.why_output import show_decisions, show_incidents, show_notes, show_past_jobs
 
     console = Console()
     if not target.dataset:
-        show_incidents(console, target.job, history, every_rank=number is not None)
+        show_past_jobs(console, earlier, are_all=False)
+        show_incidents(console, target.job, history, every_rank=number is not None, is_one_of_several=bool(earlier))
     show_decisions(console, target, history.decisions, history.now)
     if not target.dataset and number is None:
         show_notes(console, history.notes)
     return 0
+
+
+def _show_jobs(jobs: list[PastJob], *, as_json: bool) -> int:
+    if as_json:
+        _print_json({"jobs": jobs})
+        return 0
+    from rich.console import Console
+
+    from seamarkd.cli.show.why_output import show_past_jobs
+
+    show_past_jobs(Console(), jobs, are_all=True)
+    return 0
+
+
+def _print_json(records: dict[str, object]) -> None:
+    click.echo(printable_json(msgspec.json.format(msgspec.json.encode(with_all_fields(records))).decode()))
 
 
 def _outcome(incident: Incident, history: History) -> dict[str, object]:

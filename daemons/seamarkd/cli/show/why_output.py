@@ -8,6 +8,7 @@ from rich.text import Text
 
 from seamark._base.shortening import WHOLE_LIST
 from seamark.protocol.messages import Failure, Incident, ShardDecision
+from seamarkd.cli.job_history import PastJob
 from seamarkd.cli.show.history import History, Target
 from seamarkd.common.counts import counted
 from seamarkd.common.jobs import first_line
@@ -58,10 +59,22 @@ def show_notes(console: Console, notes: list[str]) -> None:
         console.print(Text(printable("note: " + note.replace(WHOLE_LIST, ". All of them: "))), soft_wrap=True)
 
 
-def show_incidents(console: Console, job: str, history: History, *, every_rank: bool) -> None:
+def show_past_jobs(console: Console, jobs: list[PastJob], *, are_all: bool) -> None:
+    """Prints how each job has ended, and its incidents. ``are_all`` is False if a later job follows."""
+    for at, job in enumerate(jobs):
+        is_last = are_all and all(later.run != job.run for later in jobs[at + 1 :])
+        history = History(job.summary(is_last=is_last), job.incidents, [], 0.0, job.dates)
+        show_incidents(console, job.name, history, every_rank=False, is_one_of_several=True)
+        console.print()
+
+
+def show_incidents(
+    console: Console, job: str, history: History, *, every_rank: bool, is_one_of_several: bool = False
+) -> None:
     """Prints the incidents of a job; ``every_rank`` adds the times of each rank."""
     incidents, count = history.incidents, history.count
-    times = {0: "never interrupted", 1: "interrupted once"}.get(count, f"interrupted {count} times")
+    never = "no restart within this job" if is_one_of_several else "never interrupted"
+    times = {0: never, 1: "interrupted once"}.get(count, f"interrupted {count} times")
     console.print(styled((job, "bold"), f" {history.summary}; {times}"))
     shown = incidents[-INCIDENTS_SHOWN:]
     if len(shown) < len(incidents):

@@ -28,7 +28,7 @@ from seamarkd.exit_codes import CONFIGURATION, FAILED, SUCCEEDED, TERMINATED
 from seamarkd.remote.errors import CommandError
 from seamarkd.views.text import printable
 
-REPLACED = ("script", "arguments", "checkpoint_dir", "copies")
+REPLACED = ("script", "arguments", "checkpoint_dir", "resume_step", "copies")
 """Parameters of ``seamark run`` that are not passed on. Others are overridden by the options of each run."""
 PATHS: dict[str, Any] = {"multiple": True, "metavar": "PATH", "type": click.Path(exists=True)}
 

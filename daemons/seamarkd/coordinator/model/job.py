@@ -428,6 +428,7 @@ def protection(job: Job, now: float) -> Protection | None:
     found = job.protection.summary(now, present_disk(job.disks, job.trainings))
     # Ranks that restart in process may keep a newer state than any snapshot.
     repeats = -1 if job.wrapped else found.repeats
+    found = replace(found, directory=next(reversed(job.trainings), ""))
     return replace(found, repeats=repeats, spare=spare, is_spare_warm=job.warm.get(spare) == "ready")
 
 

@@ -109,7 +109,10 @@ class JobProtection:
             return Protection(kept)
         newest = max((one.step for one in kept.values()), default=0)
         repeats, dropped = max(0, report.step - newest), self._why_dropped(report)
-        return Protection(kept, repeats, report.wants_copies, report.seconds, report.share, dropped=dropped)
+        loss = max(0, report.step - max(report.on_other_host, disk.step, 0))
+        left = max(0, round(report.next_save - (now - self._reported_at))) if report.next_save >= 0 else -1
+        cost = report.seconds, report.share
+        return Protection(kept, repeats, report.wants_copies, *cost, dropped=dropped, host_loss=loss, next_save=left)
 
     def _steps(self, disk: Disk) -> dict[str, int]:
         report = self._report or SnapshotReport(0)

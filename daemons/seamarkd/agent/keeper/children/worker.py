@@ -164,7 +164,7 @@ def prepare_checkpoints() -> None:
     The script starts whatever the result is: a damaged directory is not a failure of the worker.
     """
     directory, seconds = os.environ.get(CHECKPOINT_DIR), os.environ.get(CHECKPOINT_SECONDS)
-    if not directory or not seconds:
+    if not directory or not seconds or "://" in directory:
         return
     try:
         report = importlib.import_module("seamark.checkpoints").prepare(directory, seconds=float(seconds))

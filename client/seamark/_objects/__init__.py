@@ -1,0 +1,11 @@
+"""Object storage: a bucket, or a mounted one. Nothing here imports torch.
+
+Objects are written once under a new name. They are never renamed, appended to, locked, or read while they are open.
+
+store       the interface, which ``bucket`` and ``mount`` implement
+transfers   the process that talks to a bucket, with the ``credentials`` of its service
+locations   finds out whether a path or URL is object storage
+chunks      a large file as several objects and a manifest
+saves       the rules: which saves are complete, and which may be deleted
+archive     the saves of one training, and the job that owns them
+"""

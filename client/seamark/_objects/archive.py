@@ -1,0 +1,125 @@
+"""The saves of one training in a store, and the job that owns them.
+
+A job takes over by creating ``owner-N`` with the next number, which only one job can do. Then it lists the manifests,
+and writes their names to ``owner-N.JOB.json``. A manifest of an earlier job counts only if it is among these, so one
+that arrives late publishes nothing. And a job deletes only what a listing with itself as the owner shows to be
+superseded.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import secrets
+import time
+from collections.abc import Callable, Collection, Iterable
+
+import msgspec
+import xxhash
+
+from seamark._objects import chunks, saves
+from seamark._objects.chunks import ChunkedFile, Piece
+from seamark._objects.saves import Upload
+from seamark._objects.store import ObjectStore, StoreError
+
+OWNER = re.compile(r"owner-(\d{6})(?:\.(\w+)\.json)?")
+CHUNKS = "chunks"
+
+JOBS: dict[str, str] = {}
+"""By location, the label of the job for which this process writes there."""
+
+
+class TakenOver(StoreError):
+    """A newer job owns the saves."""
+
+
+class Archive:
+    """The manifests and chunks at one location. Any thread may call its methods."""
+
+    def __init__(self, store: ObjectStore) -> None:
+        self.store, self._inherited = store, dict[str, set[str]]()
+
+    # --- the owner -----------------------------------------------------------------------------------------
+
+    def take_over(self) -> None:
+        """Makes the job in `JOBS` the owner, without waiting for the one before, whose machine may be gone."""
+        number = 1 + max(_owners(self.store.listing().objects), default=0)
+        while True:
+            with contextlib.suppress(FileExistsError):
+                self.store.put(f"owner-{number:06d}", JOBS[self.store.location].encode(errors="replace"), only_new=True)
+                break
+            number += 1
+        names = sorted(map(str, self.published()))
+        self.store.put(f"owner-{number:06d}.{self._token()}.json", msgspec.json.encode(names))
+
+    def check_owner(self, names: Collection[str] | None = None) -> int:
+        """The number of this job. Raises a `StoreError` if it is not the owner by this listing, or by a new one."""
+        owners = _owners(self.store.listing().objects if names is None else names)
+        if not owners:
+            raise StoreError(f"{self.store.location} does not exist any more")
+        if owners[number := max(owners)] != self._token():
+            job = self.store.get(f"owner-{number:06d}").decode(errors="replace")
+            raise TakenOver(f"the newer job {job} has taken over {self.store.location}")
+        return number
+
+    def _token(self) -> str:
+        return xxhash.xxh3_64_hexdigest(ascii(JOBS.get(self.store.location)).encode())
+
+    # --- reading -------------------------------------------------------------------------------------------
+
+    def published(self, objects: dict[str, float] | None = None) -> dict[Upload, float]:
+        """The valid manifests in this listing or a new one, with their times."""
+        objects = self.store.listing().objects if objects is None else objects
+        number, token = max((owner for owner in _owners(objects).items() if owner[1]), default=(0, ""))
+        if (key := f"owner-{number:06d}.{token}.json") not in self._inherited and number:
+            try:
+                self._inherited[key] = msgspec.json.decode(self.store.get(key), type=set[str])
+            except msgspec.DecodeError:
+                raise StoreError(f"{self.store.location}/{key} is damaged: delete it, and start again") from None
+        found = _manifests(objects).items()
+        return {each: at for each, at in found if each.owner >= number or str(each) in self._inherited[key]}
+
+    def open(self, upload: Upload) -> ChunkedFile:
+        """Reads a manifest. Raises ``DamagedObject``."""
+        return ChunkedFile(self.store, f"{upload}.json", f"{CHUNKS}/{upload}")
+
+    def begun(self) -> list[Upload]:
+        """The files that have chunks."""
+        return [*filter(None, map(Upload.named, self.store.listing(CHUNKS).folders))]
+
+    # --- writing -------------------------------------------------------------------------------------------
+
+    def new_upload(self, kind: str, step: int, attempt: str, part: str, parts: int) -> Upload:
+        """The name for a file of this job."""
+        unique = f"{time.time_ns() // 10**6:012x}{secrets.token_hex(2)}"
+        return Upload(kind, step, re.sub(r"\W", "_", attempt), part, parts, self.check_owner(), unique)
+
+    def publish(
+        self, upload: Upload, header: bytes, pieces: Iterable[Piece], kept: int, check: Callable[[], object] = bool
+    ) -> None:
+        """Writes a file, and then its manifest unless ``check`` raises. If that completes a save, old ones go."""
+        manifest = chunks.upload(self.store, f"{CHUNKS}/{upload}", header, pieces)
+        check()
+        self.check_owner()
+        self.store.put(f"{upload}.json", manifest)
+        self.check_owner(objects := self.store.listing().objects)
+        # Such a cache deletes at once, while the newer save may still wait in it. The next save retries a failure.
+        with contextlib.suppress(OSError):
+            if not self.store.has_write_back_cache:
+                begun = {each for each in (*_manifests(objects), *self.begun()) if each.owner <= upload.owner}
+                self.delete(saves.superseded(self.published(objects), begun, upload, kept, saves.pinned_steps(objects)))
+
+    def delete(self, uploads: Collection[Upload]) -> None:
+        """Deletes the manifests of these files, and then their chunks."""
+        self.store.delete([f"{each}.json" for each in uploads])
+        for each in uploads:
+            self.store.delete_folder(f"{CHUNKS}/{each}")
+
+
+def _owners(names: Iterable[str]) -> dict[int, str]:
+    """By number, the token of each job; empty while it takes over."""
+    return {int(found[1]): found[2] or "" for found in map(OWNER.fullmatch, sorted(names)) if found}
+
+
+def _manifests(objects: dict[str, float]) -> dict[Upload, float]:
+    return {found: at for name, at in objects.items() if name.endswith(".json") and (found := Upload.named(name[:-5]))}

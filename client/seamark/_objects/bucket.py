@@ -1,0 +1,160 @@
+"""A bucket of S3, Google Cloud Storage or Azure, reached through the process of ``transfers``.
+
+obstore must not run in a rank: a process that is forked after its first request hangs in its own, and a script's
+DataLoader workers may use obstore too. Each request has its own socket, so threads and interrupts need no lock.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import signal
+import socket
+import struct
+import sys
+import time
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from seamark._base.environment import VERIFY_RUN, WORKER
+from seamark._objects.store import Listing, ObjectStore, StoreError
+
+HEAD = struct.Struct("<QQ")
+"""Each message has the sizes of its JSON and its data, and then these two."""
+SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+"""Schedulers send them to each process of a job, and mean the ranks."""
+LONGEST_REQUEST, LONGEST_TRANSFER = 15.0, 600.0
+"""Seconds for one try, without and with a large object."""
+LARGE = 1 << 20
+
+_helpers: list[socket.socket] = []
+
+
+class BucketRequest(msgspec.Struct):
+    """What the process has to do. Its answer is the name of an error and its text; both are empty after a success."""
+
+    action: str
+    url: str
+    keys: list[str]
+    patience: float
+    timeout: float
+
+
+class Bucket(ObjectStore):
+    """The objects below a URL."""
+
+    def listing(self, folder: str = "") -> Listing:
+        return msgspec.json.decode(self._begin("list", [folder])(), type=Listing)
+
+    def begin_put(
+        self, key: str, pieces: Sequence[bytes | memoryview], *, only_new: bool = False
+    ) -> Callable[[], object]:
+        return self._begin("create" if only_new else "write", [key], pieces)
+
+    def begin_get(self, key: str, into: memoryview | None = None) -> Callable[[], bytearray | memoryview]:
+        return self._begin("read", [key], into=into)
+
+    def delete(self, keys: Sequence[str]) -> None:
+        if keys:
+            self._begin("delete", keys)()
+
+    def _begin(
+        self,
+        action: str,
+        keys: Sequence[str],
+        pieces: Sequence[bytes | memoryview] = (),
+        into: memoryview | None = None,
+    ) -> Callable[[], bytearray | memoryview]:
+        is_large = into is not None or sum(map(len, pieces)) > LARGE
+        timeout = LONGEST_TRANSFER if is_large else LONGEST_REQUEST
+        connection, failure = _Connection(), f"can't {action} objects in {self.location}"
+        with contextlib.suppress(ConnectionError):  # the wait reports it
+            send(connection.socket, BucketRequest(action, self.location, list(keys), self.patience, timeout), pieces)
+        deadline = time.monotonic() + self.patience + 2 * timeout
+
+        def wait() -> bytearray | memoryview:
+            try:
+                while not has_input(connection.socket, 0.1):
+                    if self.is_cancelled() or time.monotonic() > deadline:
+                        raise StoreError(f"{failure}: there is no answer")
+                answer, data = receive(connection.socket, into)
+            except ConnectionError:
+                raise StoreError(f"{failure}: the process for transfers has ended") from None
+            kind, text = msgspec.json.decode(answer)
+            if kind:
+                raise {"missing": FileNotFoundError, "exists": FileExistsError}.get(kind, StoreError)(
+                    f"{failure}: {text}"
+                )
+            return data
+
+        return wait
+
+
+class _Connection:
+    """The socket of one request. When it is freed, the process stops repeating that request."""
+
+    def __init__(self) -> None:
+        self.socket, other = socket.socketpair()
+        # The script may have set a default timeout.
+        self.socket.settimeout(None)
+        with other:
+            try:
+                socket.send_fds(_helpers[-1], [b"."], [other.fileno()])
+            except (IndexError, OSError):
+                socket.send_fds(_start_helper(), [b"."], [other.fileno()])
+
+    def __del__(self) -> None:
+        self.socket.close()
+
+
+def _start_helper() -> socket.socket:
+    """It ends when this process does, because that closes its input."""
+    own, other = socket.socketpair()
+    with other:
+        os.posix_spawn(
+            sys.executable,
+            [sys.executable, "-P", "-m", "seamark._objects.transfers"],
+            {name: value for name, value in os.environ.items() if name not in (WORKER, VERIFY_RUN)},
+            file_actions=[(os.POSIX_SPAWN_DUP2, other.fileno(), 0)],
+            setsigmask=SIGNALS,
+        )
+    _helpers.append(own)
+    return own
+
+
+def _leave_helpers() -> None:
+    while _helpers:
+        _helpers.pop().close()
+
+
+os.register_at_fork(after_in_child=_leave_helpers)
+
+
+def has_input(connection: socket.socket, seconds: float) -> bool:
+    """Waits at most so long for data, or for the other side to close."""
+    (poll := select.poll()).register(connection, select.POLLIN)
+    return bool(poll.poll(1_000 * seconds))
+
+
+def send(connection: socket.socket, message: object, pieces: Sequence[bytes | memoryview] = ()) -> None:
+    """Sends a message. The keeper sees the progress of a last save by its calls of write(2)."""
+    text = msgspec.json.encode(message)
+    with open(connection.fileno(), "wb", closefd=False) as file:
+        file.writelines([HEAD.pack(len(text), sum(map(len, pieces))), text, *pieces])
+
+
+def receive(connection: socket.socket, into: memoryview | None = None) -> tuple[bytes, bytearray | memoryview]:
+    """The JSON and the data of a message. Raises a ConnectionError if it is cut off."""
+
+    def filled(buffer: bytearray | memoryview) -> bytearray | memoryview:
+        rest = memoryview(buffer)
+        while rest:
+            if not (count := connection.recv_into(rest, 0, socket.MSG_WAITALL)):
+                raise ConnectionError
+            rest = rest[count:]
+        return buffer
+
+    length, size = HEAD.unpack(filled(bytearray(HEAD.size)))
+    return bytes(filled(bytearray(length))), filled(into if into is not None and len(into) == size else bytearray(size))

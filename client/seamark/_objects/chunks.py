@@ -1,0 +1,148 @@
+"""A large file as objects of a few megabytes, and the manifest that has their checksums. It is a stored format.
+
+Unlike the parts of a multipart upload, the chunks that a killed job leaves can be listed and deleted everywhere.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+import msgspec
+import xxhash
+
+from seamark._objects.store import ObjectStore, StoreError
+
+CHUNK_BYTES, IN_FLIGHT = 8 << 20, 6
+HEADER = "header"
+MADV_WIPEONFORK, MAP_NORESERVE = 18, 0x4000
+
+Piece = bytes | memoryview
+
+
+class DamagedObject(Exception):
+    """A manifest is not valid, or an object that it names is missing or has other content."""
+
+
+class ChunkManifest(msgspec.Struct):
+    """The size of the data, and the XXH3 checksums of its chunks and of the header, which describes the data."""
+
+    format: int
+    size: int
+    chunk_size: int
+    chunks: list[str]
+    header: str
+
+
+def upload(store: ObjectStore, folder: str, header: bytes, pieces: Iterable[Piece]) -> bytes:
+    """Writes the chunks and the header. Returns the manifest, which the caller publishes."""
+    waiting, digests, size = deque([store.begin_put(f"{folder}/{HEADER}", [header])]), [], 0
+    for number, chunk in enumerate(_chunks_of(pieces)):
+        if store.is_cancelled():
+            raise StoreError(f"the upload to {store.location} is not needed any more")
+        if len(waiting) >= IN_FLIGHT:
+            waiting.popleft()()
+        digests.append(_digest(chunk))
+        waiting.append(store.begin_put(f"{folder}/{number:06d}", chunk))
+        size += sum(map(len, chunk))
+    while waiting:
+        waiting.popleft()()
+    return msgspec.json.encode(ChunkManifest(1, size, CHUNK_BYTES, digests, _digest([header])))
+
+
+class ChunkedFile:
+    """Reads such a file. Its data takes memory only where it has been fetched.
+
+    Attributes:
+        on_progress: gets the size of each chunk that has arrived.
+    """
+
+    def __init__(self, store: ObjectStore, manifest: str, folder: str) -> None:
+        self._store, self._folder, self._fetched = store, folder, set[int]()
+        self.on_progress: Callable[[int], object] = bool
+        try:
+            self._manifest = found = msgspec.json.decode(store.get(manifest), type=ChunkManifest)
+        except (FileNotFoundError, msgspec.DecodeError) as error:
+            raise DamagedObject(f"{store.location}/{manifest} is no valid manifest ({error})") from None
+        if found.format != 1:
+            raise StoreError(f"{store.location}/{manifest} has format {found.format}: upgrade Seamark to read it")
+        if min(found.size, found.chunk_size - 1) < 0 or len(found.chunks) != -(-found.size // found.chunk_size):
+            raise DamagedObject(f"{store.location}/{manifest} is no valid manifest (its sizes don't fit)")
+        self.size = found.size
+        self._memory = mmap.mmap(-1, self.size or 1, mmap.MAP_PRIVATE | MAP_NORESERVE)
+        # DataLoader workers that start meanwhile would keep this memory for as long as they live.
+        with contextlib.suppress(OSError):
+            self._memory.madvise(MADV_WIPEONFORK)
+            self._memory.madvise(mmap.MADV_HUGEPAGE)
+        self.data = memoryview(self._memory)
+
+    def header(self) -> bytes:
+        """Reads the header."""
+        return bytes(self._checked(HEADER, self._store.begin_get(f"{self._folder}/{HEADER}"), self._manifest.header))
+
+    def fetch(self, offset: int, size: int) -> None:
+        """Makes these bytes of ``data`` valid."""
+        length, waiting = self._manifest.chunk_size, deque[tuple[int, Any]]()
+
+        def finish(number: int, wait: Callable[[], Any]) -> None:
+            self.on_progress(len(self._checked(f"{number:06d}", wait, self._manifest.chunks[number])))
+            self._fetched.add(number)
+
+        for number in range(offset // length, -(-min(offset + size, self.size) // length)):
+            if number not in self._fetched:
+                if len(waiting) >= IN_FLIGHT:
+                    finish(*waiting.popleft())
+                place = self.data[number * length : (number + 1) * length]
+                waiting.append((number, self._store.begin_get(f"{self._folder}/{number:06d}", place)))
+        while waiting:
+            finish(*waiting.popleft())
+
+    def fetch_ahead(self, offset: int, size: int) -> None:
+        """Like `fetch`. If that needs a request, the next chunks come with it, because small tensors follow."""
+        length = self._manifest.chunk_size
+        if not self._fetched.issuperset(range(offset // length, -(-(offset + size) // length))):
+            self.fetch(offset, size + (IN_FLIGHT - 1) * length)
+
+    def release(self, until: int) -> None:
+        """Frees the chunks that end before this offset."""
+        length = self._manifest.chunk_size
+        for number in [number for number in self._fetched if (number + 1) * length <= until]:
+            self._memory.madvise(mmap.MADV_DONTNEED, number * length, length)
+            self._fetched.remove(number)
+
+    def verify(self) -> None:
+        """Reads all of it, in little memory."""
+        self.header()
+        for offset in range(0, self.size, step := IN_FLIGHT * self._manifest.chunk_size):
+            self.fetch(offset, step)
+            self.release(offset + step)
+
+    def _checked(self, name: str, wait: Callable[[], Any], digest: str) -> Any:
+        with contextlib.suppress(FileNotFoundError):
+            if _digest([data := wait()]) == digest:
+                return data
+        raise DamagedObject(f"{self._store.location}/{self._folder}/{name} is missing, cut off or damaged")
+
+
+def _chunks_of(pieces: Iterable[Piece]) -> Iterator[list[memoryview]]:
+    chunk, room = list[memoryview](), CHUNK_BYTES
+    for piece in pieces:
+        rest = memoryview(piece)
+        while rest:
+            chunk.append(rest[:room])
+            rest, room = rest[room:], room - len(chunk[-1])
+            if not room:
+                yield chunk
+                chunk, room = [], CHUNK_BYTES
+    if chunk:
+        yield chunk
+
+
+def _digest(pieces: Iterable[Piece]) -> str:
+    digest = xxhash.xxh3_64()
+    for piece in pieces:
+        digest.update(piece)
+    return digest.hexdigest()

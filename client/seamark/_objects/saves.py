@@ -1,0 +1,82 @@
+"""Which saves in a store are complete, and which may be deleted. These rules are pure, and need only the names."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from typing import NamedTuple
+
+NAME = re.compile(r"(step|snapshot)_(\d{8,})\.(\w*)\.([\w-]+)\.of-(\d+)\.job-(\d+)\.([0-9a-f]{16})")
+PIN = re.compile(r"step_(\d{8,})\.keep")
+"""An empty file with this name keeps a step from being deleted, also in an ordinary directory."""
+
+
+class Upload(NamedTuple):
+    """One file of a save. Its manifest is ``NAME.json``, and its chunks are in ``chunks/NAME``.
+
+    Attributes:
+        kind: "step" for a part of a checkpoint, or "snapshot" for a rank's share of an emergency checkpoint.
+        attempt: is equal in the files that belong together.
+        part, parts: which file it is, and how many the save has.
+        owner: the number of the job that has written it.
+        id: begins with the time, and makes the name new.
+    """
+
+    kind: str
+    step: int
+    attempt: str
+    part: str
+    parts: int
+    owner: int
+    id: str
+
+    @classmethod
+    def named(cls, name: str) -> Upload | None:
+        """None if Seamark writes no such name."""
+        found = NAME.fullmatch(name)
+        return found and cls(found[1], int(found[2]), found[3], found[4], int(found[5]), int(found[6]), found[7])
+
+    def __str__(self) -> str:
+        return f"{self.kind}_{self.step:08d}.{self.attempt}.{self.part}.of-{self.parts}.job-{self.owner}.{self.id}"
+
+
+def grouped(uploads: Iterable[Upload]) -> list[list[Upload]]:
+    """The files of each save, the newest save first."""
+    saves = defaultdict[object, list[Upload]](list)
+    for each in sorted(uploads, key=lambda each: (each.step, each.owner, each.id), reverse=True):
+        saves[each.kind, each.step, each.attempt, each.parts].append(each)
+    return list(saves.values())
+
+
+def has_all_parts(save: list[Upload]) -> bool:
+    """Whether a save is complete. The copies of a lost host's snapshots don't count, because they may lack tensors."""
+    return len({each.part for each in save if each.kind == "step" or each.part.endswith("-share")}) == save[0].parts
+
+
+def superseded(
+    published: Collection[Upload], begun: Collection[Upload], newest: Upload, kept: int, pinned: Collection[int]
+) -> set[Upload]:
+    """The files that may be deleted now that ``newest`` is published.
+
+    Args:
+        published: the valid manifests.
+        begun: all files that have a manifest or chunks.
+        kept: how many complete saves stay.
+        pinned: steps that stay beside these.
+    """
+    complete = [save for save in grouped(published) if save[0].step <= newest.step and has_all_parts(save)]
+    if not any(newest in save for save in complete):
+        return set()
+    stay = {each for at, save in enumerate(complete) if at < kept or save[0].step in pinned for each in save}
+    return {each for each in begun if each.step < newest.step or each.owner < newest.owner} - stay - {newest}
+
+
+def pinned_steps(names: Iterable[str]) -> set[int]:
+    """The steps that have a `PIN`."""
+    return {int(found[1]) for found in map(PIN.fullmatch, names) if found}
+
+
+def is_pin_due(times: Mapping[str, float], hours: float, now: float) -> bool:
+    """Whether no `PIN` among these files is younger than so many hours."""
+    return all(now - at >= 3_600 * hours for name, at in times.items() if PIN.fullmatch(name))

@@ -1,0 +1,145 @@
+"""Finds and reads the saved steps below a path or a URL, without ranks. It changes nothing, and runs no saved code."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+import torch
+
+from seamark._base.urls import is_url
+from seamark._objects.archive import CHUNKS
+from seamark._objects.chunks import ChunkedFile, DamagedObject
+from seamark._objects.locations import any_store
+from seamark._state.checksums import matches
+from seamark._state.schema import Content
+from seamark._storage.disk.object_directory import StoredSnapshotFile, open_directory
+from seamark._storage.disk.reader import parts_of_step, snapshot_of_step
+from seamark._storage.disk.state_directory import StateDirectory
+from seamark._storage.memory.index import state_of
+from seamark.checkpointing.marks import CheckpointError
+
+OF_A_SAVE = re.compile(r"step_\d+\.done|shard(-\d+)+|snapshot_\d+_\w+|(step|snapshot)_\d+\..*\.json")
+OF_SEAMARK = re.compile(r"_seamark(?!\.jobs|.*\.removed)|(loop|trainer|training)-\d+$")
+DEEPEST, MOST_FOLDERS = 2, 200
+"""The search enters so many levels of the user's own folders, and so many folders in each."""
+
+
+class SavedStep(NamedTuple):
+    """A step of the training in ``directory``, with its bytes and its Unix time."""
+
+    directory: str
+    step: int
+    is_emergency: bool
+    size: int
+    saved_at: float
+    is_complete: bool
+    is_pinned: bool
+
+
+def trainings_in(location: str, depth: int = 0) -> Iterator[str]:
+    """The directories with saves. Raises an OSError if the location, or a folder of Seamark, can't be listed."""
+    found = any_store(location, 10.0).listing()
+    if any(map(OF_A_SAVE.fullmatch, (*found.objects, *found.folders))):
+        yield location
+    others = [
+        name for name in sorted(found.folders) if not (name[0] in "._" or name == CHUNKS or OF_A_SAVE.fullmatch(name))
+    ]
+    for name in sorted(filter(OF_SEAMARK.match, found.folders)):
+        yield from trainings_in(f"{location}/{name}", DEEPEST)
+    for name in others[:MOST_FOLDERS] if depth < DEEPEST else ():
+        # A folder of another user, such as lost+found, is none of the run's.
+        if not OF_SEAMARK.match(name) and (is_url(location) or os.access(f"{location}/{name}", os.R_OK | os.X_OK)):
+            yield from trainings_in(f"{location}/{name}", depth + 1)
+
+
+def steps_in(location: str) -> Iterator[SavedStep]:
+    """The steps of one training, the oldest first."""
+    directory = open_directory(location)
+    files, pinned = list(directory.files()), directory.pinned()
+    for step, is_snapshot in sorted({file[:2] for file in files}):
+        own = [file for file in files if file[:2] == (step, is_snapshot)]
+        is_complete = bool(snapshot_of_step(directory, step) if is_snapshot else parts_of_step(directory, step))
+        size, at = sum(file.size for file in own), max(file.at for file in own)
+        yield SavedStep(
+            location,
+            step,
+            is_snapshot,
+            size,
+            at,
+            is_complete,
+            step in pinned and (directory.has_manifests or not is_snapshot),
+        )
+
+
+class StepContents:
+    """The states of a complete step, one for each part or rank. Use a tensor only inside of `reading`.
+
+    Raises:
+        CheckpointError: it is damaged, or is not there any more.
+    """
+
+    def __init__(self, saved: SavedStep, on_progress: Callable[[int], object] = bool) -> None:
+        self._saved, self._files = saved, list[ChunkedFile]()
+        self._contents: dict[int, tuple[Content, torch.Tensor]] = {}
+        """For a last save: by its address, the checksum and the bytes of each tensor."""
+        directory = open_directory(saved.directory)
+        self.states = list((self._of_snapshot if saved.is_emergency else self._of_checkpoint)(directory))
+        if not self.states:
+            raise CheckpointError(f"step {saved.step} in {saved.directory} is not complete")
+        for file in self._files:
+            file.on_progress = on_progress
+
+    @contextlib.contextmanager
+    def reading(self, tensor: torch.Tensor) -> Iterator[None]:
+        """Downloads and verifies a tensor, and frees that memory afterwards."""
+        starts = ((file, torch.frombuffer(file.data, dtype=torch.uint8).data_ptr()) for file in self._files)
+        places = [(file, at) for file, start in starts if 0 <= (at := tensor.data_ptr() - start) < file.size]
+        with _as_checkpoint_error():
+            for file, offset in places:
+                file.fetch(offset, tensor.nbytes)
+        if (known := self._contents.get(tensor.data_ptr())) and not matches(known[1], known[0]):
+            raise CheckpointError(f"a tensor of step {self._saved.step} in {self._saved.directory} is damaged")
+        yield
+        for file, offset in places:
+            file.release(offset + tensor.nbytes)
+
+    def verify(self) -> None:
+        """Compares all checksums."""
+        with _as_checkpoint_error():
+            for file in self._files if not self._contents else ():
+                file.verify()
+        for _, (_, data) in sorted(self._contents.items()):
+            with self.reading(data):
+                pass
+
+    def _of_checkpoint(self, directory: StateDirectory) -> Iterator[Any]:
+        for part in parts_of_step(directory, self._saved.step):
+            state, file = directory.map(part, self._saved.step)
+            self._files += [file] if file else []
+            yield state
+
+    def _of_snapshot(self, directory: StateDirectory) -> Iterator[Any]:
+        by_rank, stored = {}, dict[Content, torch.Tensor]()
+        for file in snapshot_of_step(directory, self._saved.step):
+            assert file.description is not None
+            by_rank[file.description.rank], data = (
+                file.description,
+                file.for_reading() if file.description.size else b"",
+            )
+            self._files += [file.file] if isinstance(file, StoredSnapshotFile) else []
+            for content, offset in file.description.stored():
+                stored[content] = torch.frombuffer(data, dtype=torch.uint8, count=content.size, offset=offset)
+        self._contents = {data.data_ptr(): (content, data) for content, data in stored.items()}
+        return (state_of(by_rank[rank].entries, stored.__getitem__, may_copy=False) for rank in sorted(by_rank))
+
+
+@contextlib.contextmanager
+def _as_checkpoint_error() -> Iterator[None]:
+    try:
+        yield
+    except DamagedObject as error:
+        raise CheckpointError(str(error)) from None

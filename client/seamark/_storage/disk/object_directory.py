@@ -1,0 +1,238 @@
+"""The parts of saved states in a bucket or on a mount.
+
+The header of a part is the skeleton of its state (``_state/encoding.py``). Its data has the tensors in their order,
+each at a multiple of `ALIGNMENT`. So a part goes out straight from a snapshot, and single tensors can be read.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import time
+from collections.abc import Collection, Iterator
+from typing import Any
+
+import torch
+
+from seamark._objects import chunks, saves
+from seamark._objects.archive import CHUNKS, JOBS, Archive, TakenOver
+from seamark._objects.chunks import ChunkedFile, DamagedObject, Piece
+from seamark._objects.locations import OF_FILES, check_access, store_at
+from seamark._objects.saves import Upload
+from seamark._objects.store import ObjectStore
+from seamark._state.encoding import HealingError, memory_of, pack, unpack
+from seamark._state.schema import Metadata, PackedState, Shard, metadata
+from seamark._storage.disk.directory import KEPT, Directory
+from seamark._storage.disk.state_directory import SavedFile, StateDirectory, name_of_part
+from seamark._storage.memory.description import Description, decode
+from seamark._torch.group import own_rank
+from seamark._worker.notices import abort_job, print_line, tell_user
+from seamark.checkpointing.job_lock import WrongDirectory
+from seamark.checkpointing.marks import CheckpointError
+from seamark.checkpointing.saving import SaveGuard, note_saved, writing
+
+ALIGNMENT = 64
+LINE_EVERY = 10.0
+
+
+def open_directory(location: str, kept: int = KEPT) -> StateDirectory:
+    """The directory of a training, at a path or a URL."""
+    return ObjectDirectory(store, kept) if (store := store_at(location)) else Directory(location, kept)
+
+
+class StoredSnapshotFile:
+    """A rank's file of an emergency checkpoint. Only the tensors that are read are downloaded."""
+
+    def __init__(self, archive: Archive, upload: Upload) -> None:
+        self.description: Description | None = None
+        try:
+            self.file = _with_progress(archive.open(upload), upload, archive.store)
+            self.description = decode(self.file.header())
+        except DamagedObject as error:
+            tell_user(f"{error}, and is not used")
+
+    def for_reading(self) -> memoryview:
+        """Its data, which is valid where `fetch` was called."""
+        return self.file.data
+
+    def fetch(self, offset: int, size: int) -> None:
+        """Downloads some bytes. If they are damaged, the checksum of their tensor shows that."""
+        with contextlib.suppress(DamagedObject), writing():
+            self.file.fetch_ahead(offset, size)
+
+
+class ObjectDirectory(StateDirectory):
+    """A checkpoint is only seen here once all its parts have their manifests."""
+
+    has_manifests = True
+
+    def __init__(self, store: ObjectStore, kept: int = KEPT) -> None:
+        super().__init__(store, kept)
+        self.path, self._archive, streaming = store.location, Archive(store), self.streaming
+        self._listed: dict[Upload, float] | None = None
+        store.is_cancelled = lambda: streaming.is_cancelled
+
+    def lock(self, job: str, *, is_checked: bool, is_new: bool = False) -> None:
+        JOBS[self.store.location] = job
+        if not is_new:
+            return
+        try:
+            with writing():
+                found = self.store.listing()
+                if any(map(OF_FILES.fullmatch, (*found.objects, *found.folders))):
+                    raise OSError(
+                        f"{self.path} has the files of a run in a directory: copy them to a disk to resume it"
+                    )
+                check_access(self.store)
+                self._archive.take_over()
+        except OSError as error:
+            raise WrongDirectory(str(error)) from None
+        if self.store.has_write_back_cache:
+            tell_user(
+                f"{self.path} is a FUSE mount with a write-back cache, so a checkpoint may not be uploaded yet when "
+                "this machine is lost. Seamark deletes no old checkpoint there, and reports none as saved. Give the "
+                "bucket's URL instead, such as s3://BUCKET/FOLDER"
+            )
+
+    def remove(self) -> None:
+        with contextlib.suppress(OSError):
+            self._archive.check_owner()
+            self.store.delete_folder()
+
+    def look_again(self) -> None:
+        self._listed = None
+
+    def parts(self) -> list[Shard]:
+        return sorted({(), *(part for part, _ in self._complete())})
+
+    def steps(self, part: Shard) -> set[int]:
+        return {step for found, step in self._complete() if found == part}
+
+    def snapshot_steps(self) -> set[int]:
+        return {each.step for each in self._published() if each.kind == "snapshot"}
+
+    def snapshots(self, step: int) -> list[StoredSnapshotFile]:
+        return [StoredSnapshotFile(self._archive, each) for each in self._published() if each[:2] == ("snapshot", step)]
+
+    def complete_steps(self) -> set[int]:
+        return {save[0].step for save in saves.grouped(self._published()) if saves.has_all_parts(save)}
+
+    def files(self) -> Iterator[SavedFile]:
+        for each, at in self._published().items():
+            size = 0
+            with contextlib.suppress(DamagedObject):
+                size = self._archive.open(each).size
+            yield SavedFile(each.step, each.kind == "snapshot", size, at)
+
+    def seconds_for(self, size: int) -> float:
+        probe, began = self._archive.new_upload("step", 0, "probe", "whole", 1), time.monotonic()
+        chunks.upload(self.store, f"{CHUNKS}/{probe}", b"", [os.urandom(1 << 20)] * (size >> 20))
+        seconds = time.monotonic() - began
+        self._archive.delete([probe])
+        return seconds
+
+    def verify(self, part: Shard, step: int) -> None:
+        """Only looks for the manifest, because the chunks' checksums are compared when they are read."""
+        self.look_again()
+        if not any(each.kind == "step" and (_part_of(each), each.step) == (part, step) for each in self._published()):
+            raise CheckpointError(f"{self.path} has no manifest of step {step}")
+
+    def read(self, part: Shard, step: int) -> Any:
+        state, file = self.map(part, step)
+        if file:
+            with _refusing_damage(), writing():
+                file.fetch(0, file.size)
+        return state
+
+    def map(self, part: Shard, step: int) -> tuple[Any, ChunkedFile | None]:
+        own = (each for each in self._published() if each[:2] == ("step", step) and _part_of(each) == part)
+        if (upload := self._complete().get((part, step)) or max(own, key=lambda each: each.id, default=None)) is None:
+            return None, None
+        offset = 0
+
+        def place(tensor: torch.Tensor) -> None:
+            nonlocal offset
+            if size := tensor.nbytes:
+                data = torch.frombuffer(file.data, dtype=torch.uint8, count=size, offset=offset)
+                tensor.set_(data.view(tensor.dtype).view(tensor.shape))
+                offset += size + -size % ALIGNMENT
+
+        with _refusing_damage():
+            file = _with_progress(self._archive.open(upload), upload, self.store)
+            return unpack(file.header(), place), file
+
+    def read_metadata(self, part: Shard, step: int) -> Metadata | None:
+        with contextlib.suppress(CheckpointError):
+            return metadata(state) if (state := self.map(part, step)[0]) else None
+        return None
+
+    def write(
+        self, part: Shard, step: int, state: PackedState, guard: SaveGuard | None, complete: int | None = None
+    ) -> None:
+        own, (skeleton, tensors) = metadata(state), pack(state)
+        name, parts = name_of_part(part) or "whole", len(set(own.get("parts", [()])))
+        try:
+            upload = self._archive.new_upload("step", step, own.get("attempt") or "", name, parts)
+            refusal = f"step {step} is not published in {self.path}"
+            self._archive.publish(
+                upload,
+                skeleton,
+                _bytes_of(tensors),
+                self.kept,
+                functools.partial(guard.check, refusal) if guard else bool,
+            )
+        except TakenOver as error:
+            abort_job(f"{error}, so this job stops. To run both, give each its own checkpoint directory")
+            raise
+        finally:
+            self.look_again()
+        note_saved(step)
+
+    def drop_after(self, step: int) -> None:
+        self._archive.check_owner()
+        self._archive.delete([each for each in self._archive.published() if each.step > step])
+        self.look_again()
+
+    def _published(self) -> dict[Upload, float]:
+        if (listed := self._listed) is None:
+            with writing():
+                listed = self._listed = self._archive.published()
+        return listed
+
+    def _complete(self) -> dict[tuple[Shard, int], Upload]:
+        """The files of the newest complete checkpoint of each step."""
+        found = filter(saves.has_all_parts, reversed(saves.grouped(self._published())))
+        newest = {save[0].step: save for save in found if save[0].kind == "step"}
+        return {(_part_of(each), step): each for step, save in newest.items() for each in reversed(save)}
+
+
+def _part_of(upload: Upload) -> Shard:
+    return tuple(map(int, filter(str.isdecimal, upload.part.split("-"))))
+
+
+def _bytes_of(tensors: Collection[torch.Tensor]) -> Iterator[Piece]:
+    for tensor in tensors:
+        yield from (memory_of(tensor), bytes(-tensor.nbytes % ALIGNMENT))
+
+
+@contextlib.contextmanager
+def _refusing_damage() -> Iterator[None]:
+    try:
+        yield
+    except (DamagedObject, HealingError, ValueError) as error:
+        raise CheckpointError(f"{error}, so that checkpoint is not used") from None
+
+
+def _with_progress(file: ChunkedFile, upload: Upload, store: ObjectStore) -> ChunkedFile:
+    done, size, printed_at = 0, file.size, time.monotonic()
+
+    def count(more: int) -> None:
+        nonlocal done, printed_at
+        done += more
+        if time.monotonic() - printed_at > LINE_EVERY and own_rank() == 0:
+            printed_at = time.monotonic()
+            print_line(f"reading step {upload.step} from {store.location}: {done / 1e6:,.0f} of {size / 1e6:,.0f} MB")
+
+    file.on_progress = count
+    return file

@@ -1,0 +1,46 @@
+"""``seamark run --resume-step``: goes back to an earlier checkpoint, once.
+
+A scheduler starts the same command again after each preemption. So a file notes that the run has gone back, and the
+option is ignored from then on.
+"""
+
+from __future__ import annotations
+
+from seamark._base.exceptions import RestartAbort
+from seamark._base.shortening import listed
+from seamark._storage.disk.reader import StateReader
+from seamark._storage.disk.state_directory import StateDirectory
+from seamark._storage.interface import Found, Template
+from seamark._torch.group import gather, own_rank
+from seamark._worker.notices import tell_user
+
+
+def roll_back(directory: StateDirectory, reader: StateReader, template: Template, step: int) -> Found | None:
+    """Reads a step, or returns None if the run has gone back to it before. All ranks call this together."""
+    if gather(own_rank() == 0 and _marker(step) in directory.store.listing().objects)[0]:
+        tell_user(
+            f"--resume-step is ignored, because the run has gone back to step {step} before. To go back once more, "
+            f"delete {directory.path}/{_marker(step)}"
+        )
+        return None
+    if (found := reader.read_newest(template, only=step)) is None:
+        steps = sorted(directory.snapshot_steps().union(*map(directory.steps, directory.parts())), reverse=True)
+        others = f"It has files of the steps {listed(map(str, steps))}" if steps else "Is the command that of the run?"
+        raise RestartAbort(f"--resume-step: {directory.path} has no usable checkpoint of step {step}. {others}")
+    return found
+
+
+def confirm(directory: StateDirectory, step: int) -> None:
+    """Deletes the later steps. All ranks call this when the script has accepted the state."""
+    # Hosts may have disks of their own.
+    if own_rank() == 0 or not directory.has_manifests:
+        directory.drop_after(step)
+    gather(None)
+    if own_rank() == 0:
+        directory.store.delete([f"step_{later:08d}.keep" for later in directory.pinned() if later > step])
+        directory.store.put(_marker(step))
+        tell_user(f"the run has gone back to step {step}, and its later checkpoints are deleted")
+
+
+def _marker(step: int) -> str:
+    return f"resumed-from-{step}"

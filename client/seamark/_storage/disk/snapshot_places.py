@@ -1,0 +1,110 @@
+"""Where the last save of a host writes its snapshots: into a folder, or into a store. Nothing here imports torch."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+from pathlib import Path
+
+from seamark._objects.archive import CHUNKS, JOBS, Archive
+from seamark._objects.chunks import DamagedObject
+from seamark._objects.saves import Upload
+from seamark._objects.store import ObjectStore
+from seamark._storage.disk import snapshot_files
+from seamark._storage.memory.description import Description, decode
+from seamark._storage.memory.retention import Version
+from seamark._worker.state_settings import StateSettings
+from seamark.checkpointing.job_lock import last_job
+
+
+class InFolder:
+    """The files of ``snapshot_files``."""
+
+    look_every = 0.05
+
+    def __init__(self, directory: str, job: str) -> None:
+        self._directory, self._job = Path(directory), job
+        self._description_in = functools.cache(snapshot_files.description_in)
+
+    def check_owner(self) -> None:
+        """Raises an OSError if a new run would find a state that the user, or another job, has done away with."""
+        if (owner := last_job(self._directory)) not in (None, self._job) or not self._directory.exists():
+            raise OSError(f"the job {owner} has used it since" if owner else "it does not exist any more")
+
+    def has_begun(self, version: Version) -> bool:
+        """Whether any host has begun to write a version."""
+        return snapshot_files.folder_of(self._directory, version).exists()
+
+    def write(self, description: Description, data: memoryview) -> None:
+        """Writes a file, unless it is there."""
+        snapshot_files.write(self._directory, description, data)
+
+    def descriptions(self, version: Version) -> list[Description]:
+        """The descriptions in the finished files of a version."""
+        files = snapshot_files.files_in(snapshot_files.folder_of(self._directory, version))
+        return [*filter(None, map(self._description_in, files))]
+
+    def progress(self, version: Version) -> int:
+        """A number that changes while any host writes; -1 if a file was renamed just now, or the folder is missing."""
+        with contextlib.suppress(FileNotFoundError):
+            return sum(map(_size_of, snapshot_files.folder_of(self._directory, version).iterdir()))
+        return -1
+
+    def remove_until(self, step: int) -> None:
+        """Removes the versions up to a step."""
+        snapshot_files.remove_until(self._directory, step)
+
+
+class InStore:
+    """Has the methods of `InFolder`, for a bucket or a mount."""
+
+    look_every = 0.5
+
+    def __init__(self, store: ObjectStore, job: str) -> None:
+        JOBS[store.location] = job
+        self._archive, self._description_in = Archive(store), functools.cache(self._read_description)
+        self.check_owner = self._archive.check_owner
+
+    def has_begun(self, version: Version) -> bool:
+        return any(_is_of(each, version) for each in self._archive.begun())
+
+    def write(self, description: Description, data: memoryview) -> None:
+        archive, version, part = (
+            self._archive,
+            description.version,
+            snapshot_files.name_of(description).replace(".", "-"),
+        )
+        if not any(_is_of(each, version) and each.part == part for each in archive.published()):
+            upload = archive.new_upload("snapshot", version.step, version.attempt, part, version.ranks)
+            # The save before stays in any case, because nobody has verified this snapshot's checksums yet.
+            archive.publish(
+                upload, description.encode(), [data[: description.size]], max(StateSettings.read().kept_saves, 2)
+            )
+
+    def descriptions(self, version: Version) -> list[Description]:
+        return [
+            *filter(None, (self._description_in(each) for each in self._archive.published() if _is_of(each, version)))
+        ]
+
+    def progress(self, version: Version) -> int:
+        begun = (each for each in self._archive.begun() if _is_of(each, version))
+        return sum(len(self._archive.store.listing(f"{CHUNKS}/{each}").objects) for each in begun)
+
+    def remove_until(self, step: int) -> None:
+        """The upload that completes a save has done that."""
+
+    def _read_description(self, upload: Upload) -> Description | None:
+        with contextlib.suppress(DamagedObject):
+            return decode(self._archive.open(upload).header())
+        return None
+
+
+def _is_of(upload: Upload, version: Version) -> bool:
+    return upload[:3] == ("snapshot", version.step, version.attempt)
+
+
+def _size_of(path: Path) -> int:
+    """NFS caches a size for 3 s or more, unless the file is opened."""
+    with open(path, "rb", buffering=0) as file:
+        return os.fstat(file.fileno()).st_size

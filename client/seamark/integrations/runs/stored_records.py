@@ -1,0 +1,110 @@
+"""The record of a run in a bucket or on a mount, where nothing can be appended to.
+
+Each host writes its whole list again as ``record-ID-SIZE.jsonl``, and the longest one of a host counts. What a job has
+read stays in its memory, so that a restart needs no answer from the bucket.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import threading
+from collections.abc import Callable
+
+import msgspec
+
+from seamark._objects.locations import any_store
+from seamark._objects.store import PATIENCE, ObjectStore
+from seamark._worker import launched
+from seamark._worker.host_memory import Area
+from seamark.integrations.runs.names import checksum
+
+NAME = re.compile(r"record-(\w+)-(\d+)\.jsonl")
+LONGEST_WAIT = 10.0
+"""Seconds that the script waits for an upload, which then goes on in the background."""
+
+
+def has_peers() -> bool:
+    """Whether the job has other hosts."""
+    return os.environ.get("GROUP_WORLD_SIZE", os.environ.get("NNODES", "1")) != "1"
+
+
+def read(place: str) -> dict[str, bytes]:
+    """The list of each host, by the name of its file in a directory. Raises an OSError if none was ever read."""
+    area = _copy_of(place)
+    with area.locked() if area else contextlib.nullcontext():
+        header = area.read_header() if area else b""
+        files = msgspec.msgpack.decode(header, type=dict[str, bytes]) if header else {}
+        if not header or has_peers():
+            with contextlib.suppress(*[OSError] * bool(header)):
+                _download(any_store(place, 0 if header else PATIENCE), files)
+                if area:
+                    area.write_header(msgspec.msgpack.encode(files))
+    return files
+
+
+def forget(place: str) -> None:
+    """Call it when the record was deleted."""
+    if area := _copy_of(place):
+        area.free()
+
+
+def _download(store: ObjectStore, files: dict[str, bytes], tries: int = 5) -> None:
+    found = [*filter(None, map(NAME.fullmatch, store.listing().objects))]
+    try:
+        for each in sorted(found, key=lambda each: -int(each[2])):
+            if len(files.get(name := f"record-{each[1]}.jsonl", b"")) < int(each[2]):
+                files[name] = max(store.get(each[0]), files.get(name, b""), key=len)
+    except FileNotFoundError:
+        # A running job has just replaced it.
+        if not tries:
+            raise
+        _download(store, files, tries - 1)
+
+
+def _copy_of(place: str) -> Area | None:
+    memory = launched.job_memory()
+    return memory.area(f"stored record {checksum(place)}") if memory else None
+
+
+class RecordUploader:
+    """Uploads the list of a host in the background. Events that come meanwhile go out together."""
+
+    def __init__(self, store: ObjectStore, host: str, read_list: Callable[[], bytes]) -> None:
+        self._store, self._host, self._read_list, self._size = store, host, read_list, 0
+        self._lock, self._is_busy = threading.Lock(), False
+        self._thread: threading.Thread | None = None
+
+    def flush(self, *, waits: bool) -> None:
+        """Begins an upload, unless one runs, which then takes the new events too."""
+        with self._lock:
+            was_busy, self._is_busy = self._is_busy, True
+        if not was_busy:
+            try:
+                (thread := threading.Thread(target=self._upload, name="seamark-record", daemon=True)).start()
+                self._thread = thread
+            except RuntimeError:  # Python is exiting
+                self._upload()
+        if waits:
+            self.wait()
+
+    def wait(self) -> None:
+        """Waits for the upload that runs."""
+        if self._thread:
+            self._thread.join(LONGEST_WAIT)
+
+    def _upload(self) -> None:
+        store, tried = self._store, self._size
+        while True:
+            with self._lock:
+                self._is_busy = len(data := self._read_list()) > tried
+                if not self._is_busy:
+                    return
+            tried = len(data)
+            # The saves report a bucket that fails, and the next event tries again.
+            with contextlib.suppress(OSError):
+                store.put(f"record-{self._host}-{tried}.jsonl", data)
+                self._size, found = tried, filter(None, map(NAME.fullmatch, store.listing().objects))
+                if not store.has_write_back_cache:
+                    store.delete([each[0] for each in found if each[1] == self._host and int(each[2]) < tried])

@@ -1,0 +1,189 @@
+"""``seamark checkpoints``: lists and exports saved steps, without daemons or the script."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import itertools
+import json
+import os
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+from rich.console import Console
+from rich.filesize import decimal
+from rich.table import Table
+from rich.text import Text
+
+from seamark._base import urls
+from seamark._base.shortening import listed
+from seamark.checkpointing.marks import CheckpointError
+from seamark.integrations.runs.record import TrainingStarted, only, read_events
+from seamarkd.cli.options import LocalPath, PathOrBucket
+from seamarkd.exit_codes import CONFIGURATION, FAILED, SUCCEEDED
+from seamarkd.remote.errors import CommandError
+from seamarkd.views.text import duration, printable, printable_json
+
+# The modules that read states are imported in the commands, because they need torch, and --help does not.
+if TYPE_CHECKING:
+    from seamark._storage.catalog import SavedStep
+
+LINE_EVERY = 10.0
+
+
+@click.group()
+def checkpoints() -> None:
+    """Lists the saved steps in a directory or a bucket, and exports their weights.
+
+    \b
+    Examples:
+      seamark checkpoints list s3://bucket/run
+      seamark checkpoints list --verify .             also reads all data, and compares its checksums
+      seamark checkpoints export s3://bucket/run model/      safetensors, as from_pretrained reads them
+      seamark checkpoints export --step 1200 . weights.pt    a state_dict for torch.load
+
+    To train on from an earlier step, add --resume-step N to the job's command (docs/train/buckets.md).
+    """
+
+
+@checkpoints.command("list")
+@click.argument("location", type=PathOrBucket(), default=".")
+@click.option("--verify", "verifies", is_flag=True, help="Read all data. The exit code is 1 if a step is damaged.")
+@click.option("--json", "as_json", is_flag=True, help="Print the steps as JSON.")
+def list_steps(location: str, verifies: bool, as_json: bool) -> int:
+    """Shows the runs in LOCATION, with the size and age of each saved step, and whether it is complete."""
+    with _explained():
+        steps = _steps_in(location)
+        damages = {saved: _damage_of(saved) for saved in steps if verifies and saved.is_complete}
+    if as_json:
+        rows = [saved._asdict() | ({"damage": damages[saved]} if saved in damages else {}) for saved in steps]
+        click.echo(printable_json(json.dumps(rows, indent=2)))
+    elif not steps:
+        click.echo(printable(_nothing_in(location)))
+    for directory, own in itertools.groupby([] if as_json else steps, lambda saved: saved.directory):
+        table = Table("step", "size", "age", "kind", "state", box=None, padding=(0, 0, 0, 2))
+        for saved in own:
+            kind = ("emergency" if saved.is_emergency else "checkpoint") + ", pinned" * saved.is_pinned
+            state = "DAMAGED" if damages.get(saved) else "verified" if saved in damages else "complete"
+            age = duration(max(0.0, time.time() - saved.saved_at))
+            table.add_row(str(saved.step), decimal(saved.size), age, kind, state if saved.is_complete else "incomplete")
+        Console().print(Text(printable(urls.relative(directory) + _script_of(directory)), "bold"), soft_wrap=True)
+        Console().print(table)
+    for damage in filter(None, damages.values()):
+        click.echo(printable(f"seamark: {damage}"), err=True)
+    return FAILED if any(damages.values()) else SUCCEEDED
+
+
+@checkpoints.command()
+@click.argument("location", type=PathOrBucket())
+@click.argument("output", type=LocalPath(path_type=Path))
+@click.option("--step", type=click.IntRange(min=0), help="Default: the newest complete one.")
+@click.option("--model", "name", help="The script's name for the model, if it has several.")
+@click.option(
+    "--shard-megabytes",
+    type=click.IntRange(min=1),
+    default=2_000,
+    show_default=True,
+    help="The size of the files in a directory. The export needs about so much memory.",
+)
+def export(location: str, output: Path, step: int | None, name: str | None, shard_megabytes: int) -> int:
+    """Writes the whole weights of a model in LOCATION, under the names of its state_dict.
+
+    OUTPUT is a directory for safetensors, a file that ends in .safetensors, or one in .pt for torch.load. The shards of
+    FSDP2 and tensor parallelism are joined. No existing file is replaced.
+    """
+    from seamark._storage import export as exporting
+    from seamark._storage.catalog import StepContents
+
+    if output.suffix not in exporting.STATE_DICTS and importlib.util.find_spec("safetensors") is None:
+        raise CommandError(
+            "this format needs a package: pip install safetensors, or export to a .pt file", CONFIGURATION
+        )
+    with _explained():
+        saved = _chosen(_steps_in(location), location, step)
+        click.echo(printable(f"reading step {saved.step} of {urls.relative(saved.directory)}"), err=True)
+        names = exporting.models_in(contents := StepContents(saved))
+        if not names:
+            raise CheckpointError("this step has no model that Seamark knows: read its file with torch.load")
+        if name not in names and (name or len(names) > 1):
+            raise click.UsageError(printable(f"choose a model with --model: {', '.join(names)}"))
+        model = exporting.SavedModel(contents, name or names[0])
+        size = sum(weight.size for weight in model.weights.values())
+        with _progress("exporting", size) as advance:
+            exporting.export(model, output, shard_megabytes * 10**6, advance)
+    for warning in sorted(model.warnings):
+        click.echo(f"warning: {warning}", err=True)
+    click.echo(printable(f"{output}: {len(model.weights)} tensors of step {saved.step}, {decimal(size)}"))
+    return SUCCEEDED
+
+
+def _steps_in(location: str) -> list[SavedStep]:
+    from seamark._storage.catalog import steps_in, trainings_in
+
+    if not urls.is_url(location) and not os.path.isdir(location):
+        raise CheckpointError(f"{location} is no directory")
+    return [saved for training in trainings_in(location) for saved in steps_in(training)]
+
+
+def _chosen(steps: list[SavedStep], location: str, step: int | None) -> SavedStep:
+    steps = [saved for saved in steps if saved.directory == location] or steps
+    if len(trainings := dict.fromkeys(urls.relative(saved.directory) for saved in steps)) != 1:
+        raise CheckpointError(f"name one of these trainings: {listed(trainings)}" if steps else _nothing_in(location))
+    complete = [saved for saved in steps if saved.is_complete]
+    if wanted := [saved for saved in complete if step in (None, saved.step)]:
+        return wanted[-1]
+    known = listed(str(saved.step) for saved in reversed(complete)) or "none"
+    raise CheckpointError(f"{location} has no such checkpoint. Complete steps: {known}")
+
+
+def _nothing_in(location: str) -> str:
+    return f"{location} has no checkpoint. --auto-resume removes those of a run when it has finished"
+
+
+def _damage_of(saved: SavedStep) -> str:
+    from seamark._storage.catalog import StepContents
+
+    try:
+        with _progress(f"verifying step {saved.step}", saved.size) as advance:
+            StepContents(saved, advance).verify()
+    except CheckpointError as error:
+        return str(error)
+    return ""
+
+
+def _script_of(directory: str) -> str:
+    run = directory if os.path.basename(directory).startswith("_seamark") else os.path.dirname(directory)
+    with contextlib.suppress(SystemExit):
+        for training in only(TrainingStarted, read_events(run)) if "_seamark" in os.path.basename(run) else ():
+            return f" ({training.program})" * bool(training.program)
+    return ""
+
+
+@contextlib.contextmanager
+def _progress(title: str, size: int) -> Iterator[Callable[[int], None]]:
+    done, shown_at, is_terminal = 0, time.monotonic(), sys.stderr.isatty()
+
+    def advance(more: int) -> None:
+        nonlocal done, shown_at
+        done += more
+        if is_terminal or time.monotonic() - shown_at > LINE_EVERY:
+            shown_at, line = time.monotonic(), f"{title}: {decimal(done)} of {decimal(size)}"
+            click.echo(f"\r\x1b[K{line}" if is_terminal else line, err=True, nl=not is_terminal)
+
+    advance(0)
+    try:
+        yield advance
+    finally:
+        click.echo("\r\x1b[K" * is_terminal, err=True, nl=False)
+
+
+@contextlib.contextmanager
+def _explained() -> Iterator[None]:
+    try:
+        yield
+    except (CheckpointError, OSError) as error:
+        raise CommandError(str(error), CONFIGURATION) from None

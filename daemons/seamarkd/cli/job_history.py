@@ -1,0 +1,129 @@
+"""The jobs of a run, which may each have had another machine. It is a stored format.
+
+``seamark run`` keeps one file for each job in ``history`` beside the standalone jobs, and a copy in ``_seamark.jobs``
+in the checkpoint directory. Each update has a new name, ``RUN.JOB.TIME.json``, so that it also works on a mount.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+
+import msgspec
+
+from seamark._objects.locations import any_store
+from seamark._objects.mount import Mount
+from seamark._objects.store import ObjectStore
+from seamark.protocol.messages import FaultCost, Incident
+from seamarkd.config.directories import standalone_directory
+from seamarkd.errors import StateError
+from seamarkd.exit_codes import CONFIGURATION
+from seamarkd.remote.errors import CommandError
+from seamarkd.views.accounts import Accounts
+from seamarkd.views.text import date_and_time
+
+FOLDER = "_seamark.jobs"
+NAME = re.compile(r"(\w+)\.([0-9a-f]+)\.(\d+)\.json")
+PATIENCE = 5.0
+
+
+class PastJob(msgspec.Struct):
+    """What was known of a job at the Unix time ``seen``.
+
+    Attributes:
+        run, id: equal for all jobs of a command, and for all files of a job.
+        result: how it has ended; empty if it had not.
+    """
+
+    run: str
+    id: str
+    name: str
+    host: str
+    began: float
+    seen: float
+    result: str
+    is_preempted: bool
+    has_finished_run: bool
+    incidents: list[Incident]
+    dates: dict[int, float]
+    accounts: Accounts
+
+    def summary(self, *, is_last: bool) -> str:
+        """Where and when it has run, and how it has ended."""
+        lost = "it still runs, or its machine is lost" if is_last else "it has vanished, probably with its machine"
+        end = f"last heard of at {date_and_time(self.seen, seconds=True)}: {lost}"
+        outcome = "preempted, " * self.is_preempted + (self.result or end)
+        return f"on {self.host} from {date_and_time(self.began, seconds=True)}, {outcome}"
+
+
+def on_this_host() -> ObjectStore:
+    """The files of the jobs that were started here, and of the earlier jobs of their runs."""
+    return Mount(str(standalone_directory().parent / "history"))
+
+
+def beside_checkpoints(location: str) -> ObjectStore:
+    """The copies in a checkpoint directory."""
+    return any_store(f"{location}/{FOLDER}", PATIENCE)
+
+
+def of_this_host() -> list[PastJob]:
+    """The jobs in `on_this_host`; none if these can't be read."""
+    with contextlib.suppress(OSError, StateError):
+        return read(on_this_host())
+    return []
+
+
+def of_directory(location: str) -> list[PastJob]:
+    """The jobs in a checkpoint directory. Raises a CommandError if there are none, or if that is not known."""
+    try:
+        if jobs := read(beside_checkpoints(location)):
+            return jobs
+    except OSError as error:
+        raise CommandError(str(error), CONFIGURATION) from None
+    raise CommandError(
+        f"no job has left its history in {location}: give the --checkpoint-dir of seamark run", CONFIGURATION
+    )
+
+
+def read(store: ObjectStore, run: str = "") -> list[PastJob]:
+    """The jobs of a run, or of all runs, the oldest first. Raises an OSError if they can't be listed."""
+    found = filter(None, map(NAME.fullmatch, sorted(store.listing().objects)))
+    jobs = []
+    for name in {each[2]: each[0] for each in found if run in ("", each[1])}.values():
+        with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
+            jobs.append(msgspec.json.decode(store.get(name), type=PastJob))
+    return sorted(jobs, key=lambda job: job.began)
+
+
+def write(store: ObjectStore, job: PastJob) -> None:
+    """Writes the file of a job, and deletes its older ones."""
+    prefix = f"{job.run}.{job.id}."
+    store.put(name := f"{prefix}{int(1_000 * job.seen)}.json", msgspec.json.encode(job))
+    store.delete([other for other in store.listing().objects if other.startswith(prefix) and other < name])
+
+
+def before(name: str, jobs: list[PastJob]) -> list[PastJob]:
+    """The earlier jobs of the run that the newest job of this name has continued."""
+    earlier: list[PastJob] = []
+    if own := next((job for job in reversed(jobs) if job.name == name), None):
+        for job in jobs[: jobs.index(own)]:
+            if job.run == own.run:
+                earlier = [] if job.has_finished_run else [*earlier, job]
+    return earlier
+
+
+def add_accounts(accounts: Accounts, jobs: list[PastJob]) -> None:
+    """Adds the jobs that the accounts lack, and as a fault each end after which another job has resumed."""
+    known = {each.run for each in accounts.times}
+    for at, job in enumerate(jobs):
+        if job.seen < accounts.since or not (times := job.accounts.times):
+            continue
+        if times[0].run not in known:
+            accounts.add(msgspec.structs.replace(job.accounts, since=accounts.since))
+        following = next((later for later in jobs[at + 1 :] if later.run == job.run), None)
+        if following and (job.is_preempted or not job.result):
+            cause, pause = "preemption" if job.is_preempted else "lost machine", max(following.began - job.seen, 0.0)
+            text = f"{cause}; the job {following.name} has resumed"
+            accounts.faults.append(
+                FaultCost(job.name, times[0].user, times[0].run, job.seen, cause, text, job.host, pause=pause)
+            )

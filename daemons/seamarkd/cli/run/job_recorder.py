@@ -1,0 +1,110 @@
+"""Keeps the file of a job in ``job_history`` up to date. A failure of that never disturbs the job."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import threading
+import time
+from collections.abc import Callable
+
+from seamark._base.environment import AUTO_RESUME, CHECKPOINT_DIR
+from seamark._base.urls import is_url
+from seamark.integrations.runs import names
+from seamark.protocol.messages import FollowJob, Incidents, IncidentsRequest, JobSpec, JobStatus, Report, ReportRequest
+from seamarkd.cli import job_history
+from seamarkd.cli.job_history import PastJob
+from seamarkd.cli.run.follower import Follower
+from seamarkd.common.jobs import ENDED
+from seamarkd.errors import StateError
+from seamarkd.remote.client import STATUS_TIMEOUT, DaemonClient
+from seamarkd.remote.errors import CommandError, RefusedError
+from seamarkd.views.accounts import Accounts
+from seamarkd.views.failures import dates_of
+
+EVERY, AFTER_A_CHANGE, AT_EXIT = 60.0, 3.0, 8.0
+"""Seconds between two updates, from a restart until its cost is known, and that the last update may take."""
+FAILURES = (OSError, CommandError, RefusedError, StateError)
+
+
+class JobRecorder:
+    """Around the following of a job. If several hosts have the same command, the one that has submitted it writes."""
+
+    def __init__(self, spec: JobSpec, connect: Callable[[], DaemonClient], follower: Follower) -> None:
+        self._spec, self._connect, self._follower, self._began = spec, connect, follower, time.time()
+        self._submission = follower.submission
+        given = spec.checkpoint_dir or spec.env.get(CHECKPOINT_DIR, "")
+        # Without the flag, the directory is the script's own.
+        self._location = given if AUTO_RESUME in spec.env or is_url(given) else ""
+        self._changed, self._has_ended = threading.Event(), threading.Event()
+        self._thread = threading.Thread(target=self._record, name="seamark-history", daemon=True)
+        self._sign: object = None
+        self._has_earlier_jobs = False
+
+    def __enter__(self) -> None:
+        self._follower.on_status = self._take
+
+    def __exit__(self, *_: object) -> None:
+        self._has_ended.set()
+        self._changed.set()
+        if self._thread.ident:
+            self._thread.join(AT_EXIT)
+
+    def _take(self, status: JobStatus) -> None:
+        directory = status.protection.directory if status.protection else ""
+        if not self._location and is_url(directory):
+            self._location = directory.partition(f"/{names.DIRECTORY}")[0]
+        if (directory or self._location) and not self._thread.ident:
+            self._thread.start()
+        if (sign := (status.state, status.incidents, directory)) != self._sign:
+            self._sign = sign
+            self._changed.set()
+
+    def _record(self) -> None:
+        while True:
+            is_last = self._has_ended.is_set()
+            with contextlib.suppress(*FAILURES):
+                self._write(self._ask())
+            if is_last:
+                return
+            self._changed.wait(EVERY)
+            self._changed.clear()
+            self._has_ended.wait(AFTER_A_CHANGE)
+
+    def _ask(self) -> PastJob | None:
+        spec, name = self._spec, self._spec.name
+        with self._connect() as coordinator:
+            status = coordinator.ask(lambda number: FollowJob(number, name), JobStatus, STATUS_TIMEOUT)
+            incidents = coordinator.ask(lambda number: IncidentsRequest(number, name), Incidents, STATUS_TIMEOUT)
+            of_all = Accounts.from_pages(
+                lambda after: coordinator.ask(lambda n: ReportRequest(n, self._began, after), Report, STATUS_TIMEOUT)
+            )
+        if not (times := [each for each in of_all.times if each.run == self._submission]):
+            return None
+        own = ([each for each in found if each.run == self._submission] for found in (of_all.faults, of_all.planned))
+        return PastJob(
+            run=f"{names.checksum((names.identity_of(spec.argv, spec.env), self._location or spec.cwd)):08x}",
+            id=self._submission,
+            name=name,
+            host=socket.gethostname(),
+            began=self._began,
+            seen=time.time(),
+            result=f"{status.state.lower()}: {status.result}" if status.state in ENDED else "",
+            is_preempted=self._follower.was_terminated and status.state != "SUCCEEDED",
+            has_finished_run=status.state == "SUCCEEDED",
+            incidents=incidents.incidents,
+            dates=dates_of(incidents),
+            accounts=Accounts(of_all.since, "", times, *own),
+        )
+
+    def _write(self, job: PastJob | None) -> None:
+        if job is None:
+            return
+        job_history.write(here := job_history.on_this_host(), job)
+        if not self._location:
+            return
+        job_history.write(store := job_history.beside_checkpoints(self._location), job)
+        if not self._has_earlier_jobs:
+            for earlier in job_history.read(store, job.run):
+                job_history.write(here, earlier)
+            self._has_earlier_jobs = True
