@@ -113,6 +113,9 @@ def _by_class(function: Callable[[type], T]) -> Callable[[type], T]:
 def kind_of(thing: Any) -> Kind:
     """That of any object but a scalar."""
     kind = type(thing)
+    if kind is dict and "__spec__" in thing:
+        # The result of globals() leads to the builtins. The variables of modules are read as scopes.
+        return Kind.OF_PROCESS
     if (found := _kind_of_class(kind)) is not _NEEDS_A_LOOK:
         return found
     if issubclass(kind, torch.Tensor):

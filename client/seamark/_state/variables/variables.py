@@ -71,11 +71,16 @@ class Variables:
         self.baseline.leave_out({*aliases, *map(id, self._weights), *map(id, others)})
         self.baseline.watches.read_digests()
         nodes = self.baseline.nodes.values()
-        self._name_inputs(node.path for node in nodes if not node.is_data_set and kinds.is_input(node.get()))
+        self._name_inputs(
+            node.path
+            for node in nodes
+            if not node.is_data_set and kinds.is_input(node.get()) and not _is_simulator(node)
+        )
         if names := tuple(dict.fromkeys(shown(node.path) for node in nodes if _is_simulator(node))):
             tell_user(
-                f"snapshots can't contain {some(names, ', ')}, whose state is in compiled code. After a failure the "
-                "weights are restored, but not that simulator, so the result differs from that of an undisturbed run",
+                f"snapshots can't contain {some(names, ', ')}, whose state is in compiled code or another process. "
+                "After a failure the weights are restored, but that environment begins again, as do the logs of its "
+                "processes. So the result differs from that of an undisturbed run",
                 names,
             )
         if left_out := self.baseline.left_out:
@@ -338,10 +343,10 @@ class Variables:
 
 
 def _is_simulator(node: Node) -> bool:
-    """Whether a compiled object is an environment, or lies at most two attributes below one."""
+    """Whether a compiled object or a pipe is an environment, or lies at most two attributes below one."""
     owners = filter(None, (node, node.parent, node.parent and node.parent.parent))
     is_inside = any(kinds.is_environment(type(owner.get())) for owner in owners)
-    return is_inside and node.get() is not None and kinds.is_compiled(node.get())
+    return is_inside and node.get() is not None and (kinds.is_compiled(node.get()) or kinds.is_input(node.get()))
 
 
 def _of_snapshot(state: Mapping[str, Any]) -> dict[str, Any] | None:

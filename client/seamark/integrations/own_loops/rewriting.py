@@ -27,7 +27,7 @@ from typing import Any, NamedTuple
 HOOKS_MODULE, HOOKS = "seamark.integrations.own_loops.hooks", "__seamark__"
 NEVER_TRAINING = re.compile(r"forward\w*|__(?!call__|next__)\w+__")
 """The names of functions that are left alone."""
-OF_TRAINING = re.compile("train|optim|step|epoch|fit", re.IGNORECASE)
+OF_TRAINING = re.compile("train|optim|step|epoch|fit|backward|grad|loss", re.IGNORECASE)
 MAY_UPDATE = re.compile(r"(^|_)(step|backward|train|training|fit|learn|optimi[sz]e|epoch|(run|one)_(iter|batch))(_|$)")
 """In an installed package, a loop gets hooks only if it calls a function with such a name, or counts epochs."""
 
@@ -37,7 +37,7 @@ class Site(NamedTuple):
 
     Attributes:
         name: has its file, function and head, but no line, so that it outlasts most edits.
-        speaks_of_training: whether a name in it suggests that it may make an optimizer.
+        speaks_of_training: whether a name in it suggests that it may make an optimizer, or do without one.
     """
 
     name: str
@@ -46,7 +46,7 @@ class Site(NamedTuple):
     speaks_of_training: bool
 
     def __str__(self) -> str:
-        return f"{os.path.basename(self.file)}:{self.lines.start}"
+        return f"{self.file.partition('-packages/')[2] or os.path.basename(self.file)}:{self.lines.start}"
 
 
 def rewritten(

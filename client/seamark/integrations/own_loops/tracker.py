@@ -398,7 +398,7 @@ class Tracker:
             if is_in_script and by_hand.site in sites:
                 self._note_update(by_hand, self._levels[: sites.index(by_hand.site) + 1])
             return
-        if (weights := self._backward.changed_weights(outputs)) is None:
+        if (weights := self._backward.changed_weights(outputs, has_optimizer=bool(self._optimizers))) is None:
             return
         # The innermost loop around both passes makes the steps. Any loop inside of it only accumulates gradients.
         around = [level for level in self._levels if level in self._around_backward]
@@ -450,7 +450,7 @@ class Tracker:
     def _tell_that_no_loop_is_found(self) -> None:
         if not self._has_told_of_no_loop and not self._unsaid:
             self._has_told_of_no_loop = True
-            found_trainings.tell_of_updates(*unseen_updates.place_of_update())
+            found_trainings.tell_of_updates(*unseen_updates.place_of_update(has_optimizer=bool(self._optimizers)))
 
     def _cold_sites_around(self) -> set[str]:
         """Those of the loops that the script is in."""

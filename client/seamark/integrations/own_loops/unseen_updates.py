@@ -15,7 +15,6 @@ import torch
 from seamark._base.environment import OWN_PACKAGES
 from seamark._base.user_code import is_users_file, package_of
 from seamark._state.loaders.batch_digest import digest_of_batch
-from seamark._torch.tensors import version_of
 from seamark._worker.hook_errors import tell_unprotected
 from seamark.integrations.own_loops.packages import LEFT_ALONE
 from seamark.integrations.own_loops.rewriting import Site
@@ -43,26 +42,30 @@ class BackwardWatch:
         self._passes = self.changes = 0
         self._digests: dict[int, int] = {}
 
-    def changed_weights(self, outputs: Any) -> list[torch.Tensor] | None:
+    def changed_weights(self, outputs: Any, *, has_optimizer: bool) -> list[torch.Tensor] | None:
         """The weights of a backward pass if they have changed since the last look; None if this one gets no look."""
         self._passes += 1
         # A look waits for the GPU, so looks become rare.
         if self._passes > EACH_PASS_UP_TO and self._passes % EACH_PASS_UP_TO > 1:
             return None
-        weights, before = list(weights_behind(outputs)), self._digests
+        leaves, before = list(leaves_behind(outputs)), self._digests
+        parameters = [leaf for leaf in leaves if isinstance(leaf, torch.nn.Parameter)]
+        weights = parameters or ([] if has_optimizer else leaves)
         self._digests = {id(each): digest_of_batch(each) for each in weights[:: 1 + len(weights) // SAMPLED_WEIGHTS]}
         has_changed = any(before.get(key, digest) != digest for key, digest in self._digests.items())
+        # A functional update replaces its tensors.
+        has_changed |= bool(before and weights) and not parameters and before.keys().isdisjoint(self._digests)
         self.changes += has_changed
         return weights if has_changed else []
 
 
-def weights_behind(outputs: Any) -> Iterator[torch.Tensor]:
-    """The leaves of an autograd graph that are parameters, or that were updated in place several times."""
+def leaves_behind(outputs: Any) -> Iterator[torch.Tensor]:
+    """The leaves of an autograd graph."""
     nodes = [node for output in outputs if (node := getattr(output, "grad_fn", None)) is not None]
     seen = set(nodes)
     for node in nodes:
         leaf = getattr(node, "variable", None)
-        if isinstance(leaf, torch.nn.Parameter) or (isinstance(leaf, torch.Tensor) and version_of(leaf) > 2):
+        if isinstance(leaf, torch.Tensor):
             yield leaf
         for following, _ in node.next_functions:
             if following is not None and following not in seen:
@@ -70,7 +73,7 @@ def weights_behind(outputs: Any) -> Iterator[torch.Tensor]:
                 nodes.append(following)
 
 
-def place_of_update() -> tuple[str, str]:
+def place_of_update(*, has_optimizer: bool) -> tuple[str, str]:
     """The line that makes the present update or backward pass, and the likely reason why its loop was not found."""
     frames = [(frame.f_code, line) for frame, line in traceback.walk_stack(sys._getframe())]
     frames = [
@@ -83,6 +86,8 @@ def place_of_update() -> tuple[str, str]:
         why = "Loops in generators and coroutines get no hooks"
     elif package_of(path) and not is_users_file(path):
         why = f"{OWN_PACKAGES}={package_of(path)} gives hooks to all loops of that package"
+    elif not has_optimizer:
+        why = 'Without torch.optim, the loop must update the weights in place, and have a name such as "step" in it'
     else:
         why = "The for or while loop must begin after the weights and the process group exist, and not be in __init__"
     return os.path.basename(path) + f":{line}" * bool(line), why

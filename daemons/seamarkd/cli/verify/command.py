@@ -103,7 +103,7 @@ def verify(
       seamark verify --nproc-per-node 2 train.py --lr 0.01
       seamark verify --nproc-per-node 2 -m mypackage.train
       seamark verify --nproc-per-node 2 --auto-resume finetune.py
-      seamark verify --auto-resume -- yolo train model=yolo11n.yaml data=boxes.yaml
+      seamark verify --auto-resume --writable data -- yolo train model=yolo11n.yaml data=data/boxes.yaml
 
     \b
     A script that saves every 100 steps needs twice as many:

@@ -285,7 +285,7 @@ def test_an_installed_package_is_rewritten_unless_it_is_ignored(trial, tmp_path,
     (package / "__init__.py").write_text(SCRIPT)
     script.write_text(f"import sys\nsys.path.append({str(package.parent)!r})\nimport mine\n")
     assert trial(tmp_path / "out", script, variables=variables) == 0
-    assert ("attached to the loop at __init__.py:7" in read(tmp_path / "out")) == is_found
+    assert ("attached to the loop at mine/__init__.py:7" in read(tmp_path / "out")) == is_found
     assert ("has found no training" in read(tmp_path / "out")) != is_found
 
 

@@ -71,6 +71,7 @@ TRAININGS = {
     def fit():
         optimizer, buffer = new_optimizer(), Buffer()
         for round in range(3):
+            buffer.seen_by_callbacks = globals()
             buffer.rows = model(torch.randn(8, 4)).detach().repeat(1, 4)
             for epoch in range(2):
                 for batch in buffer.batches():
@@ -87,8 +88,8 @@ TRAININGS = {
     "update by hand": """
     def fit():
         velocity = [torch.zeros_like(weight) for weight in model.parameters()]
-        for epoch in range(4):
-            for step in range(6):
+        for i in range(4):
+            for j in range(6):
                 model.zero_grad()
                 for part in range(2):
                     model(torch.randn(2, 4)).square().mean().backward()
@@ -176,6 +177,13 @@ def test_a_training_in_another_thread_is_named(trial, tmp_path, script):
     (note,) = notes(tmp_path)
     assert note.startswith("not protected: ")
     assert "another thread" in note
+
+
+def test_a_functional_update_is_named(trial, tmp_path, script):
+    update = "w.square().sum().backward()\n    w = (w - 0.1 * w.grad).detach().requires_grad_()"
+    script.write_text(f"import torch\nw = torch.ones(2, requires_grad=True)\nfor i in range(20):\n    {update}\n")
+    assert trial(tmp_path, script, kill_at=9) == KILLED
+    assert "must update the weights in place" in read(tmp_path)
 
 
 def test_gradients_without_updates_are_no_training(trial, tmp_path, script):
