@@ -4,9 +4,9 @@
 #   scripts/provision.sh postgresql -- scripts/test.sh tests/unit/coordinator
 #   scripts/provision.sh all -- scripts/test.sh tests/integration/monitoring
 #
-# Names: postgresql g++ chromium prometheus pgbouncer openssh bindfs slurm systemd, or all.
+# Names: postgresql g++ chromium prometheus pgbouncer openssh bindfs slurm systemd seaweedfs, or all.
 # g++, chromium and systemd are installed on the system, which needs root. The others are only unpacked into a
-# temporary directory, because their packages would start servers.
+# temporary directory, because their packages would start servers. seaweedfs, with rclone, comes from conda-forge.
 set -euo pipefail
 
 usage() { sed -n '2,9s/^# \?//p' "$0"; }
@@ -15,7 +15,7 @@ names=()
 while [[ ${1:---} != -- ]]; do
     case $1 in
         -h | --help) usage && exit ;;
-        all) names+=(postgresql g++ chromium prometheus pgbouncer openssh bindfs slurm systemd) ;;
+        all) names+=(postgresql g++ chromium prometheus pgbouncer openssh bindfs slurm systemd seaweedfs) ;;
         *) names+=("$1") ;;
     esac
     shift
@@ -24,6 +24,16 @@ done
 shift
 
 has() { command -v "$1" >/dev/null; }
+if [[ " ${names[*]} " == *" seaweedfs "* ]] && ! has weed; then
+    has micromamba || { echo "provision.sh: install micromamba, or put SeaweedFS's weed on the PATH" >&2 && exit 69; }
+    echo "== getting seaweedfs rclone"
+    place=$(mktemp -d)
+    trap 'rm -rf "$place"' EXIT
+    micromamba create --quiet --yes --prefix "$place/env" --channel conda-forge seaweedfs rclone
+    [[ -x $place/env/bin/weed ]]
+    PATH+=:$place/env/bin "$0" "${names[@]}" -- "$@"
+    exit
+fi
 installed=()
 unpacked=()
 for name in "${names[@]}"; do
@@ -32,6 +42,7 @@ for name in "${names[@]}"; do
         systemd) has systemd-analyze || installed+=(systemd) ;;
         postgresql) has initdb || compgen -G "/usr/lib/postgresql/*/bin/initdb" >/dev/null || unpacked+=(postgresql) ;;
         prometheus | pgbouncer | bindfs) has "$name" || unpacked+=("$name") ;;
+        seaweedfs) ;;
         openssh) has sshd || unpacked+=(openssh-server) ;;
         slurm) has slurmd || unpacked+=(slurmd slurmctld slurm-client munge) ;;
         *) echo "provision.sh: unknown program $name; --help lists the names" >&2 && exit 64 ;;

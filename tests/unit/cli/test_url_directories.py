@@ -1,4 +1,4 @@
-"""A URL in the place of a directory is refused, and no local folder is made for it."""
+"""A URL that Seamark can't write to is refused, and no local folder is made for it."""
 
 import subprocess
 from pathlib import Path
@@ -12,10 +12,10 @@ from support.standalone import SEAMARK
 
 @pytest.mark.parametrize("option", ["--checkpoint-dir", "--log-dir", "--books", "--env=SEAMARK_CHECKPOINT_DIR"])
 def test_the_command_refuses_it(option, tmp_path):
-    command = [*SEAMARK, "run", "--standalone", f"{option}=gs://bucket/run", __file__]
+    command = [*SEAMARK, "run", "--standalone", f"{option}=hdfs://host/run", __file__]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 64
-    assert "gs://... is a URL" in done.stderr
+    assert "hdfs://... is " in done.stderr
     assert not list(tmp_path.iterdir())
 
 

@@ -1,0 +1,106 @@
+"""The one suite for all places of checkpoints. A test file makes a subclass, and has the fixture ``location``."""
+
+import secrets
+
+import pytest
+import torch
+
+from seamark._base.exceptions import RestartAbort
+from seamark._objects.archive import Archive
+from seamark._storage.catalog import StepContents, steps_in
+from seamark._storage.disk.disk_storage import DiskStorage
+from seamark._storage.disk.object_directory import open_directory
+from seamark.checkpointing.marks import CheckpointError
+from support.one_rank import Call
+
+
+def state_at(step, size=5_000):
+    weights = {
+        "w": torch.arange(3.0 * size).view(3, -1).T + step,
+        "empty": torch.empty(0, 2),
+        "odd": torch.ones(3).bool(),
+    }
+    return {"model": weights, "totals": {"losses": [0.5, step], "pair": ("é", None), 7: b"\0"}}
+
+
+def new_job(location, *steps, kept=3):
+    """The storage of a job that has saved these steps."""
+    (directory := open_directory(location, kept)).lock(secrets.token_hex(4), is_checked=False, is_new=True)
+    storage = DiskStorage(directory, Call(), [()], None)
+    for step in steps:
+        assert storage.write(step, state_at(step)) == ""
+    return storage
+
+
+def steps(location):
+    return [saved.step for saved in steps_in(location) if saved.is_complete]
+
+
+def cut_off(location, step):
+    store = (directory := open_directory(location)).store
+    uploads = (f"chunks/{each}/000000" for each in Archive(store).published() if each.step == step)
+    key = next(uploads) if directory.has_manifests else f"step_{step:08d}.pt"
+    store.put(key, store.get(key)[:-100])
+
+
+class Suite:
+    def test_a_later_job_reads_the_newest_step(self, location):
+        storage, state = new_job(location), state_at(10, 1_500_000)
+        assert storage.read(dict) is None
+        assert storage.write(9, state_at(9)) == storage.write(10, state) == ""
+        found = new_job(location).read(dict)
+        assert (found.step, found.state["totals"]) == (10, state["totals"])
+        torch.testing.assert_close(found.state["model"], state["model"], rtol=0, atol=0)
+
+    def test_old_steps_go_but_not_pinned_ones_or_other_files(self, location, monkeypatch):
+        monkeypatch.setenv("SEAMARK_KEEP_HOURS", "1")
+        (store := open_directory(location).store).put("chunks/notes.txt", b"mine")
+        new_job(location, 1, 2, 3, 4, 5, kept=2)
+        assert (steps(location), store.get("chunks/notes.txt")) == ([1, 4, 5], b"mine")
+
+    def test_a_step_that_is_cut_off_is_named_and_passed_over(self, location, caplog):
+        new_job(location, 1, 2)
+        first, second = steps_in(location)
+        cut_off(location, 2)
+        assert new_job(location).read(dict).step == 1
+        assert "step_00000002" in caplog.text
+        StepContents(first).verify()
+        with pytest.raises(CheckpointError):
+            StepContents(second).verify()
+
+    def test_a_save_that_does_not_end_deletes_nothing(self, location):
+        class Refusing:
+            def check(self, refusal):
+                raise KeyboardInterrupt
+
+        new_job(location, 1)
+        with pytest.raises(KeyboardInterrupt):
+            open_directory(location, 1).write((), 2, state_at(2), Refusing(), 1)
+        assert steps(location) == [1]
+        new_job(location, 3, 4, 5)
+        # SeaweedFS lists a folder for a while after its last object has gone.
+        store = open_directory(location).store
+        assert {each.step for each in Archive(store).begun() if store.listing(f"chunks/{each}").objects} <= {3, 4, 5}
+
+    def test_the_parts_of_a_larger_world_go(self, location):
+        new_job(location)
+        for part in (parts := [(0,), (1,)]):
+            assert not steps(location)
+            open_directory(location).write(part, 1, state_at(1) | {" parts": parts, " attempt": "a"}, None)
+        assert steps(location) == [1]
+        new_job(location, 2, 3, 4, kept=2)
+        assert {file.step for file in open_directory(location).files()} == {3, 4}
+
+    def test_a_run_goes_back_once(self, location):
+        def going_to(step):
+            (storage := new_job(location)).wanted_step = step
+            return storage
+
+        new_job(location, 1, 2, 3)
+        with pytest.raises(RestartAbort, match="steps 3, 2"):
+            going_to(7).read(dict)
+        storage = going_to(1)
+        assert (storage.read(dict).step, steps(location)) == (1, [1, 2, 3])
+        storage.confirm_rollback(1)
+        assert (storage.write(2, state_at(20)), steps(location)) == ("", [1, 2])
+        assert going_to(1).read(dict).state["totals"]["losses"] == [0.5, 20]
