@@ -70,7 +70,8 @@ def track(
     loop begins.
 
     Args:
-        directory: for checkpoints, which are read if no host has the state in memory. With None, none are written.
+        directory: for checkpoints, which are read if no host has the state in memory. It may be the URL of
+            a bucket. With None, none are written.
         save_every: seconds between two checkpoints, which are written in the background. By default
             SEAMARK_SAVE_EVERY, or else at most 300.
         max_overhead: "auto" chooses the interval of snapshots by their cost and the failures so far. A number is the

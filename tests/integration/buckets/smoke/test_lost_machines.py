@@ -46,7 +46,8 @@ def test_the_result_is_that_of_torchrun(s3, bucket, monkeypatch):
             wait_for_save(machine, bucket, saved)
             lose(machine, s3, how)
         s3.fault = lambda *_: None
-        assert saved < (saved := saved_steps(bucket)[-1].step)
+        before, saved = saved, saved_steps(bucket)[-1].step
+        assert saved > before
     with Machine(bucket) as machine:
         assert machine.finish() == result_in(torchrun(SCRIPT))
         assert machine.steps()[0] == saved + 1
