@@ -89,7 +89,7 @@ def main(url: str, megabytes: int, rounds: int, json_path: Path | None, work_dir
     run, samples = BenchmarkRun("buckets", 0, json_path), dict[str, list[Figures]]()
     with run.measuring(), work_directory(work_dir) as home:
         for system in ["Seamark", "DCP"] * rounds:
-            with multiprocessing.get_context("spawn").Pool(1) as pool:
+            with multiprocessing.get_context("fork").Pool(1) as pool:
                 figures = pool.apply(one_turn, (system, f"{url}/{secrets.token_hex(8)}", megabytes, home))
             samples.setdefault(system, []).append(figures)
             run.note(f"{system}: " + "; ".join(f"{name} {value:.1f}" for name, value in figures.items()))
