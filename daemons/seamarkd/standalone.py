@@ -1,8 +1,10 @@
-"""Runs all three daemons in the process of ``seamark run --standalone``.
+"""Runs the daemons of a single job in the process of ``seamark run``.
 
 They are the same as under supervisord, but share an event loop in one thread, and listen on unix sockets in a private
 directory. Only the database and the logs remain afterwards. If the process is killed, the keepers end the workers at
 once. The next run of the same name waits for that, and marks the killed job as failed.
+
+If the job has several hosts, the master's daemons also listen on TCP, and each other host runs only an agent.
 """
 
 from __future__ import annotations
@@ -14,15 +16,20 @@ import socket
 import tempfile
 import threading
 import time
+from abc import ABC, abstractmethod
 from pathlib import Path
 from typing import Any, Self
 
 import zmq
+from msgspec import Struct
 
 from seamark._base.environment import save_timeout
 from seamark._base.system_calls import why_unsupported
+from seamark.protocol import keys
+from seamark.protocol.keys import Key
 from seamark.protocol.messages import JobSpec
 from seamark.protocol.sockets import IPC_PATH_LIMIT
+from seamarkd.agent.actions.sockets import NotThisHostError
 from seamarkd.agent.health import HealthChecks
 from seamarkd.agent.host.leftovers import Leftovers, keepers
 from seamarkd.agent.host.log_limits import LogLimits
@@ -31,13 +38,19 @@ from seamarkd.agent.shell import AgentShell
 from seamarkd.common.host_clock import this_clock
 from seamarkd.common.jobs import ENDED
 from seamarkd.config.directories import keep_from_cleaners, private, run_directory
+from seamarkd.config.rendezvous import PORT, Rendezvous
 from seamarkd.config.settings import AgentSettings
+from seamarkd.config.shared_secret import JobKeys
+from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Persist
+from seamarkd.coordinator.model.expected_hosts import ExpectedHosts
 from seamarkd.coordinator.model.job import on_clock, over
 from seamarkd.coordinator.shell import CoordinatorShell
 from seamarkd.coordinator.storage.sqlite import Database
 from seamarkd.errors import StateError
+from seamarkd.lighthouse import nodes
 from seamarkd.lighthouse.shell import LighthouseShell
+from seamarkd.runtime.key_authentication import Authenticator
 from seamarkd.runtime.unexpected import report_unexpected
 from seamarkd.standalone_jobs import ADDRESS_FILE, lighthouse_address_of, run_directory_of
 
@@ -55,15 +68,36 @@ LONGEST_SOCKET = "12345678/keeper-123456"
 KEEPERS_TIMEOUT = 5.0
 """Seconds to wait for the keepers of a killed run, beyond the time that they need after SIGTERM."""
 POLL = 0.1
+FAREWELL_TIMEOUT = 8.0
+"""Seconds that the master waits for the other hosts to learn the job's result."""
 
 
-class Standalone:
-    """The daemons for one job; they run during the ``with`` block.
+class JobHost(Struct, frozen=True):
+    """This host's part in a job on several hosts.
+
+    Attributes:
+        node: the name of its node.
+        address: where the other hosts reach it.
+        incarnation: identifies the present start of the master's daemons.
+        listens_at: the name or address to which those daemons bind; empty on the other hosts.
+    """
+
+    rendezvous: Rendezvous
+    keys: JobKeys
+    node: str
+    address: str
+    incarnation: str
+    listens_at: str = ""
+
+
+class EmbeddedDaemons(ABC):
+    """Runs daemons in a thread during a ``with`` block.
 
     Args:
         state: the job's directory, created if missing.
         spec: the job.
         agent: has the health checks.
+        host: None if the job has only this host.
 
     Raises:
         DatabaseFileError: another run uses the directory.
@@ -71,12 +105,13 @@ class Standalone:
             system call.
     """
 
-    def __init__(self, state: Path, spec: JobSpec, agent: AgentSettings) -> None:
+    def __init__(self, state: Path, spec: JobSpec, agent: AgentSettings, host: JobHost | None = None) -> None:
         if why := why_unsupported():
             raise StateError(why)
         self._state = private(state)
         self._spec = spec
         self._agent = agent
+        self._host = host
         base = run_directory()
         keep_from_cleaners(base)
         if len(os.fsencode(base / LONGEST_SOCKET)) > IPC_PATH_LIMIT:
@@ -85,9 +120,8 @@ class Standalone:
                 "set XDG_RUNTIME_DIR to a directory with a shorter path"
             )
         self._run = Path(tempfile.mkdtemp(prefix="", dir=base))
-        self.coordinator = f"ipc://{self._run}/coordinator"
         self._loop = asyncio.new_event_loop()
-        self._stopping: asyncio.Event | None = None
+        self._stopping = asyncio.Event()
         self._serving = threading.Event()
         self._error: BaseException | None = None
         self._thread = threading.Thread(target=self._main, name="seamark-daemons", daemon=True)
@@ -101,61 +135,142 @@ class Standalone:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        if self._stopping is not None:
+        if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._stopping.set)
         self._thread.join(STOP_TIMEOUT + save_timeout(self._spec.env))
 
     def _main(self) -> None:
+        context: zmq.Context[Any] = zmq.Context()
         try:
-            self._loop.run_until_complete(self._serve())
+            self._loop.run_until_complete(self._serve(context))
         except BaseException as error:
             self._error = error
         finally:
+            context.destroy(linger=0)
             self._loop.close()
             shutil.rmtree(self._run, ignore_errors=True)
             self._serving.set()
 
-    async def _serve(self) -> None:
-        self._stopping = asyncio.Event()
-        context: zmq.Context[Any] = zmq.Context()
-        lighthouse_address = lighthouse_address_of(self.coordinator)
-        events_address = f"ipc://{self._run}/events"
+    @abstractmethod
+    async def _serve(self, context: zmq.Context[Any]) -> None:
+        """Starts the daemons, sets ``_serving``, and ends them once ``_stopping`` is set."""
+
+    async def _start_agent(self, context: zmq.Context[Any], addresses: tuple[str, str, str], jobs: Path) -> AgentShell:
+        host = self._host
+        lighthouse, events, coordinator = addresses
+        key = host.keys.member(host.incarnation) if host else None
+        agent = AgentShell(
+            context,
+            node=host.node if host else socket.gethostname(),
+            slots=self._spec.nproc_per_node,
+            run_directory=self._run,
+            lighthouse=lighthouse,
+            events=events,
+            coordinator=coordinator,
+            host=host.address if host else "127.0.0.1",
+            epoch=EPOCH,
+            linger=0.0,
+            key=key,
+            keys=self._store_keys(key) if key else None,
+            stdin=True,
+            health=HealthChecks.of(self._agent, self._state, self._run),
+            logs=LogLimits(jobs_directory=str(jobs)),
+            local_command=self._spec if host else None,
+        )
         try:
-            database = Database(self._state / "manifest.db", standalone=True)
-            await self._clean_up_killed_run(database)
-            lighthouse = LighthouseShell(
-                context, lighthouse_address, events_address, EPOCH, beat_interval=BEAT_INTERVAL
-            )
-            coordinator = CoordinatorShell(context, self.coordinator, lighthouse_address, events_address, database)
-            coordinator.core.cluster.standalone = True
-            # The daemons share the loop, and whatever they do concerns the only job.
-            report_unexpected("a daemon", lambda _, why: coordinator.failed(self._state.name, why))
-            agent = AgentShell(
-                context,
-                node=socket.gethostname(),
-                slots=self._spec.nproc_per_node,
-                run_directory=self._run,
-                lighthouse=lighthouse_address,
-                events=events_address,
-                coordinator=self.coordinator,
-                host="127.0.0.1",
-                epoch=EPOCH,
-                linger=0.0,
-                stdin=True,
-                health=HealthChecks.of(self._agent, self._state, self._run),
-                logs=LogLimits(jobs_directory=str(self._state.parent)),
-            )
             await agent.start()
-            address = self._state / ADDRESS_FILE
+        except NotThisHostError as error:
+            agent.close()
+            raise StateError(f"{error}: set --local-addr to the address at which the others reach this host") from None
+        return agent
+
+    def _store_keys(self, *allowed: Key) -> Path:
+        directory = private(self._run / "keys")
+        for key in allowed:
+            keys.write(directory, key)
+        return directory
+
+
+class JoinedAgent(EmbeddedDaemons):
+    """The agent on a host other than the master. Its end saves the newest snapshot, unless the job has succeeded.
+
+    Attributes:
+        refusal: why the coordinator does not accept this node's name; empty if it does.
+        farewell: the reason and the ranks' time to save with which the agent signs off. None if the master is gone.
+    """
+
+    refusal = ""
+    farewell: tuple[str, float] | None = None
+
+    async def _serve(self, context: zmq.Context[Any]) -> None:
+        assert self._host is not None
+        # The hosts may share their state directory, so this agent keeps no record there.
+        agent = await self._start_agent(context, self._host.rendezvous.addresses(), private(self._run / "logs"))
+        report_unexpected("the agent", agent.failed)
+        agent.name_taken.add_done_callback(lambda why: setattr(self, "refusal", why.result()))
+        self._serving.set()
+        await self._stopping.wait()
+        if self.refusal:
+            await agent.give_way()
+        elif self.farewell:
+            await agent.leave(*self.farewell, at_once=True)
+        else:
+            await agent.shut_down(0.0)
+
+
+class Standalone(EmbeddedDaemons):
+    """All three daemons, for a job on this host alone or on the master of several hosts."""
+
+    @property
+    def coordinator(self) -> str:
+        """The coordinator's address for processes on this host."""
+        return f"ipc://{self._run}/coordinator"
+
+    async def _serve(self, context: zmq.Context[Any]) -> None:
+        requests, events = lighthouse_address_of(self.coordinator), f"ipc://{self._run}/events"
+        database = Database(self._state / "manifest.db", standalone=True)
+        await self._clean_up_killed_run(database)
+        beat_interval = nodes.BEAT_INTERVAL if self._host else BEAT_INTERVAL
+        lighthouse = LighthouseShell(context, requests, events, EPOCH, beat_interval=beat_interval)
+        coordinator = CoordinatorShell(context, self.coordinator, requests, events, database)
+        coordinator.core.cluster.standalone = self._host is None
+        # The daemons share the loop, and whatever they do concerns the only job.
+        report_unexpected("a daemon", lambda _, why: coordinator.failed(self._state.name, why))
+        address = self._state / ADDRESS_FILE
+        try:
+            if self._host:
+                self._admit_hosts(context, self._host, lighthouse, coordinator)
+            agent = await self._start_agent(context, (requests, events, self.coordinator), self._state.parent)
             address.write_text(self.coordinator)
             self._serving.set()
             await self._stopping.wait()
+            await _wait_for_farewells(coordinator.core.cluster, agent.core.node.name)
             await agent.shut_down(LAST_GRACE)
+        finally:
             await coordinator.close()
             lighthouse.close()
-            address.unlink()
-        finally:
-            context.destroy(linger=0)
+        address.unlink()
+
+    def _admit_hosts(
+        self, context: zmq.Context[Any], host: JobHost, lighthouse: LighthouseShell, coordinator: CoordinatorShell
+    ) -> None:
+        cluster, key = coordinator.core.cluster, host.keys.daemon
+        cluster.expected, cluster.incarnation = ExpectedHosts(host.rendezvous, host.node), host.incarnation
+        # The job can't go on without the master anyway, so there is no point in suspecting the master's own network.
+        lighthouse.core.nodes.mass_suspicion = 1.0
+        # Without an authenticator ZeroMQ would admit every key, so it has to exist before the ports are open.
+        Authenticator(context, key, self._store_keys(host.keys.visitor, host.keys.member(host.incarnation)))
+        requests, events, orders = host.rendezvous.addresses(host.listens_at)
+        try:
+            # ZeroMQ copies a socket's options at each bind, so the unix sockets stay without keys.
+            lighthouse.listen_for_hosts(requests, events, key)
+            coordinator.listen_for_hosts(orders, key)
+        except zmq.ZMQError as error:
+            first = host.rendezvous.port
+            raise StateError(
+                f"the master can't listen on ports {first} to {first + 2}: {os.strerror(error.errno or 0)}. Give "
+                f"each job its own --master-port or --rdzv-id, or choose the first port with {PORT} on every host"
+            ) from None
 
     async def _clean_up_killed_run(self, database: Database) -> None:
         """Waits for the workers of a killed run of the same name, and marks its job as failed.
@@ -186,3 +301,14 @@ class Standalone:
             await asyncio.sleep(POLL)
         # Workers whose keeper was killed, too.
         await asyncio.to_thread(leftovers.stop, 0.0)
+
+
+async def _wait_for_farewells(cluster: Cluster, own: str) -> None:
+    """Waits until the other hosts have signed off. One that missed the result would wait for a new master."""
+    deadline = time.monotonic() + FAREWELL_TIMEOUT
+    while len(cluster.nodes) > 1 and (now := time.monotonic()) < deadline:
+        staying = [name for name, node in cluster.nodes.items() if not node.draining and cluster.beats(now, name)]
+        # Also after the last farewell, which the daemons still have to acknowledge.
+        await asyncio.sleep(POLL)
+        if set(staying) <= {own}:
+            return

@@ -15,7 +15,7 @@ import zmq
 
 from seamark._base.environment import LIGHTHOUSE_ADDRESS, LIGHTHOUSE_EVENTS, SECURITY_KEYS
 from seamark.protocol.keys import Key
-from seamark.protocol.messages import NodeGpus, NodesProbed, SharedState
+from seamark.protocol.messages import JobSpec, NodeGpus, NodesProbed, SharedState
 from seamarkd.agent.actions.answer_logs import LogAnswers
 from seamarkd.agent.actions.checkpoints import CheckpointNews
 from seamarkd.agent.actions.exits import Exits
@@ -88,6 +88,7 @@ class AgentShell:
         health: the checks that must pass before this node takes workers.
         gpus: the GPUs that jobs get; by default each job's own environment decides.
         stdin: rank 0 gets the standard input of this process.
+        local_command: the job as it was started on this host, if each host has its own ``seamark run``.
     """
 
     def __init__(
@@ -110,6 +111,7 @@ class AgentShell:
         health: HealthChecks = HealthChecks(),  # noqa: B008 - frozen
         gpus: AgentGpus = AgentGpus(),  # noqa: B008 - frozen
         stdin: bool = False,
+        local_command: JobSpec | None = None,
     ) -> None:
         self.core = core = Agent(node, lambda: secrets.token_hex(8))
         self._host = host
@@ -132,6 +134,7 @@ class AgentShell:
             coordinator=coordinator,
             key=key,
         )
+        sockets.local_command = local_command
         self.name_taken = sockets.name_taken
         self._log_answers = LogAnswers(node, logs.jobs_directory, sockets.send_to_coordinator)
         parts = AgentContext(core, self._jobs, self._tasks, self._perform)

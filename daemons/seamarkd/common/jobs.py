@@ -11,6 +11,8 @@ RUNS = "runs"
 """The sentence about a job that simply runs."""
 NO_PROGRESS = "makes no progress"
 """Start of the sentence about a job whose ranks have only waited or restarted for a while."""
+HOSTS_MISSING = "too few hosts have joined"
+"""The result of a job that has given up waiting starts with these words. Its commands then exit with 2, not 1."""
 LATE = 60.0
 """Seconds after the end of a short job in which the command of another host may still come for its result."""
 SESSION_STRIDE = 100

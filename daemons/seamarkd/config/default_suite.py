@@ -112,3 +112,9 @@ def held_by_others(port: int, tables: tuple[Path, ...] = (Path("/proc/net/tcp"),
 
 def _words(file: Path) -> list[bytes]:
     return file.read_bytes().split(b"\0")
+
+
+def has_no_suite(coordinator: str, run: Path) -> bool:
+    """Whether the settings name no suite, and the user's default suite is not running either."""
+    is_default = coordinator == own_addresses(run)["coordinator.address"]
+    return is_default and not any(listens(directory_of_sockets(run) / name) for name in SOCKETS.values())

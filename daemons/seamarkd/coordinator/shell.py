@@ -25,6 +25,7 @@ from msgspec.structs import replace
 
 from seamark._base.timers import next_beat
 from seamark.protocol.authority import Refusal
+from seamark.protocol.keys import Key
 from seamark.protocol.legacy import takes_new_fields
 from seamark.protocol.messages import (
     BeatAnswer,
@@ -48,7 +49,7 @@ from seamark.protocol.messages import (
     StatusRequest,
     SubmitJob,
 )
-from seamark.protocol.sockets import connect, encrypted, make_socket
+from seamark.protocol.sockets import bind, connect, encrypted, make_socket
 from seamarkd.common.effects import Send
 from seamarkd.common.host_clock import boot_id, this_clock
 from seamarkd.common.jobs import ENDED
@@ -204,6 +205,10 @@ class CoordinatorShell:
             await asyncio.sleep(STOP_POLL)
         self.core.history.release(time.monotonic())
         await self.close()
+
+    def listen_for_hosts(self, address: str, key: Key) -> None:
+        """Also listens on TCP, for every peer that the context's authenticator admits."""
+        bind(self._requests.socket, address, key)
 
     async def close(self) -> None:
         """Commits waiting changes, stops serving, and closes the database."""

@@ -81,6 +81,8 @@ class NodeWatch:
         self.nodes: dict[str, Node] = {}
         self.sentence = ""
         """Why no node is declared lost, while too many are silent."""
+        self.mass_suspicion = MASS_SUSPICION
+        """If a larger share of the hosts is silent, the lighthouse suspects its own network."""
         self._agent_grace = agent_grace
         self._shortest_interval = beat_interval
         self._hosts: Counter[str] = Counter()
@@ -165,7 +167,7 @@ class NodeWatch:
     def surely_absent(self, missing: Collection[str]) -> Collection[str]:
         """Those of the nodes that never introduced themselves which are lost: none if too many are missing at once."""
         hosts = len(self._hosts) + len(missing)
-        alone = not self._hosts or (len(missing) > 1 and len(missing) > MASS_SUSPICION * hosts)
+        alone = not self._hosts or (len(missing) > 1 and len(missing) > self.mass_suspicion * hosts)
         return () if alone or self.sentence else missing
 
     def probed(self, name: str, incarnation: str, result: ProbeResult) -> None:
@@ -255,7 +257,7 @@ class NodeWatch:
         if self._suite_hosts:
             suspects = [node for node in suspects if not node.is_of_a_client]
         silent = sum(count == hosts[host] for host, count in Counter(node.host for node in suspects).items())
-        return (silent > 1 or len(hosts) == 1) and silent > MASS_SUSPICION * len(hosts)
+        return (silent > 1 or len(hosts) == 1) and silent > self.mass_suspicion * len(hosts)
 
     def forget(self, name: str) -> None:
         """Forgets a node. If it beats again, it has to introduce itself."""

@@ -15,9 +15,10 @@ from msgspec.structs import replace
 
 from seamark._base.timers import next_beat
 from seamark.protocol.authority import Refusal
+from seamark.protocol.keys import Key
 from seamark.protocol.legacy import takes_new_fields
 from seamark.protocol.messages import Message, PrepareFailed, Roster, StatusRequest
-from seamark.protocol.sockets import encrypted, make_socket
+from seamark.protocol.sockets import bind, encrypted, make_socket
 from seamark.protocol.topics import EVENT_BEAT_TOPIC, topic
 from seamarkd.common.effects import Effect, Probe, ProbeMember, Publish, Send, Wake
 from seamarkd.lighthouse.core import Lighthouse
@@ -105,6 +106,11 @@ class LighthouseShell:
         self._lateness = (0.0, 0.0)
         self._lateness_since = self._since
         self._tick_in(TICK)
+
+    def listen_for_hosts(self, address: str, events: str, key: Key) -> None:
+        """Also listens on TCP, for every peer that the context's authenticator admits."""
+        bind(self._requests.socket, address, key)
+        bind(self._events.socket, events, key)
 
     def close(self) -> None:
         """Stops serving; may be called twice."""

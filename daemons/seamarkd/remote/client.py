@@ -45,8 +45,8 @@ ANSWER_TIMEOUT = 5.0
 STATUS_TIMEOUT = 2.0
 """Seconds to wait for the status of a daemon. A missing answer is a result, too."""
 SEVERAL_NODES = (
-    "A job on several hosts needs one suite on all of them: scripts/cluster-up.sh HOSTFILE starts it over ssh, and "
-    "examples/slurm_suite.sbatch under Slurm"
+    "If you have no standing cluster, run this command on every host with --master-addr and --node-rank, or under srun "
+    "with one task per node (docs/start/several-hosts.md)"
 )
 
 

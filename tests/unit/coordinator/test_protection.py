@@ -74,7 +74,8 @@ def test_the_line_has_the_newest_step_of_each_place_with_its_age():
     job.job.warm["n7"] = "ready"
     assert describe_protection(job.status) == (
         "a fault now repeats 1 step · in memory: step 120, 0.0 s ago · on another host: step 117, 1.0 s ago · on the "
-        "disk: step 100, 3 min ago · snapshots: 16 ms each, 1.2 % of the time · spare node: n7 is warm"
+        "disk: step 100, 3 min ago · a lost machine costs: 4 steps · snapshots: 16 ms each, 1.2 % of the time · "
+        "spare node: n7 is warm"
     )
     assert warnings(job.status) == {}
     metrics = measure(job.core, job.now)

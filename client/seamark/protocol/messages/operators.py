@@ -392,6 +392,8 @@ class CoordinatorStatus(Message, frozen=True):
     details: dict[str, JobDetails] = {}
     """By job."""
     gpus: list[GpuUse] = []
+    incarnation: Text = ""
+    """Identifies this start of a coordinator that runs inside the master's ``seamark run``; empty for all others."""
 
     def for_first_release(self) -> Self:
         """Its ``seamark status`` reports each node without a heartbeat, so the lost ones are among the others."""

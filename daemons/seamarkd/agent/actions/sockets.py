@@ -26,6 +26,7 @@ from seamark.protocol.messages import (
     BeatAnswer,
     Event,
     EventBeat,
+    JobSpec,
     Join,
     Message,
     NodeGpus,
@@ -40,6 +41,7 @@ from seamark.protocol.messages import (
 from seamark.protocol.sockets import check_address, connect, make_socket
 from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.effects import Effect
+from seamarkd.agent.rules.local_command import with_local_command
 from seamarkd.runtime.channel import Channel
 from seamarkd.runtime.listener import Listener
 from seamarkd.runtime.logs import Sparing
@@ -123,6 +125,8 @@ class AgentSockets:
         """When the last message of the lighthouse came, by the loop's clock; None before the first one."""
         self.on_coordinator: list[Callable[[Message], None]] = []
         """These get each message of the coordinator, before the rules do."""
+        self.local_command: JobSpec | None = None
+        """The job as it was started on this host, if each host has its own ``seamark run``."""
         self.name_taken: asyncio.Future[str] = self._loop.create_future()
         """Gets the reason if the coordinator refuses this agent, because another host has the node's name."""
         self.on_join: Callable[[Join], None] = lambda _: None
@@ -288,6 +292,8 @@ class AgentSockets:
                 self._perform(self._core.from_lighthouse(time.monotonic(), message))
 
     def _on_coordinator(self, route: bytes, message: Message) -> None:
+        if self.local_command is not None:
+            message = with_local_command(self.local_command, message)
         if isinstance(message, BeatAnswer | Welcome) and self._coordinator is not None:
             self._heard_release(self._coordinator.sender_release)
         if isinstance(message, BeatAnswer):

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TypeVar, get_args
+from typing import TYPE_CHECKING, TypeVar, get_args
 
 import click
 import msgspec
@@ -51,13 +51,18 @@ from seamarkd.cli.run.torchrun_options import (
 from seamarkd.cli.run.workers import MAX_WORKERS, Counted, WorkerCount, count_workers, worker_environment
 from seamarkd.common.failure_patterns import job_patterns
 from seamarkd.config.addresses import connectable
-from seamarkd.config.default_suite import never_had_suite
+from seamarkd.config.default_suite import has_no_suite, never_had_suite
 from seamarkd.config.directories import MAX_JOB_NAME, job_directory, standalone_directory
 from seamarkd.config.loading import host_watch_settings, load
+from seamarkd.config.rendezvous import RendezvousOptions, find_rendezvous, nodes_of_srun
 from seamarkd.config.settings import Settings, SettingsError
+from seamarkd.config.shared_secret import SECRET, find_secret
 from seamarkd.config.text_files import read_text
 from seamarkd.config.toml_files import read_toml
 from seamarkd.remote.client import DaemonClient, first_request
+
+if TYPE_CHECKING:
+    from seamarkd.cli.run.job_cluster import JobCluster
 
 T = TypeVar("T")
 PROGRAM = "seamark.program"
@@ -317,6 +322,11 @@ def run(
       seamark run --standalone --auto-resume -- yolo train model=yolo11n.pt data=coco.yaml
 
     \b
+    On several hosts, with the same command and SEAMARK_SECRET on each (docs/start/several-hosts.md):
+      seamark run --nnodes 2 --node-rank $N --master-addr gpu-01 --nproc-per-node 8 --auto-resume train.py
+      srun seamark run --nproc-per-node 8 --auto-resume train.py
+
+    \b
     On the suite that seamark up started:
       seamark run --nnodes 2 --nproc-per-node 8 train.py
       seamark run --checkpoint-dir /data/run7 -m mypackage.train
@@ -380,6 +390,13 @@ def run(
         argv, module = [PROGRAM, script, *arguments], True
         preload = "none" if _source("preload") is ParameterSource.DEFAULT else preload
     settings = None if standalone else load(config, os.environ, {})
+    cluster = None
+    if settings is not None and has_no_suite(settings.coordinator.address, settings.run_directory):
+        if _source("nnodes") is ParameterSource.DEFAULT:
+            nnodes = (nodes_of_srun(os.environ),) * 2
+        if nnodes[1] > 1 and (cluster := _job_cluster(given, master_port, nnodes[1], settings)):
+            name = name or (common_name(given, nnodes[1], stem, master_port) if given.rdzv_id else None)
+            standalone, settings, master_port = True, None, None
     if settings is not None and nnodes == (1, 1) and _never_had_suite(settings):
         # So that a command line of torchrun works without any setup.
         click.echo("no suite was ever started here (seamark up): this job runs alone, as with --standalone", err=True)
@@ -451,7 +468,8 @@ def run(
     name_option = "" if name or common or copies or standalone else f"--name {job}"
     resume_option = "" if resume_mode == "always" or (independent and not resume_mode) else "--resume"
     continue_options = " ".join(option for option in (name_option, resume_option) if option)
-    for note in notes(given.ignored, common_job=bool(common)):
+    ignored = [option for option in given.ignored if not (cluster and option in RendezvousOptions.__struct_fields__)]
+    for note in notes(ignored, common_job=bool(common)):
         click.echo(note, err=True)
     if last_run and resume is None and not continues:
         click.echo(f"{last_run}, the last run of this command, left shards: --resume continues with them", err=True)
@@ -460,10 +478,13 @@ def run(
     if common and not quiet:
         click.echo(ONLY_THIS_HOST.format(job), err=True)
 
-    def follow(coordinator: DaemonClient, connect: Callable[[], DaemonClient], host: str = "") -> int:
+    def output_of(own: JobSpec) -> RankOutput | None:
         # If each host has a command, as under torchrun, each prints the ranks of its host.
-        logs = RankLogs(job, Path(spec.log_dir), None if settings is None or common else _connector(settings))
-        follower = Follower(coordinator, job, None if quiet else RankOutput(logs, shown), grace=given.shutdown_timeout)
+        logs = RankLogs(own.name, Path(own.log_dir), None if settings is None or common else _connector(settings))
+        return None if quiet else RankOutput(logs, shown)
+
+    def follow(coordinator: DaemonClient, connect: Callable[[], DaemonClient], host: str = "") -> int:
+        follower = Follower(coordinator, job, output_of(spec), grace=given.shutdown_timeout)
         with JobRecorder(spec, connect, follower):
             return follower.run(spec, resume_mode, str(copies.resolve()) if copies else "", continue_options, host)
 
@@ -473,14 +494,19 @@ def run(
                 coordinator, _connector(settings), f"{socket.gethostname()}/{given.node_rank or 0}" if common else ""
             )
     # Imported only here: it imports all daemons, which takes time.
-    from seamarkd.standalone import Standalone
+    from seamarkd.standalone import JobHost, Standalone
 
     # The job runs in this process, so closing the terminal must not end it. Nor may the terminal stop it for writing
     # from the background (stty tostop): the daemons would stop, too.
     for signum in (signal.SIGHUP, signal.SIGTTOU):
         signal.signal(signum, signal.SIG_IGN)
     agent = host_watch_settings(config, os.environ, lambda problem: click.echo(f"ignored: {problem}", err=True))
-    with Standalone(home, spec, agent) as embedded, DaemonClient(embedded.coordinator) as coordinator:
+    host = None
+    if cluster is not None:
+        if not isinstance(found := cluster.meet(), JobHost):
+            return cluster.join(found, spec, agent, log_dir, output_of, given.shutdown_timeout)
+        host = found
+    with Standalone(home, spec, agent, host) as embedded, DaemonClient(embedded.coordinator) as coordinator:
         follow_here = partial(follow, coordinator, partial(DaemonClient, embedded.coordinator))
         if not (source := agent.preemption_notice):
             return follow_here()
@@ -502,6 +528,18 @@ def _unfinished_run(stem: str, argv: list[str]) -> str:
     from seamarkd.cli.run.unfinished_run import unfinished_run
 
     return unfinished_run(standalone_directory(), stem, argv, str(Path.cwd()))
+
+
+def _job_cluster(given: RendezvousOptions, port: int | None, max_nodes: int, settings: Settings) -> JobCluster | None:
+    if (rendezvous := find_rendezvous(given, port, max_nodes, os.environ)) is None:
+        return None
+    secret = find_secret(os.environ, insecure=settings.security.insecure, shared_home=rendezvous.under_srun)
+    # Scripts and experiment trackers often record their environment.
+    os.environ.pop(SECRET, None)
+    # Imported only here: it imports all daemons, which takes time.
+    from seamarkd.cli.run.job_cluster import JobCluster
+
+    return JobCluster(rendezvous, secret)
 
 
 def _never_had_suite(settings: Settings) -> bool:

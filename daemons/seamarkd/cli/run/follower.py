@@ -35,16 +35,16 @@ from seamark.protocol.messages import (
     StatusRequest,
     SubmitJob,
 )
-from seamarkd.cli.run.job_signals import JobSignals
+from seamarkd.cli.run.job_signals import CTRL_C, JobSignals
 from seamarkd.cli.run.nonblocking_output import in_background
 from seamarkd.cli.run.rank_output import Lines, RankOutput
 from seamarkd.cli.run.restart_warning import RestartWarning
 from seamarkd.cli.run.shard_progress import ShardProgress
 from seamarkd.common.counts import counted
-from seamarkd.common.jobs import ENDED, FAILED_STATES, restarts_of, workers_called
+from seamarkd.common.jobs import ENDED, FAILED_STATES, HOSTS_MISSING, restarts_of, workers_called
 from seamarkd.common.last_lines import GOES_ON, NOTHING_KNOWN, SAVES
 from seamarkd.common.worker_exits import exception_in
-from seamarkd.exit_codes import ABORTED, CONFIGURATION, FAILED, INTERRUPTED, SUCCEEDED, TERMINATED
+from seamarkd.exit_codes import ABORTED, CONFIGURATION, FAILED, INTERRUPTED, SUCCEEDED, TERMINATED, UNREACHABLE
 from seamarkd.remote.client import DaemonClient, first_request
 from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.views.protection import warnings
@@ -99,6 +99,7 @@ class Follower:
         self._output = output
         self._screen = output.screen if output else Lines()
         self._told_to_end = False
+        self._has_own_cluster = False
         self._restart_warning = RestartWarning()
         self._signals = JobSignals(job, terminal=self._console.is_terminal, grace=grace)
         self._shards = ShardProgress()
@@ -142,7 +143,8 @@ class Follower:
 
     def _submit(self, spec: JobSpec, resume: Resume, copies: str, host: str) -> JobStatus:
         with first_request(spec.max_nodes):
-            self._coordinator.ask(StatusRequest, CoordinatorStatus, ANSWER_TIMEOUT)
+            cluster = self._coordinator.ask(StatusRequest, CoordinatorStatus, ANSWER_TIMEOUT)
+        self._has_own_cluster = bool(cluster.incarnation)
         newer = takes_new_fields(self._coordinator.release)
         if not newer and (resume == "always" or copies):
             raise RefusedError("the coordinator has release 0.1.0, which can't continue an earlier run: upgrade it")
@@ -214,6 +216,7 @@ class Follower:
         while status.state not in ENDED:
             silent = time.monotonic() - heard_at > ANSWER_TIMEOUT
             self._show(without_coordinator(status) if silent else status)
+            self._before_waiting(time.monotonic() - heard_at)
             message = self._coordinator.receive(ask_at - time.monotonic(), self._signal_fd)
             with suppress(BlockingIOError):
                 os.read(self._signal_fd, signal.NSIG)
@@ -239,6 +242,9 @@ class Follower:
             for note in notes:
                 self._print(note)
         return status
+
+    def _before_waiting(self, silence: float) -> None:
+        """Lets a subclass stop following with an exception. The coordinator has been silent for ``silence`` seconds."""
 
     def _show(self, status: JobStatus) -> None:
         self.on_status(status)
@@ -340,6 +346,11 @@ class Follower:
                 self._print("leave out --from-scratch, which would delete that state" * ("--from-scratch" in sys.argv))
                 # The same command is not enough for a script that names its directory by the time.
                 self._print(next((note for note in status.notes if f"{TRAINER_DIR}=" in note), ""))
+        if status.result.startswith(HOSTS_MISSING):
+            return UNREACHABLE
+        if self._has_own_cluster and status.state == "CANCELLED" and CTRL_C not in status.result:
+            # The command of another host has got SIGTERM or a preemption notice.
+            return TERMINATED
         # SIGTERM may have come after all ranks had completed.
         return TERMINATED if self._signals.terminated and not good else RESULT_CODES[status.state]
 

@@ -27,6 +27,7 @@ SHORTEST_GRACE = 0.1
 MAX_IGNORED = 3
 """If so many requests get no answer while others do, the agent is too old to know them."""
 SIGTERM = "seamark run was told to end (SIGTERM)"
+CTRL_C = "Ctrl-C"
 
 Request = Callable[[int], Message]
 """Makes the request with this number."""
@@ -51,7 +52,7 @@ class JobSignals:
 
     def __init__(self, job: str, *, terminal: bool, grace: float | None = None) -> None:
         self._job = job
-        self._grace = None if grace is None else max(grace, SHORTEST_GRACE)
+        self.grace = None if grace is None else max(grace, SHORTEST_GRACE)
         self._ctrl_c_needed = 2 if terminal else 1
         self._ctrl_c_times: list[float] = []
         self._stop_asked_at: float | None = None
@@ -133,7 +134,7 @@ class JobSignals:
 
     @property
     def _save_seconds(self) -> float:
-        return self.save_timeout if self._grace is None else self._grace
+        return self.save_timeout if self.grace is None else self.grace
 
     def _signal(self, name: UserSignal, signal_id: str) -> Request:
         return lambda n: SignalJob(n, self._job, signal_id, name)
@@ -145,9 +146,9 @@ class JobSignals:
         if not wanted or (before is not None and now < before + REPEAT_AFTER and no_save == self._no_save_asked):
             return None
         self._stop_asked_at, self._no_save_asked = now, no_save
-        reason = SIGTERM if self.terminated else "Ctrl-C"
+        reason = SIGTERM if self.terminated else CTRL_C
         if older:
             return lambda n: StopJob(n, self._job, reason)
-        preempted = self.terminated and self._grace is None
-        grace = PREEMPTION_GRACE if preempted else self._grace or 0.0
+        preempted = self.terminated and self.grace is None
+        grace = PREEMPTION_GRACE if preempted else self.grace or 0.0
         return lambda n: StopJob(n, self._job, reason, grace, preempted, no_save)

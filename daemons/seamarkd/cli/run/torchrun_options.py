@@ -3,8 +3,8 @@
 Some have an effect, and ``TorchrunOptions`` has their values. The others are accepted, and one line says why Seamark
 does not need them. As in torchrun, the variable PET_<OPTION> is the default of an option.
 
-If the same command is started on every host, as torchrun needs it, the first one submits the job. The others follow
-it, and end with its result.
+If the same command is started on every host, as torchrun needs it, one of them submits the job. The others follow
+it, and end with its result. Without a running cluster, the commands form their own (``job_cluster.py``).
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from typing import Any, TypeVar
 
 import click
 from click.shell_completion import get_completion_class
-from msgspec import Struct
 
 from seamarkd.cli.run.shown_ranks import PREFIX, LocalRanks, ShownRanks, Streams
+from seamarkd.config.rendezvous import RendezvousOptions
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -93,9 +93,11 @@ _OPTIONS: list[tuple[tuple[str, ...], dict[str, Any]]] = [
             "help": "With several nodes: commands with the same ID, on any host, have one job in common.",
         },
     ),
-    (("--rdzv-endpoint",), {"hidden": True}),
-    (("--master-addr",), {"hidden": True}),
-    (("--node-rank",), {"type": click.IntRange(min=0), "hidden": True}),
+    (("--rdzv-endpoint",), {"metavar": "HOST[:PORT]", "help": "The master, if the hosts have no --node-rank."}),
+    (("--master-addr",), {"metavar": "HOST", "help": "The host with --node-rank 0, which runs the job's daemons."}),
+    (("--node-rank",), {"type": click.IntRange(min=0), "help": "This host's number. A standing cluster ignores it."}),
+    (("--local-addr",), {"metavar": "HOST", "help": "The address at which the other hosts reach this one."}),
+    (("--rdzv-conf",), {"metavar": "NAME=VALUE,...", "help": "join_timeout=900: the seconds to wait for a host."}),
     (("--run-path",), {"is_flag": True, "hidden": True}),
     (("--use-env",), {"is_flag": True, "hidden": True}),
     (("--monitor-interval",), {"type": float, "hidden": True}),
@@ -103,7 +105,7 @@ _OPTIONS: list[tuple[tuple[str, ...], dict[str, Any]]] = [
     *(
         ((f"--{name}",), {"hidden": True})
         for name in (
-            *("rdzv-backend", "rdzv-conf", "local-addr", "logs-specs", "duplicate-stdout-filters"),
+            *("rdzv-backend", "logs-specs", "duplicate-stdout-filters"),
             *("duplicate-stderr-filters", "start-method", "event-log-handler", "signals-to-handle"),
         )
     ),
@@ -121,7 +123,7 @@ NO_ID = "none"
 DEFAULT_PORT = 29500
 
 
-class TorchrunOptions(Struct, frozen=True):
+class TorchrunOptions(RendezvousOptions, frozen=True):
     """The options with an effect; ``ignored`` has the names of the others that were given."""
 
     role: str = "default"
@@ -132,10 +134,6 @@ class TorchrunOptions(Struct, frozen=True):
     local_ranks_filter: frozenset[int] | None = None
     log_line_prefix_template: str | None = None
     shutdown_timeout: float | None = None
-    rdzv_id: str | None = None
-    rdzv_endpoint: str | None = None
-    master_addr: str | None = None
-    node_rank: int | None = None
     ignored: tuple[str, ...] = ()
 
     def shown_ranks(self, workers: int) -> ShownRanks:

@@ -51,6 +51,7 @@ from seamarkd.coordinator.model.job import (
     take_store,
     without_environment,
 )
+from seamarkd.coordinator.model.links import connected
 from seamarkd.coordinator.model.node_states import begins_fault
 from seamarkd.coordinator.model.placement import fill, place, waits_for
 from seamarkd.coordinator.model.policy import decide
@@ -136,7 +137,15 @@ class Lifecycle:
                 cure = "repair the host, or take the check out of agent.health_checks"
                 return self.end(now, job, "FAILED", f"a health check of this host fails ({only.unhealthy}): {cure}")
         free = warm_first(job, cluster.free(now, job))
-        slots = place(job.spec, free, cluster.links, slots_by_node(job))
+        missing = ""
+        if hosts := cluster.expected:
+            free, has_run = hosts.in_order(free), job.queued_since >= 0 or job.state != "PENDING"
+            waited = now - max(job.submitted_at, job.queued_since) if job.state == "PENDING" else 0.0
+            usable = connected(list(free), cluster.links)
+            if result := hosts.gives_up(waited, job.spec, usable, has_run=has_run):
+                return self.end(now, job, "FAILED", result)
+            missing = hosts.waits_for(now, job.spec, usable, has_run=has_run)
+        slots = None if missing else place(job.spec, free, cluster.links, slots_by_node(job))
         if slots is not None and job.state == "PENDING":
             in_turn, earlier = free_in_turn(cluster, now, job, free)
             slots = place(job.spec, in_turn, cluster.links)
@@ -155,6 +164,7 @@ class Lifecycle:
                 agent_away=agent_away,
                 out_of_use=out_of_use(cluster, job, self._history.lost_slots()),
                 in_use=in_use(cluster, job, free),
+                missing=missing,
             )
             if job.only_on:
                 job.sentence += f"; {_only_on(job)}"

@@ -139,6 +139,8 @@ class UserRequests:
                 "NAME_TAKEN",
                 f"a job named {spec.name} is running: {follow}, or give this one another name with --name",
             )
+        if cluster.expected and request.host and (known is None or known.state in ENDED):
+            return "NAME_TAKEN", "the job has ended before this host could join it"
         if guest and request.books:
             # The coordinator would access the directory as its own user.
             return (
@@ -181,6 +183,7 @@ class UserRequests:
             absent_nodes=history.absent(now),
             details=details_of_all(cluster, now),
             gpus=gpus.all,
+            incarnation=cluster.incarnation,
         )
 
     def node_events(self, now: float, route: bytes, request: NodeEventsRequest) -> list[Effect]:

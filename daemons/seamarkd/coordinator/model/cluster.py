@@ -29,6 +29,7 @@ from seamarkd.common.jobs import ENDED
 from seamarkd.common.timeline import pause, repeated_steps
 from seamarkd.coordinator.model.accounting import is_fault
 from seamarkd.coordinator.model.effects import Effect, NotifyFollowers, ToLighthouse
+from seamarkd.coordinator.model.expected_hosts import ExpectedHosts
 from seamarkd.coordinator.model.job import Job, slots_by_node
 from seamarkd.coordinator.model.links import Link
 from seamarkd.coordinator.model.node_states import NO_FAULTS
@@ -135,6 +136,10 @@ class Cluster:
         """The coordinator's host shuts down: no job is started."""
         self.standalone = False
         """There is one node, and no other will come."""
+        self.expected: ExpectedHosts | None = None
+        """Set if this coordinator serves one job, whose hosts a scheduler starts."""
+        self.incarnation = ""
+        """Tells this start of such a coordinator from that on a replaced master."""
         self.started_at = 0.0
         """When this coordinator began to listen."""
         self.settles_at = 0.0

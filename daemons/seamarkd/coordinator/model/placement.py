@@ -90,6 +90,7 @@ def waits_for(
     agent_away: bool,
     out_of_use: Mapping[str, str] = MappingProxyType({}),
     in_use: str = "",
+    missing: str = "",
 ) -> str:
     """Says what a job without slots waits for, and what an operator can change.
 
@@ -100,15 +101,19 @@ def waits_for(
         agent_away: a guest of a shared suite has to start an agent.
         out_of_use: by node with enough slots: why it takes no workers.
         in_use: which jobs use the slots that would be enough.
+        missing: which hosts a scheduler has not started yet. It replaces the count of free slots.
     """
     if agent_away:
         return "waits for its user's agent: seamark up starts it"
     most_first = sorted(free_slots.items(), key=lambda item: -item[1])
     slots = counted(spec.nproc_per_node, "free slot") + " each" * (spec.min_nodes > 1)
     slots = "no other job" if COMMAND in spec.env else slots
-    parts = [
+    room = [
         f"waits for {counted(spec.min_nodes, 'node')} with {slots}",
         f"free now: {listed(f'{count} on {node}' for node, count in most_first) or 'no slot'}",
+    ]
+    parts = [
+        *([missing] if missing else room),
         out_of_use and f"out of use: {listed(f'{node} ({why})' for node, why in out_of_use.items())}",
         in_use,
         explained(free_slots.keys(), links),

@@ -11,7 +11,8 @@ import safetensors.torch
 import torch
 from torch import nn
 
-from seamark.verifying.objects import RARE_SCHEDULES, Objects, written_files
+from seamark.verifying.objects import RARE_SCHEDULES, Objects
+from seamark.verifying.output_files import written_files
 
 
 @pytest.fixture

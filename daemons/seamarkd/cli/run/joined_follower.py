@@ -1,0 +1,108 @@
+"""Follows a job on a host other than its master, and runs this host's agent meanwhile."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+from collections.abc import Callable
+from pathlib import Path
+from types import FrameType
+from typing import TYPE_CHECKING
+
+from seamark.protocol.messages import JobSpec, JobStatus
+from seamarkd.cli.run.follower import FOLLOW_INTERVAL, Follower
+from seamarkd.common.jobs import ENDED
+from seamarkd.common.worker_exits import PREEMPTION_GRACE
+from seamarkd.config.settings import AgentSettings
+from seamarkd.remote.errors import UnreachableError
+from seamarkd.standalone import JobHost, JoinedAgent
+
+if TYPE_CHECKING:
+    from seamarkd.agent.host.preemption_notice import Notice
+
+
+class LeftJob(Exception):
+    """This host was preempted and has left the job, which goes on or waits for a replacement."""
+
+
+class NewMaster(Exception):
+    """Another master has replaced the one whose job this host has joined."""
+
+
+class NameTaken(Exception):
+    """Another host of the job has this node's name."""
+
+
+class JoinedFollower(Follower):
+    """A follower whose SIGTERM takes only its own host out of the job. Under srun, it stops the whole job."""
+
+    def take_part(
+        self, spec: JobSpec, home: Path, settings: AgentSettings, host: JobHost, find_master: Callable[[], str]
+    ) -> int:
+        """Joins the job and returns its exit code. ``find_master`` returns the incarnation that answers now, if any.
+
+        Raises:
+            LeftJob, NewMaster, NameTaken: this host's part has ended before the job.
+            UnreachableError: the master is lost, and was not replaced in time.
+        """
+        self._host, self._find_master, self._notice_source = host, find_master, settings.preemption_notice
+        self._make_agent = lambda: JoinedAgent(home, spec, settings, host)
+        self._farewell = ("its command has got SIGTERM", self._signals.grace or PREEMPTION_GRACE)
+        self._is_leaving = False
+        return self.run(spec, "", "", "", host.node)
+
+    def _follow(self, status: JobStatus) -> JobStatus:
+        # The agent starts only now that the coordinator has compared this host's command with the job's.
+        self._agent = self._make_agent()
+        try:
+            with self._agent, self._watch_for_notice():
+                status = super()._follow(status)
+                self._agent.farewell = ("the job has ended", 0.0)
+        except (LeftJob, NewMaster, UnreachableError):
+            if not self._is_leaving and not self.was_terminated:
+                raise
+            # The job may have ended while this host's ranks were saving.
+            while message := self._coordinator.receive(0.0):
+                if isinstance(message, JobStatus) and message.state in ENDED:
+                    return message
+            self._print(f"seamark: {self._host.node} has left the job; the same command joins it again")
+            raise LeftJob from None
+        return status
+
+    def _before_waiting(self, silence: float) -> None:
+        is_silent = silence > FOLLOW_INTERVAL + 1.0
+        if self._agent.refusal:
+            raise NameTaken
+        if self._is_leaving:
+            self._agent.farewell = None if is_silent else self._farewell
+            raise LeftJob
+        # The snapshots stay in memory while the master is silent, because a partition may heal.
+        if is_silent and self._find_master() not in ("", self._host.incarnation):
+            self._print(
+                "seamark: the master was replaced. This host saves what it has in memory, and joins the new one"
+            )
+            raise NewMaster
+        if is_silent and silence > (limit := self._host.rendezvous.rejoin_timeout):
+            raise UnreachableError(
+                f"the master {self._host.rendezvous.master} has not answered for {limit:g} s, so this host has "
+                "stopped its ranks. Start the same command on every host to resume"
+            )
+
+    def _on_signal(self, signum: int, frame: FrameType | None) -> None:
+        if signum == signal.SIGTERM and not self._host.rendezvous.under_srun:
+            self._is_leaving = True
+        else:
+            super()._on_signal(signum, frame)
+
+    def _watch_for_notice(self) -> contextlib.AbstractContextManager[object]:
+        if not self._notice_source:
+            return contextlib.nullcontext()
+        # Imported only here: it imports an HTTP client.
+        from seamarkd.agent.host.preemption_notice import watch_this_host
+
+        return contextlib.closing(watch_this_host(self._notice_source, self._on_notice))
+
+    def _on_notice(self, notice: Notice) -> None:
+        self._farewell = (notice.why, notice.grace)
+        os.kill(os.getpid(), signal.SIGTERM)

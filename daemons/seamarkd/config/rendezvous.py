@@ -1,0 +1,146 @@
+"""Where the hosts of a job meet when each runs the same ``seamark run`` and no cluster is running.
+
+The rules are pure: they read torchrun's options and Slurm's variables, and open no socket.
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections.abc import Mapping
+
+from msgspec import Struct
+
+from seamark.monitor import slurm
+from seamark.protocol.interfaces import bracketed
+from seamarkd.config.settings import SettingsError
+
+PORT = "SEAMARK_PORT"
+LOWEST_PORT, PORT_TRIPLES = 16_000, 1_327
+"""The head's three ports lie below those of the ranks. It can't use torchrun's port, which a launcher inside the job
+may need, nor the next ones, which users give to their other jobs."""
+STATIC_PORT, C10D_PORT = 29_500, 29_400
+JOIN_TIMEOUT, LAST_CALL_TIMEOUT, SLURM_REJOIN_TIMEOUT = 900.0, 30.0, 60.0
+ENDPOINT = re.compile(r"(?:\[(?P<ipv6>[^\]]+)\]|(?P<name>[\w.-]+))(?::(?P<port>\d{1,5}))?")
+
+
+class RendezvousOptions(Struct, frozen=True):
+    """The options of torchrun that describe a rendezvous. None means that an option was not given."""
+
+    rdzv_id: str | None = None
+    rdzv_endpoint: str | None = None
+    rdzv_backend: str | None = None
+    rdzv_conf: str | None = None
+    master_addr: str | None = None
+    local_addr: str | None = None
+    node_rank: int | None = None
+
+
+class Rendezvous(Struct, frozen=True):
+    """How this host finds the others.
+
+    Attributes:
+        master: the name or address of the host that runs the lighthouse and the coordinator.
+        port: the first of their three ports.
+        identity: equal on all hosts of a job, and different for two jobs on the same hosts.
+        node_rank: this host's number, or None if the hosts have no numbers, as with c10d.
+        is_master: None if that depends on whether ``master`` is an address of this host.
+        local_addr: the address at which the others reach this host, or empty to look it up.
+        join_timeout: seconds to wait for a host at the start.
+        rejoin_timeout: seconds to wait for the replacement of a host.
+        last_call_timeout: seconds that an elastic job waits for more hosts once it has the minimum.
+        under_srun: Slurm replaces no single host, but requeues the whole job.
+    """
+
+    master: str
+    port: int
+    identity: str
+    node_rank: int | None
+    is_master: bool | None
+    local_addr: str
+    join_timeout: float
+    rejoin_timeout: float
+    last_call_timeout: float
+    under_srun: bool
+
+    def addresses(self, host: str = "") -> tuple[str, str, str]:
+        """Returns the addresses of the lighthouse, its events and the coordinator, by default on the master."""
+        place = f"tcp://{bracketed(host or self.master)}"
+        return f"{place}:{self.port}", f"{place}:{self.port + 1}", f"{place}:{self.port + 2}"
+
+
+def node_name(rank: int) -> str:
+    """Returns the name of the node with a ``--node-rank``. A replacement has the same name, whatever its host name."""
+    return f"node-{rank}"
+
+
+def nodes_of_srun(environ: Mapping[str, str]) -> int:
+    """Returns the number of nodes on which srun has started this command once each, or 1 in all other cases."""
+    nodes = environ.get("SLURM_STEP_NUM_NODES", "")
+    is_once_each = slurm.is_task(environ) and nodes.isdecimal() and environ.get("SLURM_STEP_NUM_TASKS") == nodes
+    # With --pty, only the first task has the shell in which the user has typed this command.
+    return int(nodes) if is_once_each and "SLURM_PTY_PORT" not in environ else 1
+
+
+def find_rendezvous(
+    given: RendezvousOptions, master_port: int | None, max_nodes: int, environ: Mapping[str, str]
+) -> Rendezvous | None:
+    """Returns the rendezvous of a job, or None if neither the options nor Slurm name a master.
+
+    Raises:
+        SettingsError: an option has a value that can't work.
+    """
+    backend, under_srun = given.rdzv_backend or "static", nodes_of_srun(environ) > 1
+    if backend not in ("static", "c10d", "seamark"):
+        raise _wrong(f"--rdzv-backend {backend}", "write c10d, and name one of the job's hosts in --rdzv-endpoint")
+    # Like torchrun, a dynamic rendezvous ignores --node-rank. Many batch scripts pass the same value to all hosts.
+    rank = given.node_rank if backend == "static" else None
+    master, port = given.master_addr or "", master_port or (STATIC_PORT if backend == "static" else C10D_PORT)
+    run_id = "" if given.rdzv_id in (None, "none") else str(given.rdzv_id)
+    if given.rdzv_endpoint:
+        if not (found := ENDPOINT.fullmatch(given.rdzv_endpoint.strip())):
+            raise _wrong(f"--rdzv-endpoint {given.rdzv_endpoint}", "write HOST or HOST:PORT")
+        master, port = found["ipv6"] or found["name"], int(found["port"] or port)
+    elif not master and under_srun:
+        master, rank = slurm.first_host(environ["SLURM_STEP_NODELIST"]), int(environ["SLURM_NODEID"])
+        run_id = f"{environ['SLURM_JOB_ID']}.{environ['SLURM_STEP_ID']}"
+    elif not master and rank is None:
+        return None
+    if rank is not None and rank >= max_nodes:
+        raise _wrong(f"--node-rank {rank}", f"the hosts of this job have the numbers 0 to {max_nodes - 1}")
+    pairs = (item.partition("=") for item in (given.rdzv_conf or "").split(","))
+    conf = {name.strip(): value.strip() for name, _, value in pairs}
+    is_host = conf["is_host"].lower() in ("1", "true", "t", "yes", "y") if "is_host" in conf else None
+    timeout = "join_timeout" if "join_timeout" in conf else "timeout"
+    return Rendezvous(
+        master=master.strip("[]") or "127.0.0.1",
+        port=_first_port(port, run_id, environ),
+        identity=f"{port} {run_id}",
+        node_rank=rank,
+        is_master=is_host if rank is None else rank == 0,
+        local_addr=given.local_addr or "",
+        join_timeout=_seconds(conf, timeout, JOIN_TIMEOUT),
+        rejoin_timeout=_seconds(conf, timeout, SLURM_REJOIN_TIMEOUT if under_srun else JOIN_TIMEOUT),
+        last_call_timeout=_seconds(conf, "last_call_timeout", LAST_CALL_TIMEOUT),
+        under_srun=under_srun,
+    )
+
+
+def _first_port(port: int, run_id: str, environ: Mapping[str, str]) -> int:
+    chosen = environ.get(PORT, "")
+    # Kubernetes sets this variable to tcp://ADDRESS:PORT if a Service is named seamark.
+    if not chosen or "://" in chosen:
+        return LOWEST_PORT + 3 * ((port + zlib.crc32(run_id.encode(errors="replace"))) % PORT_TRIPLES)
+    if not chosen.isdecimal() or not 1_024 <= int(chosen) <= 65_533:
+        raise _wrong(f"{PORT}={chosen}", "write a port from 1024 to 65533")
+    return int(chosen)
+
+
+def _seconds(conf: Mapping[str, str], name: str, default: float) -> float:
+    if name in conf and not re.fullmatch(r"\d+(\.\d*)?", conf[name]):
+        raise _wrong(f"--rdzv-conf {name}={conf[name]}", "write a number of seconds")
+    return float(conf.get(name, default))
+
+
+def _wrong(option: str, cure: str) -> SettingsError:
+    return SettingsError([f"{option}: {cure}"])
