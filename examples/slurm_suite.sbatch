@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Trains under Slurm with Seamark's daemons: an agent on each node of the allocation, lighthouse and coordinator on the
-# first. docs/operate/slurm.md explains the details.
+# first. For new jobs, schedulers/srun.sbatch is shorter and encrypted. Here the daemons' files are in TMPDIR and are
+# deleted with the job, so write logs and checkpoints elsewhere.
 #
 #   sbatch --nodes 4 slurm_suite.sbatch --nproc-per-node 8 --log-dir logs train.py --steps 1000
 #

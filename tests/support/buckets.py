@@ -93,9 +93,10 @@ class Proxy(http.server.ThreadingHTTPServer):
 
     request_queue_size = 128
 
-    def __init__(self, port):
-        super().__init__(("127.0.0.1", 0), _Forwarding)
+    def __init__(self, port, host="127.0.0.1"):
+        super().__init__((host, 0), _Forwarding)
         self.target, self.fault, self.requests = port, lambda method, path: None, []
+        self.clients = []
 
     def handle_error(self, *_):
         """Killed jobs leave their connections."""
@@ -105,6 +106,7 @@ class _Forwarding(http.server.BaseHTTPRequestHandler):
     def forward(self):
         body = self.rfile.read(size := int(self.headers.get("Content-Length", 0)))
         self.server.requests.append((self.command, self.path))
+        self.server.clients.append((self.client_address[0], self.command, self.path))
         if len(body) < size or (status := self.server.fault(self.command, self.path)) == 0:
             return
         if status:

@@ -25,15 +25,16 @@ def result_in(text):
 
 
 class Machine(contextlib.ExitStack):
-    """Leaving the block is the loss of the machine."""
+    """Leaving the block is the loss of the machine. With ``pod``, a scheduler's variables, it is one of several."""
 
-    def __init__(self, location, *options, script=(SCRIPT,), ranks=2, every="1"):
+    def __init__(self, location, *options, script=(SCRIPT,), ranks=2, every="1", pod=None, prefix=()):
         super().__init__()
         self.home = home = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="seamark-")))
         (home / "hold").touch()
         self.env = os.environ | dict.fromkeys(["XDG_RUNTIME_DIR", "XDG_STATE_HOME", "TMPDIR"], str(home))
         self.env |= {"HOLD": str(home / "hold"), "SEAMARK_SAVE_EVERY": every}
-        command = [*SEAMARK, "run", "--standalone", f"--nproc-per-node={ranks}", "--auto-resume", *options]
+        self.env |= {"XDG_CONFIG_HOME": str(home), **(pod or {"PET_STANDALONE": "1"})}
+        command = [*prefix, *SEAMARK, "run", f"--nproc-per-node={ranks}", "--auto-resume", *options]
         with (home / "terminal").open("w") as log:
             command += ["--checkpoint-dir", location, *script]
             self.job = subprocess.Popen(command, cwd=home, env=self.env, stdout=log, stderr=log)

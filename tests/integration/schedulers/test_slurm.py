@@ -23,7 +23,8 @@ from support.checkout import PROGRAMS, ROOT
 from support.proofs import size
 from support.removal import remove_in_use
 from support.slurm import KILL_WAIT, Cluster, cluster, why_no_cgroups
-from support.standalone import DEADLINE, wait_for
+from support.spot_machines import SCRIPT, result_in
+from support.standalone import DEADLINE, torchrun, wait_for
 from support.unchanged_scripts import WITH_FAULTS, WITH_TRANSFORMERS, check_same_training, train_plainly
 
 pytestmark = [
@@ -390,6 +391,31 @@ def test_a_trainer_continues_at_its_step_in_a_new_allocation(slurm: Cluster, tmp
     assert job.finish() == ("COMPLETED", "0:0"), job.text()
     assert slurm.job(job.number)["Restarts"] == "1"
     assert check_same_training(tmp_path / "out", train_plainly(tmp_path / "plain", [script])) == [0]
+
+
+@pytest.mark.timeout(600)
+def test_srun_needs_no_option_and_a_requeued_job_resumes(slurm, tmp_path, monkeypatch):
+    (hold := tmp_path / "hold").touch()
+    (output := tmp_path / "output").touch()
+    monkeypatch.setenv("EPOCHS", "4")
+    env = {"EPOCHS": "4", "HOLD": str(hold), "XDG_CONFIG_HOME": str(tmp_path), "PET_LOCAL_ADDR": "127.0.0.1"}
+    env["PATH"] = f"{Path(sys.executable).parent}:{slurm.env['PATH']}"
+    batch = ["--nodes=2", f"--chdir={tmp_path}", f"--output={output}", str(EXAMPLES / "schedulers/srun.sbatch")]
+    job = str(slurm.submit(*batch, str(SCRIPT), **env))
+    try:
+        wait_for("step 10", lambda: "STEP 10 " in output.read_text(), 150)
+        slurm.command("scancel", "--signal=TERM", job)
+        wait_for("step 40", lambda: "STEP 40 " in output.read_text(), 150)
+        slurm.command("scontrol", "requeue", job)
+        wait_for("step 70", lambda: "STEP 70 " in output.read_text(), 150)
+        hold.unlink()
+        wait_for("the end", lambda: slurm.job(job)["JobState"] == "COMPLETED", 150)
+    finally:
+        print(text := output.read_text())
+    assert slurm.job(job)["Restarts"] == "2"
+    assert (text.count("STEP 1 "), text.count("RESULT ")) == (2, 2), "each rank is printed once"
+    assert result_in(text) == result_in(torchrun(SCRIPT))
+    wait_for("all processes to end", lambda: not slurm.traces())
 
 
 CANCELLED = ("CANCELLED", "143:0")

@@ -46,5 +46,8 @@ def test_of_a_file_with_weights_only_these_are_compared_and_of_others_all_number
     np.savez(tmp_path / "counts.npz", seen=np.arange(3), names=np.array(["a"]))
     (tmp_path / "torn.pt").write_bytes(b"PK")
     (tmp_path / "log.txt").write_text("7")
-    found = {name: list(values) for name, values in written_files(str(tmp_path), str(tmp_path)).items()}
+    found = {
+        name: list(values)
+        for name, values in written_files(str(tmp_path), str(tmp_path), (), with_tables=False).items()
+    }
     assert found == {"counts.npz": ["seen"], "last.pt": ["weight"], "model.safetensors": ["bias"]}

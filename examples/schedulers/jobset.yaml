@@ -1,0 +1,37 @@
+# kubectl create secret generic seamark --from-literal=secret=$(openssl rand -hex 32)
+apiVersion: jobset.x-k8s.io/v1alpha2
+kind: JobSet
+metadata:
+  name: train
+spec:
+  replicatedJobs:
+    - name: node
+      template:
+        spec:
+          parallelism: 4
+          completions: 4
+          completionMode: Indexed
+          backoffLimit: 20
+          # Only a failed pod is replaced, so that the others keep the snapshots in their memory.
+          podFailurePolicy:
+            rules:
+              - {action: Ignore, onPodConditions: [{type: DisruptionTarget, status: "True"}]}
+              - {action: Ignore, onExitCodes: {operator: In, values: [143]}}
+              - {action: FailJob, onExitCodes: {operator: In, values: [1, 3, 64, 78]}}
+          template:
+            spec:
+              restartPolicy: Never
+              terminationGracePeriodSeconds: 120
+              containers:
+                - name: node
+                  image: registry.example.org/train:latest
+                  # Before: [torchrun, train.py]
+                  command: [seamark, run, --auto-resume, "--checkpoint-dir=s3://bucket/run", train.py]
+                  resources: {limits: {nvidia.com/gpu: 8}}
+                  env:
+                    - {name: SEAMARK_SECRET, valueFrom: {secretKeyRef: {name: seamark, key: secret}}}
+                    - {name: PET_NNODES, value: "4"}
+                    - {name: PET_NPROC_PER_NODE, value: "8"}
+                    - {name: PET_MASTER_ADDR, value: train-node-0-0.train}
+                    - name: PET_NODE_RANK
+                      valueFrom: {fieldRef: {fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"}}

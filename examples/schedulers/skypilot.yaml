@@ -1,0 +1,16 @@
+# SEAMARK_SECRET=$(openssl rand -hex 32) sky jobs launch --secret SEAMARK_SECRET skypilot.yaml
+num_nodes: 4
+resources:
+  accelerators: H100:8
+  use_spot: true
+  job_recovery:
+    recover_on_exit_codes: [2, 143]
+workdir: .
+secrets:
+  SEAMARK_SECRET: null
+setup: pip install -r requirements.txt # with seamark[buckets] in it
+# Before, the first line was: torchrun \
+run: |
+  seamark run --auto-resume --checkpoint-dir s3://bucket/run \
+    --nnodes $SKYPILOT_NUM_NODES --node-rank $SKYPILOT_NODE_RANK --nproc-per-node $SKYPILOT_NUM_GPUS_PER_NODE \
+    --master-addr $(echo "$SKYPILOT_NODE_IPS" | head -n 1) train.py

@@ -1,0 +1,20 @@
+#!/usr/bin/env bash
+# Trains on all nodes of an allocation, saves before the time limit, and resumes in the next allocation.
+#
+#   sbatch --nodes 4 --gpus-per-node 8 srun.sbatch --nproc-per-node 8 train.py
+#SBATCH --ntasks-per-node=1
+#SBATCH --time=24:00:00
+#SBATCH --signal=TERM@120
+#SBATCH --requeue
+#SBATCH --open-mode=append
+
+# The two options keep srun from killing the hosts that are still saving when the first one exits.
+srun --kill-on-bad-exit=0 --wait=0 seamark run --auto-resume "$@"
+code=$?
+
+# In the last task of an array, SLURM_JOB_ID stands for the whole array.
+job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}
+if ((code == 143)) && [[ $(squeue --noheader --jobs="$job" --format=%T) == RUNNING ]]; then
+    scontrol requeue "$job"
+fi
+exit "$code"

@@ -1,0 +1,130 @@
+"""Three pods in network namespaces share only a bucket. Each runs the same command, with Kubeflow's variables."""
+
+import contextlib
+import itertools
+import os
+import re
+import secrets
+import signal
+import threading
+
+import pytest
+
+from harness.network import Network
+from support.buckets import Proxy, seaweedfs
+from support.machines import can_have_machines
+from support.requirements import require
+from support.slurm import AS_HOST
+from support.spot_machines import SCRIPT, Machine, result_in, saved_steps
+from support.standalone import torchrun
+
+BUCKET = "s3://bucket/run"
+pytestmark = pytest.mark.timeout(900)
+
+
+class Scheduler(contextlib.ExitStack):
+    """Starts each pod with a new address, and points the name ``master`` to the newest pod of rank 0."""
+
+    def __init__(self, home):
+        super().__init__()
+        self.network, port = self.enter_context(Network(1)), self.enter_context(seaweedfs())
+        storage = self.network.hosts[0]
+        self.proxy = self.enter_context(storage.call(lambda: Proxy(port, storage.address)))
+        threading.Thread(target=self.proxy.serve_forever, daemon=True).start()
+        self.callback(self.proxy.shutdown)
+        self.names, self.numbers, self.pods, self.every = home / "hosts", itertools.count(2), {}, "never"
+        self.names.write_text("127.0.0.1 localhost\n")
+        self.env = {"PET_NNODES": "3", "PET_MASTER_ADDR": "master", "PET_MASTER_PORT": "29500", "OMP_NUM_THREADS": "1"}
+        self.env |= dict.fromkeys(["NO_PROXY", "no_proxy"], storage.address) | {"SEAMARK_SECRET": secrets.token_hex(32)}
+        self.env["AWS_ENDPOINT_URL"] = f"http://{storage.address}:{self.proxy.server_port}"
+
+    def start(self, *ranks):
+        for rank in ranks:
+            host = self.network.create(f"10.99.0.{(number := next(self.numbers))}")
+            prefix = [*host.prefix, "unshare", "--uts", "--mount", "sh", "-c", AS_HOST, "-", f"pod{number}", self.names]
+            env = self.env | {"PET_NODE_RANK": str(rank)}
+            pod = self.pods[rank] = self.enter_context(
+                Machine(BUCKET, ranks=1, every=self.every, pod=env, prefix=prefix)
+            )
+            pod.host = host
+            if rank == 0:
+                pod.wait(lambda pod=pod: "logs in" in pod.text)
+                self.names.write_text(f"127.0.0.1 localhost\n{host.address} master\n")
+        return self.pods[ranks[0]]
+
+    def lose(self, rank):
+        self.network.destroy(self.pods[rank].host)
+        self.pods[rank].close()
+
+    def finish(self):
+        for pod in self.pods.values():
+            (pod.home / "hold").unlink()
+        assert {pod.job.wait(180) for pod in self.pods.values()} == {0}
+        (result,) = {result_in(pod.text) for pod in self.pods.values()}
+        return result
+
+
+@pytest.fixture
+def scheduler(tmp_path, monkeypatch):
+    require(not (why := can_have_machines()), why)
+    monkeypatch.setenv("EPOCHS", "12")
+    with Scheduler(tmp_path) as made:
+        yield made
+
+
+def check_resumed(pod):
+    assert pod.wait(pod.steps)[0] > 1, pod.text
+    pod.train(10)
+
+
+def test_pods_are_replaced_and_the_result_is_that_of_torchrun(scheduler):
+    """There are no periodic checkpoints, so each resume needs the memory of the hosts that are left."""
+    pods, early = scheduler.pods, scheduler.start(2)
+    early.wait(lambda: "the name master does not resolve" in early.text)
+    master = scheduler.start(0)
+    master.wait(lambda: "2 of 3 ready, missing node-1" in master.text)
+    scheduler.start(1).train(15)
+
+    os.kill(int(re.findall(r"STEP \d+ of (\d+)", pods[1].text)[-1]), signal.SIGKILL)
+    master.train(10)
+
+    scheduler.lose(1)
+    check_resumed(scheduler.start(1))
+    assert not saved_steps(BUCKET)
+
+    scheduler.lose(0)
+    check_resumed(master := scheduler.start(0))
+
+    before = len(master.text)
+    scheduler.network.cut(pods[2].host, [pods[0].host, pods[1].host])
+    master.wait(lambda: "missing node-2" in master.text[before:])
+    scheduler.network.mend()
+    pods[2].train(10)
+
+    pods[2].preempt()
+    check_resumed(scheduler.start(2))
+
+    for pod in pods.values():
+        pod.job.terminate()
+    assert [pod.job.wait(90) for pod in pods.values()] == [143] * 3
+    last = master.steps()[-1]
+    for rank in range(3):
+        scheduler.lose(rank)
+    master = scheduler.start(0, 1, 2)
+    assert scheduler.finish() == result_in(torchrun(SCRIPT, ranks=3))
+    assert master.steps()[0] == last + 1
+
+
+def test_pods_that_the_scheduler_has_given_up_publish_nothing_after_their_successors_start(scheduler):
+    scheduler.every, scheduler.env["PET_NNODES"] = "1", "2"
+    scheduler.start(0, 1).wait(lambda: saved_steps(BUCKET))
+    old = list(scheduler.pods.values())
+    new = scheduler.start(0, 1)
+    assert new.wait(new.steps)[0] > 1
+    since = len(scheduler.proxy.clients)
+    assert [pod.job.wait(120) for pod in old] == [3, 3]
+    new.train(15)
+    requests = scheduler.proxy.clients[since:]
+    writers = {who for who, method, path in requests if method == "PUT" and re.search(r"/(step|snapshot)_.*json", path)}
+    assert writers == {pod.host.address for pod in scheduler.pods.values()}
+    assert scheduler.finish() == result_in(torchrun(SCRIPT))
