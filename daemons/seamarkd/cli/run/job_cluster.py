@@ -26,7 +26,7 @@ import click
 from msgspec.structs import replace
 
 from seamark.protocol import interfaces
-from seamark.protocol.messages import CoordinatorStatus, JobSpec
+from seamark.protocol.messages import CoordinatorStatus, JobSpec, StatusRequest
 from seamarkd.cli.run.joined_follower import JoinedFollower, LeftJob, NameTaken, NewMaster
 from seamarkd.cli.run.rank_output import RankOutput
 from seamarkd.common.jobs import ENDED
@@ -35,7 +35,7 @@ from seamarkd.config.rendezvous import Rendezvous, node_name
 from seamarkd.config.settings import AgentSettings, SettingsError
 from seamarkd.config.shared_secret import JobKeys
 from seamarkd.exit_codes import TERMINATED
-from seamarkd.remote.client import DaemonClient, ask_one
+from seamarkd.remote.client import ANSWER_TIMEOUT, DaemonClient
 from seamarkd.remote.errors import CommandError, UnreachableError
 from seamarkd.remote.key_handshake import key_refusal
 from seamarkd.remote.zmtp_greeting import security_mechanism
@@ -133,8 +133,10 @@ class JobCluster:
             return f"the name {name} does not resolve"
         if not security_mechanism(self._coordinator):
             return f"nothing answers at {self._coordinator}"
-        status = ask_one(self._coordinator, CoordinatorStatus, key=self._keys.visitor)
-        if not isinstance(status, str):
+        with DaemonClient(self._coordinator, self._keys.visitor) as coordinator:
+            coordinator.send(StatusRequest)
+            status = coordinator.receive(ANSWER_TIMEOUT)
+        if isinstance(status, CoordinatorStatus):
             jobs = [job.job for job in status.jobs if job.state not in (*ENDED, "STOPPING")]
             return Master(status.incarnation, jobs[0]) if jobs else f"{name} has no running job"
         if key_refusal(self._coordinator, self._keys.visitor):

@@ -276,7 +276,11 @@ class Lifecycle:
         # A job that has too few ranks to go on takes any node, because it keeps its other slots from the queue.
         if len(job.slots) >= job.spec.min_ranks and free_in_turn(cluster, now, job, free)[1]:
             return []
-        match decide("node-new", job_health(job)):
+        health = job_health(job)
+        if cluster.expected and health.policy == "replace" and not health.wrapped:
+            # A scheduler has started the host for this job, so the job grows as it does under torchrun.
+            health = replace(health, policy="any-failed")
+        match decide("node-new", health):
             case "fill":
                 return self.fill(now, job, "")
             case "grow":
