@@ -87,7 +87,7 @@ class RankMonitorClient:
 
     @property
     def section_timeouts(self) -> SectionTimeouts:
-        """The same for sections."""
+        """The calculated timeouts of the sections. They apply outside a wrapped function."""
         return SectionTimeouts({name: limit for (kind, name), limit in self._calculated.items() if kind == "section"})
 
     def init_workload_monitoring(self, num_warmup_iters: int | None = None) -> None:

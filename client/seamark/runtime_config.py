@@ -11,7 +11,10 @@ from msgspec.structs import force_setattr
 from seamark._base.value_checks import range_problem, shown, suggest
 
 SCHEMA_VERSION = 1
-"""Of ``RuntimeConfig.to_dict``. It rises when a field is added or renamed, or changes its meaning."""
+"""The format version of ``RuntimeConfig.to_dict``.
+
+It increases when a field is added, is renamed or changes meaning.
+"""
 
 
 class RuntimeConfig(msgspec.Struct, frozen=True, kw_only=True):

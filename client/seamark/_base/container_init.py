@@ -20,7 +20,7 @@ OF_THIS_PROCESS = frozenset(
         *(signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL),
     }
 )
-"""These can't be blocked, or report an error in this process itself."""
+"""Signals that cannot be blocked, or that report an error in the init process itself."""
 
 
 def fork_below_init() -> None:

@@ -179,7 +179,10 @@ class WorkerEnvironment:
 
     @classmethod
     def for_reports(cls) -> WorkerEnvironment:
-        """The same also below a command, whose ranks report in the name of their worker, and may have no RANK."""
+        """Reads the worker environment like `read`, but also works in a process started by a worker's command.
+
+        Such ranks report on behalf of their worker and may not have ``RANK`` set.
+        """
         if COMMAND not in os.environ:
             return cls.read()
         return cls.read({"RANK": "0", "WORLD_SIZE": "1", **{k: v for k, v in os.environ.items() if k != COMMAND}})

@@ -51,7 +51,10 @@ def memfd_create(name: str) -> int:
 
 
 def sealed_memfd(name: str, size: int) -> int:
-    """The same with a fixed size: a reader of a truncated mapping would die of SIGBUS."""
+    """Creates an in-memory file sealed to a fixed size and returns its descriptor, which is closed on exec.
+
+    The seal prevents truncation, which would kill readers of the mapping with SIGBUS.
+    """
     fd = memfd_create(name)
     try:
         os.ftruncate(fd, size)

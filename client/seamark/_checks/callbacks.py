@@ -37,7 +37,7 @@ def name_unsaved(callbacks: Iterable[object], cure: str, module: object = None) 
 
 
 def _methods(thing: object) -> list[tuple[str, FunctionType]]:
-    """Those that the script has defined."""
+    """Returns the name and function of each method of ``thing`` that is defined in the user's code."""
     found = (
         (name, inspect.unwrap(member))
         for kind in type(thing).__mro__

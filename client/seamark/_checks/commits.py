@@ -170,7 +170,11 @@ class StepChecks:
         return {**self._state.checksums(), **{name: hash_of(state) for name, state in self.large_objects().items()}}
 
     def _name_changed_values(self) -> None:
-        """It is no error: scripts of release 0.2.0 may do this, and an object may only count for a log."""
+        """Warns about values that were changed outside ``live.commit()``.
+
+        This is not an error: scripts written for release 0.2.0 may do it, and an object may be a counter used only for
+        logging.
+        """
         changed = [name for name, now in self._present_values().items() if now != self._values.get(name, now)]
         for name in {name.partition(".")[0]: name for name in reversed(changed)}.values():
             tell_user(

@@ -103,7 +103,7 @@ class Effects:
         self._deciding: set[str] = set()
         """The first parts of the names in conditions."""
         self._timers: set[str] = set()
-        """The same for what gets a time."""
+        """The first components of the names that are assigned a time."""
         self._is_restored = is_restored
         self._followed: set[tuple[object, ...]] = set()
 
@@ -220,7 +220,7 @@ class Effects:
 
 
 def definitions_of(function: FunctionType) -> Iterator[ast.FunctionDef]:
-    """Its ``def`` statement, if the file still has it."""
+    """Yields the ``def`` statement of ``function``, if its source file still contains it."""
     code = function.__code__
     for node in (candidate for candidate in _nodes_in(code.co_filename) if isinstance(candidate, ast.FunctionDef)):
         if min([node.lineno, *(decorator.lineno for decorator in node.decorator_list)]) == code.co_firstlineno:

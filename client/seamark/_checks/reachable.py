@@ -17,14 +17,14 @@ from seamark._worker.call import Call
 MOST_OBJECTS = 1_000
 """The search ends after so many objects, the nearest first."""
 MOST_ITEMS = 50
-"""Of a longer list or dict, only the first items are looked at."""
+"""The maximum number of items inspected in a list or dict, counted from its start."""
 
 _ENDS = (torch.nn.Module, torch.optim.Optimizer, torch.Tensor, ModuleType, type, Call)
 _SCALARS = (bool, int, float, str, bytes, type(None))
 
 
 def reachable(roots: Iterable[object]) -> list[Any]:
-    """These objects, and those in their closures, global variables, arguments, items and attributes."""
+    """Returns ``roots`` and the objects reachable through closures, globals, arguments, items and attributes."""
     found = list(roots)
     seen = set(map(id, found))
     for thing in found:

@@ -47,7 +47,7 @@ class UntrackedObjects:
         self._before = [(weakref.ref(thing), self._values(thing)) for thing in outside if id(thing) not in inside]
 
     def changed(self) -> list[Any]:
-        """Those that have changed since."""
+        """Returns the untracked objects that have changed since their values were recorded."""
         found = ((reference(), before) for reference, before in self._before)
         return [thing for thing, before in found if thing is not None and self._values(thing) != before]
 
@@ -94,7 +94,10 @@ def name_what_begins_anew(loop: ForStatement, variables: Mapping[str, Any], stat
 
 
 def name_repeated_effects(loop: ForStatement, variables: Mapping[str, Any], *, has_counted: bool) -> None:
-    """The same for a loop of ``track``, whose variables come back. ``has_counted``: it goes on in the middle."""
+    """Warns if resuming a ``track`` loop repeats lines in a file or resets an ``enumerate()`` counter.
+
+    The loop's variables are restored and need no warning. ``has_counted`` is True if the loop resumes partway through.
+    """
     if loop.effects(variables, lambda _: True).writes_files:
         tell_user(REPEATED_LINES)
     if has_counted and loop.counts_by_enumerate:

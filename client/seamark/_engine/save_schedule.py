@@ -13,7 +13,7 @@ LEAST_PATIENCE = 10.0
 """Seconds. A write is a problem of the job when the next one is due, but not before this."""
 
 PATIENCE = 300.0
-"""The same for a rule that does not go by the time."""
+"""Seconds before an unfinished checkpoint write is reported as a problem, for rules that are not time-based."""
 
 
 class SinceSave(NamedTuple):

@@ -36,7 +36,9 @@ LEAD = 5
 
 
 class Snapshots:
-    """Those of one training, in one attempt. All ranks call all methods together, but for `before_update`.
+    """Takes the snapshots of one run during one attempt.
+
+    Every method except `before_update` is collective and must be called on all ranks.
 
     Args:
         call: can delay a restart.

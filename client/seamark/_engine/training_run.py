@@ -128,7 +128,11 @@ class TrainingRun:
             self._snapshot_step = newest.step if newest else None
 
     def prefers_snapshot(self, checkpoint_step: int = 0) -> bool:
-        """After that, whether the framework need not load its checkpoint, which a fault may have left half written."""
+        """Returns whether a snapshot is at least as recent as the framework's checkpoint.
+
+        If so, the framework need not load its checkpoint, which a failure may have left partially written. Call it
+        after `look_for_snapshot`.
+        """
         return self._snapshot_step is not None and self._snapshot_step >= checkpoint_step
 
     def has_state(self) -> bool:
@@ -358,7 +362,10 @@ class TrainingRun:
             self.training.mark(self.step, has_ended=True)
 
     def finish(self, state: TrackedState, *, saves: bool) -> None:
-        """After that, for the outermost loop: stops if a rank has got SIGTERM, or else saves if asked to."""
+        """Ends the outermost loop: stops if any rank received SIGTERM, and otherwise checkpoints if ``saves`` is set.
+
+        Call it after `agree_on_end`.
+        """
         if self._last_vote().leaves:
             self.stop(state)
         elif saves:
@@ -543,7 +550,7 @@ class TrainingRun:
             report_save(directory, step)
 
     def stop_if_asked(self, step: int) -> None:
-        """After that, a rank that has got SIGTERM ends."""
+        """Exits if this rank received SIGTERM, once all ranks have finished writing. Call it after `after_save`."""
         if self.stops:
             self.stops = False
             # The end of this rank would interrupt the others while they write.

@@ -110,7 +110,10 @@ class _Connection:
 
 
 def _start_helper() -> socket.socket:
-    """It ends when this process does, because that closes its input."""
+    """Starts the transfer process and returns a socket connected to its stdin.
+
+    The helper exits with this process, because its stdin is then closed.
+    """
     own, other = socket.socketpair()
     with other:
         os.posix_spawn(

@@ -27,7 +27,7 @@ ROW_BYTES = 4 * ROW_WORDS
 PIECE_BYTES = 32 << 20
 """A GPU works on so much at a time, and needs twice that for the products."""
 HOST_PIECE_BYTES = 2 << 20
-"""The same for the processor, in whose cache they should stay."""
+"""The number of bytes checksummed at a time on the CPU, small enough to stay in its cache."""
 
 _as_memoryview = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)(
     ("PyMemoryView_FromMemory", ctypes.pythonapi)
@@ -40,7 +40,7 @@ hash_bytes = xxhash.xxh3_64_intdigest
 
 
 def content_of(tensor: torch.Tensor) -> Content:
-    """That of a tensor on any device. It waits for a GPU."""
+    """Returns the size and checksum of a tensor on any device. Synchronizes with the GPU for a CUDA tensor."""
     tensor = dense(tensor)
     if tensor.is_cuda and tensor.numel():
         return content_of_sums(tensor.nbytes, row_sums(tensor).cpu())
@@ -66,7 +66,7 @@ def row_sums(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def sums_of_piece(piece: torch.Tensor) -> torch.Tensor:
-    """The same for bytes in whole rows."""
+    """Returns the weighted row sums, the first stage of a GPU checksum, for bytes that fill whole rows."""
     # With words of 64 bits, two changes of the highest bit would cancel, as in the negative of a tensor.
     return (piece.view(torch.int32).view(-1, ROW_WORDS) * _weights(piece.device)).sum(1)
 
@@ -108,7 +108,10 @@ def _hash(tensor: torch.Tensor) -> int:
 
 
 def memory_at(address: int, size: int) -> memoryview:
-    """These bytes of the host's memory. ``Tensor.numpy`` would forbid the script to resize its tensor later."""
+    """Returns a view of ``size`` bytes of host memory at ``address``.
+
+    ``Tensor.numpy`` is avoided because it would prevent the script from resizing the tensor later.
+    """
     return _ALL_MEMORY[address - 1 : address - 1 + size]
 
 

@@ -19,7 +19,7 @@ from seamark._worker.notices import tell_user
 
 
 class DdpState:
-    """That of all wrappers around the models of a training."""
+    """The internal state of all DistributedDataParallel wrappers around a run's models."""
 
     def __init__(self, state: TrainingState) -> None:
         self._state = state
@@ -98,7 +98,7 @@ def _hooks_of(ddp: Any) -> list[Value]:
 
 
 def _attributes(hook_state: Any) -> Value:
-    """These classes have no ``state_dict``."""
+    """Makes the attributes of a DDP communication hook's state savable, since it has no ``state_dict``."""
     names = getattr(hook_state, "__slots__", None) or vars(hook_state)
     found = {name: getattr(hook_state, name, None) for name in names if not name.endswith("group")}
 

@@ -226,7 +226,7 @@ def is_dense(tensor: torch.Tensor) -> bool:
 
 
 def dense(tensor: torch.Tensor) -> torch.Tensor:
-    """The same tensor, or a copy that `is_dense`."""
+    """Returns ``tensor`` if it `is_dense`, and otherwise a contiguous copy with conjugation and negation resolved."""
     return tensor if is_dense(tensor) else tensor.resolve_conj().resolve_neg().contiguous()
 
 

@@ -30,7 +30,7 @@ def can_take(existing: Any, values: Any) -> bool:
 
 
 class OptimizerTensors:
-    """Those that optimizers have for their parameters, before a state is loaded."""
+    """The per-parameter state tensors that the optimizers hold before a saved state is loaded."""
 
     def __init__(self, optimizers: Mapping[str, Any], parameters: Iterable[torch.Tensor]) -> None:
         self._optimizers = optimizers
@@ -78,7 +78,10 @@ class FirstTensors:
         }
 
     def replacing_optimizers(self) -> list[str]:
-        """Those that had a state at the beginning, and have replaced a tensor of it. The same holds for these."""
+        """Returns the names of the optimizers that had an initial state and have since replaced one of its tensors.
+
+        Their tensors must not be restored in place, because the originals may be constants of the script.
+        """
         return [
             name
             for name, first in self._of_optimizers.items()
@@ -86,7 +89,7 @@ class FirstTensors:
         ]
 
     def still_there(self) -> list[KeyPath]:
-        """Those that are not replaced. The others are let go."""
+        """Returns the paths of the initial tensors that the script has not replaced, and releases the other tensors."""
         containers = self._containers() if self._tensors else {}
         self._tensors = {path: tensor for path, tensor in self._tensors.items() if _at(containers, path) is tensor}
         return list(self._tensors)

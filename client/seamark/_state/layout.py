@@ -67,5 +67,5 @@ def check_divisible(differing: Collection[str], before: int, now: int) -> None:
 
 
 def similar_rank(rank: int, before: Sequence[int]) -> int:
-    """Of these earlier ranks, the one whose own objects a rank takes over."""
+    """Returns the rank among the previous ranks ``before`` whose rank-local objects ``rank`` inherits."""
     return rank if rank in before else before[rank % len(before)]

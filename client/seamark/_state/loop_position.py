@@ -48,7 +48,7 @@ class LoopPosition:
         return self.epoch
 
     def packed(self) -> PackedState:
-        """Its entries in a packed state."""
+        """Returns the loop and data positions as entries of a packed state."""
         return self.packed_epoch() | entries(
             place=tuple(self.place),
             own_positions=[packed_position(batches) for batches in self.loaders],

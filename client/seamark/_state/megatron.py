@@ -161,7 +161,7 @@ class _LateGather:
 
 
 class MegatronModels:
-    """Those of one training, which has none by default. It tells the user what is unknown or not tested.
+    """The Megatron-Core models of one run, empty by default. Warns about unknown or untested features.
 
     Args:
         things: the modules and the optimizers of torch that the script's variables lead to.

@@ -23,7 +23,7 @@ BEFORE_STEPS = -(2**62)
 RANDOM_NUMBERS = "random numbers"
 """The name of the global generators among the objects of a training, if Seamark does not seed them."""
 MT19937_BYTES = 4 * 625
-"""Its 624 words, and the position in them."""
+"""The size of a Mersenne Twister state: 624 words and the current position in them."""
 
 _last_of_numpy: tuple[bytes | None, tuple[Any, ...]] = None, ()
 
@@ -99,7 +99,7 @@ def put_back_random_numbers(states: dict[str, Any]) -> None:
 
 
 def drawn_from(before: dict[str, Any]) -> dict[str, Any]:
-    """Of these states, those of the generators that have moved on since."""
+    """Returns the RNG states in ``before`` whose generators have advanced since."""
     now = get_random_numbers()
 
     def is_same(state: Any, other: Any) -> bool:

@@ -98,7 +98,7 @@ class Metadata(TypedDict, total=False):
     changed_in_place: list[tuple[Any, ...]]
     """The paths of the tensors in dicts, lists and optimizers' settings that the script has never replaced."""
     replacing_optimizers: list[str]
-    """Those that have replaced a tensor which they had before the training."""
+    """The names of the optimizers that have replaced a tensor they held before training started."""
     generators: tuple[int, int, dict[str, Any]]
     """The rank, the number of ranks, and the states of that rank's global generators, unless Seamark seeds them."""
     own_positions: list[PackedPosition]
@@ -138,7 +138,7 @@ class Metadata(TypedDict, total=False):
     taken_at: float
     """The time of the snapshot, which tells the script's earlier files from its later ones."""
     position_in_the_epoch: PackedPosition | None
-    """That of the loader whose batches are the steps."""
+    """The position in the epoch of the loader whose batches drive the steps."""
     place: tuple[Any, ...]
     """The fields of a ``LoopPlace``."""
     begin_of_the_epoch: dict[str, Any] | None
@@ -169,7 +169,7 @@ KEYS = {field: " " + field.replace("_", " ") for field in Metadata.__annotations
 
 
 def entries(**fields: Unpack[Metadata]) -> PackedState:
-    """These fields by their keys in a packed state."""
+    """Returns the given metadata fields under the keys that they have in a packed state."""
     return {KEYS[field]: value for field, value in fields.items()}
 
 

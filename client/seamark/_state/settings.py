@@ -19,7 +19,7 @@ from seamark._torch.tensors import tree_leaves
 from seamark._worker.notices import some, tell_user
 
 UNCHANGING = {bool, float, int, type(None), str}
-"""These values need no copy."""
+"""Immutable types, whose values need not be copied."""
 
 
 class Settings:

@@ -15,7 +15,7 @@ from seamark._torch.tensors import is_sharded, local, shard_of
 
 
 def to_builtin(state: Any) -> Any:
-    """The same state with local tensors in place of sharded ones, and with the numbers and dicts of Python."""
+    """Returns ``state`` with sharded tensors replaced by local ones, and with built-in numbers and dicts."""
     if type(state) in (int, float, str):
         return state
     if isinstance(state, dict):
@@ -28,7 +28,10 @@ def to_builtin(state: Any) -> Any:
 
 
 def from_builtin(state: Any, like: Any) -> Any:
-    """The same state with sharded tensors and special dicts where ``like``, the state of a new object, has them."""
+    """Reverses `to_builtin`, restoring sharded tensors and dict subclasses wherever ``like`` has them.
+
+    ``like`` is the state of a newly constructed object.
+    """
     if isinstance(state, dict) and isinstance(like, dict):
         entries = {key: from_builtin(value, like.get(key)) for key, value in state.items()}
         if isinstance(like, defaultdict):

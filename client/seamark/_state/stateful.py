@@ -37,7 +37,7 @@ def as_value(thing: Any) -> Value | None:
 
 
 def builtin_state_of(generator: np.random.RandomState) -> tuple[Any, ...]:
-    """Its state, with a list in place of the array."""
+    """Returns the RNG state of a NumPy generator, with its key array converted to a list."""
     kind, keys, *rest = generator.get_state()
     return kind, np.array(keys).tolist(), *rest
 

@@ -161,7 +161,7 @@ class TrainingState:
         self._backup = []
 
     def checksums(self) -> dict[str, int]:
-        """Those of this rank's parameters, by their full names."""
+        """Returns the checksums of this rank's parameters, keyed by fully qualified name."""
         return {name: checksum(local(parameter)) for name, parameter in self.named_parameters().items()}
 
     def gradients(self) -> list[torch.Tensor]:
@@ -185,7 +185,7 @@ class TrainingState:
         return (parameter for _, _, parameter in self._all_parameters())
 
     def named_parameters(self) -> dict[str, nn.Parameter]:
-        """The same by their full names."""
+        """Returns the parameters of all models and optimizers, keyed by fully qualified name."""
         return {f"{name}.{key}": parameter for name, key, parameter in self._all_parameters()}
 
     def _all_parameters(self) -> Iterator[tuple[str, str, nn.Parameter]]:
@@ -350,7 +350,11 @@ class TrainingState:
         return {path: like[path].device if path in like and like[path].is_cuda else usual for path in paths}
 
     def _gpu_for(self, name: str) -> torch.device | None:
-        """That of the models. If they are on none, as with offloading, only optimizers stay with them."""
+        """Returns the GPU for the tensors of the object ``name``, normally the GPU that holds the models.
+
+        If the models are not on a GPU, as with offloading, optimizers get None and other objects get this rank's GPU,
+        if any.
+        """
         device = next((parameter.device for parameter in self.all_parameters() if parameter.is_cuda), None)
         if device or isinstance(self.objects.get(name), torch.optim.Optimizer) or (own := gpu.own()) is None:
             return device

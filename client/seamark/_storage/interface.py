@@ -33,7 +33,7 @@ class Found(NamedTuple):
         return self.snapshot_ranks > 0
 
     def with_own_metadata(self) -> Found:
-        """The same with copies of Seamark's small entries, which the loop may keep for a whole epoch."""
+        """Returns this result with Seamark's small metadata entries copied, as the loop may keep them for an epoch."""
         # A file of another program may hold anything, which the entry explains.
         saved = self.state if isinstance(self.state, dict) else {}
         small = {key: copied(saved[key]) for key in KEYS.values() if key in saved and key != KEYS["gradients"]}

@@ -38,7 +38,7 @@ RANKS_STOP_WITHIN = 2.0
 
 
 class LastSave:
-    """That of one training on this host."""
+    """Writes this host's latest snapshot of one run as an emergency checkpoint when the job ends."""
 
     def __init__(self, memory: HostMemory, order: SaveOrder) -> None:
         self._memory, self._order, self._directory = memory, order, order.directory

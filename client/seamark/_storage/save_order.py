@@ -32,7 +32,7 @@ class Finished(NamedTuple):
 
     @staticmethod
     def header(steps: int) -> bytes:
-        """That of a step which has ended now."""
+        """Returns a header recording that the rank has completed ``steps`` steps as of now."""
         return b"%d %f" % (steps, time.monotonic())
 
     @classmethod

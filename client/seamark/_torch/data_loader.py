@@ -87,7 +87,7 @@ def _hand_to_watcher(kind: type, name: str, method: str) -> None:
 
 
 def watcher_of(iterator: Any) -> Any:
-    """That of its present pass; None if the pass began without one."""
+    """Returns the watcher of a DataLoader iterator's current pass, or None if the pass started without one."""
     return getattr(iterator, _WATCHER, None) if issubclass(type(iterator), _BaseDataLoaderIter) else None
 
 

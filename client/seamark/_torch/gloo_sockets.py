@@ -47,7 +47,7 @@ class Socket(NamedTuple):
             borrowed.detach()
 
     def duplicate(self) -> socket.socket:
-        """The same connection on a new descriptor, which stays open when the owner closes its own.
+        """Duplicates the socket onto a new descriptor, which stays open when the owner closes the original.
 
         Use it only if the owner removes its descriptor from its epoll set before it closes it. Otherwise the set would
         still report events for a handler that is gone. Raises OSError if the descriptor is no longer this socket.

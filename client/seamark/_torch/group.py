@@ -146,7 +146,7 @@ def totals(numbers: Sequence[int], group: Any = None) -> list[int]:
 
 
 def total(number: int) -> int:
-    """The same for one number."""
+    """Returns the sum of ``number`` over all ranks, computed in 64 bits."""
     return totals([number])[0]
 
 
@@ -173,7 +173,7 @@ def connect_ahead(parameters: Iterable[Any], given_up: Callable[[], bool]) -> No
 
 
 def default_store() -> Any:
-    """That of the default process group."""
+    """Returns the store of the default process group."""
     return dist.distributed_c10d._get_default_store()
 
 

@@ -15,7 +15,7 @@ SUBMODULES = "_modules"
 STRUCTURE = frozenset({SUBMODULES, "_parameters", "_buffers"})
 """The attributes with all that a module has registered."""
 INTERNALS = frozenset(name for name in vars(nn.Module()) if "hook" in name) - {"_forward_hooks", "_forward_pre_hooks"}
-"""Its other private attributes, but for the hooks that can change what it computes."""
+"""The private hook attributes of ``nn.Module``, except for the forward hooks, which can change its output."""
 WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module", "_forward_module")
 """The attributes in which wrappers of torch and Lightning keep a module."""
 
@@ -23,7 +23,10 @@ own_buffers: Callable[[Any], dict[str, Any]] = attrgetter("_buffers")
 """The dict in which a module keeps them. Unlike ``named_buffers``, it has those that are None, and can be changed."""
 non_persistent_buffers: Callable[[Any], set[str]] = attrgetter("_non_persistent_buffers_set")
 all_buffers: Callable[[Any], Iterable[Any]] = nn.Module.buffers
-"""Those of a module and its layers. Megatron's DistributedDataParallel hides this method behind a list."""
+"""Returns the buffers of a module and its submodules.
+
+Megatron's DistributedDataParallel shadows the ``buffers`` method with a list.
+"""
 
 
 def registered_names(thing: object) -> set[str]:

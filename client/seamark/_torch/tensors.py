@@ -98,7 +98,7 @@ def on_gpu(state: Any) -> list[str]:
 
 
 def to_gpu(state: Any, paths: list[str], gpu: torch.device) -> Any:
-    """The same state with the tensors at these paths on a GPU."""
+    """Returns ``state`` with the tensors at ``paths`` moved to ``gpu``."""
     wanted = set(paths)
     return map_tensors(lambda path, tensor: tensor.to(gpu) if path in wanted else tensor, state)
 
@@ -109,7 +109,7 @@ def tensors_by_path(state: Any) -> dict[str, torch.Tensor]:
 
 
 def map_tensors(function: Callable[[str, torch.Tensor], torch.Tensor], state: Any) -> Any:
-    """The same state with what a function returns for each tensor and its path."""
+    """Returns ``state`` with each tensor replaced by ``function(path, tensor)``."""
     return tree_map_with_path(
         lambda path, leaf: function(keystr(path), leaf) if isinstance(leaf, torch.Tensor) else leaf, state
     )

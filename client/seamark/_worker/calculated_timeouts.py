@@ -56,7 +56,7 @@ class SectionTimeouts:
 
     @property
     def are_valid(self) -> bool:
-        """The same."""
+        """Whether any section timeouts have been calculated. Equivalent to `were_calculated`."""
         return bool(self.section)
 
 
@@ -83,7 +83,7 @@ class Durations:
         self._began[kind] = now
 
     def end(self, kind: Kind, now: float) -> None:
-        """It ends. Does nothing if it has not begun."""
+        """Stops timing ``kind`` and updates its longest duration. Does nothing if timing has not started."""
         if kind in self._began:
             self._longest[kind] = max(self._longest.get(kind, 0.0), now - self._began.pop(kind))
 

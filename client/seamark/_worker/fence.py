@@ -42,7 +42,7 @@ class Fence:
         self._lock = threading.RLock()  # a signal handler of the script may save, too
         self._given_up_at: float | None = None
         self._finished: int | None = None
-        """The same for the moment at which the iteration was given up; None if some were still running."""
+        """The NCCL collectives that had completed when the iteration was aborted, or None if some were in flight."""
         self._is_invalid = False
 
     @contextmanager

@@ -190,12 +190,12 @@ class HostMemory:
         }
 
     def groups_with(self, prefix: str) -> list[HostMemory]:
-        """Those that have such an area, the oldest first."""
+        """Returns the groups that contain an area whose name starts with ``prefix``, oldest first."""
         names = dict.fromkeys(name.partition("/")[0] for name in self.areas() if f"/{prefix}" in name)
         return [self.within(name) for name in names]
 
     def headers(self, prefix: str) -> list[bytes]:
-        """Those of these areas, if they have one."""
+        """Returns the non-empty headers of the areas whose names start with ``prefix``."""
         return [header for area in self.areas(prefix).values() if (header := area.read_header())]
 
     def used_bytes(self) -> int:

@@ -118,7 +118,10 @@ def job_memory() -> HostMemory | None:
 
 
 def set_number() -> int:
-    """That of the set which this process belongs to, or would. It is 1 for Seamark's own ranks, and 0 for no rank."""
+    """Returns the number of the rank set that this process belongs to or would join.
+
+    The number is 1 for ranks started by Seamark, and 0 for a process that is not a rank.
+    """
     if is_launched_rank() or _process.refusal:
         return _process.number
     if (worker := Worker.read()) is None or worker.is_this_rank():

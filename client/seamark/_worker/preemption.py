@@ -66,7 +66,7 @@ def preempted() -> bool:
 
 
 def has_sigterm() -> bool:
-    """The same as ``preempted()``, but it does not change what SIGTERM does."""
+    """Returns whether this process received SIGTERM. Unlike ``preempted()``, it installs no signal handler."""
     return _sigterm_received
 
 

@@ -105,7 +105,7 @@ class Phase(enum.IntEnum):
     OUTSIDE = 0
     """Neither in a wrapped function nor in a tracked loop, or the script has suspended the timeouts."""
     WAITING = 1
-    """It waits for other ranks."""
+    """The worker is waiting for other ranks."""
     WORKING = 2
     """The function runs, or the wrapper works between two iterations. Both must make progress."""
 
@@ -119,7 +119,7 @@ class Timeouts(NamedTuple):
     soft: float = 0.0
     """How long a rank may give no sign of life before it is interrupted in process."""
     hard: float = 0.0
-    """The same, before it is killed."""
+    """How long a rank may show no sign of life before it is killed."""
     grace: float = 0.0
     """Between SIGTERM and SIGKILL."""
     initial: float = 0.0
@@ -132,7 +132,7 @@ class Timeouts(NamedTuple):
     idle: float = 0.0
     """How long all ranks may make no step and do no visible work before the job counts as hanging."""
     stepless: float = 0.0
-    """The same for ranks that work, since their last step."""
+    """How long after their last step ranks may stay busy before the job is considered hung."""
 
     @property
     def longer_idle(self) -> float:

@@ -36,7 +36,7 @@ class ProgressSigns:
     def __init__(self, page: ProgressPage) -> None:
         self._page = page
         self._sums: list[Any] = []
-        """Of parameters at the first optimizer step. They stay on their GPU until a save, so that no step waits."""
+        """Parameter sums from the first optimizer step. They stay on the GPU until a save, so no step blocks."""
         self._timer: ComputeTimer | None = None
         if page.shared and "torch" in sys.modules:
             self._watch_torch(sys.modules["torch"])

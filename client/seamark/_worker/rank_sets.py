@@ -40,13 +40,13 @@ class RankSets(msgspec.Struct, frozen=True):
     are_side_by_side: bool = False
 
     def now(self, generation: int, living: Collection[int]) -> RankSets:
-        """The same without the processes that have ended."""
+        """Returns the rank sets for ``generation``, without the processes that have exited."""
         if generation != self.generation:
             return RankSets(generation, commands=self.commands, are_side_by_side=self.are_side_by_side)
         return replace(self, pids=tuple(pid for pid in self.pids if pid in living))
 
     def number_for(self, token: str) -> int:
-        """That of the set which a process would belong to; 0 if it can't become a rank now."""
+        """Returns the number of the set that a process with ``token`` would join, or 0 if it cannot be a rank now."""
         if self.are_side_by_side or (self.pids and token != self.token):
             return 0
         return self.number + (token != self.token)

@@ -17,7 +17,7 @@ class Mode(enum.Enum):
     """What a rank does in an iteration."""
 
     INITIALIZED = enum.auto()
-    """It has not joined an iteration yet."""
+    """The rank has not joined an iteration yet."""
     ACTIVE = enum.auto()
     INACTIVE = enum.auto()
     """A warm spare: it waits and takes part after the next loss."""

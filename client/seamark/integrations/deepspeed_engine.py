@@ -27,7 +27,7 @@ OLDEST, NEWEST = (0, 20), (0, 20)
 
 
 class _Names(NamedTuple):
-    """Those of the lists in a ZeRO optimizer that have an entry for each flat group of weights."""
+    """The attribute names of the lists in a ZeRO optimizer that have one entry per flattened parameter group."""
 
     weights: str
     partitions: str
@@ -54,7 +54,7 @@ COUNTERS = {
 
 
 class EngineState(NamedTuple):
-    """These arguments of ``AttachedTraining.begin``."""
+    """The state of a DeepSpeed engine, as arguments for ``AttachedTraining.begin``."""
 
     objects: dict[str, Any]
     frozen: list[torch.Tensor]
@@ -331,7 +331,7 @@ def _own(weight: Any) -> torch.Tensor:
 
 
 def _without_padding(weight: Any) -> torch.Tensor:
-    """The same without the padding, whose bytes may differ from process to process."""
+    """Returns this rank's shard of ``weight`` without its padding, which may differ between processes."""
     if not hasattr(weight, "ds_tensor"):
         return weight
     begin = dist.get_rank(weight.ds_process_group) * weight.ds_tensor.numel()

@@ -182,7 +182,10 @@ def _with_work_at_epoch_start(trainer: Trainer, model: LightningModule) -> list[
 
 
 def _own_seed(training: str) -> int:
-    """That of ``seed_everything`` or ``torch.manual_seed``. Without one, torch has chosen one of 64 bits."""
+    """Returns the seed set by ``seed_everything`` or ``torch.manual_seed``, or 0 if the script set none.
+
+    A seed that exceeds 32 bits is assumed to be the 64-bit seed that torch chooses by default.
+    """
     seed = int(os.environ.get("PL_GLOBAL_SEED", _torch_seeds.setdefault(training, torch.initial_seed())))
     return seed if seed < 2**32 else 0
 
@@ -216,7 +219,7 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
         self._loaded: Mapping[str, Any] = {}
         """What it has under the key `OWN`, until the training has begun."""
         self._own: dict[str, Any] = {}
-        """The same for the checkpoint that is being written."""
+        """Seamark's data for the checkpoint being written, stored under the key `OWN`."""
         self._placeless: list[Any] = []
         """The ModelCheckpoints for which the script has named no directory."""
         self._batches = 0

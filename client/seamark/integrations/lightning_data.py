@@ -187,7 +187,7 @@ def has_random_order(trainer: Any) -> bool:
 
 
 def states_of_loaders(trainer: Any) -> list[Mapping[str, Any]]:
-    """Those after the last batch; none if they would not lead back to it."""
+    """Returns the loaders' state dicts after the last batch, or an empty list if they could not resume there."""
     fetcher = fetcher_of(trainer)
     loaders = [] if fetcher.length is None else fetcher.combined_loader.flattened
     return [loader.state_dict() for loader in loaders if hasattr(loader, "state_dict")]

@@ -73,7 +73,10 @@ class Files:
             yield
 
     def first_checkpoint(self, given: Any) -> Any:
-        """That with which the training has begun. ``ckpt_path="last"`` may mean one of its own by now."""
+        """Returns the checkpoint from which the run originally started.
+
+        After a restart, ``ckpt_path="last"`` may refer to a checkpoint that the run wrote itself.
+        """
         found = self._earlier.get("checkpoint", given)
         self._checkpoint = found and str(found)
         return found

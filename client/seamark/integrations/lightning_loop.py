@@ -251,7 +251,10 @@ def optimizers_of(trainer: Any) -> list[Any]:
 
 
 def own_attributes_of_module(trainer: Any) -> set[str]:
-    """Those of a LightningModule that Lightning and torch manage. Under FSDP1, each step sets ``forward``."""
+    """Returns the names of the LightningModule attributes that Lightning and torch manage.
+
+    They include ``forward``, which is set in every step under FSDP1.
+    """
     return {*vars(package_of(trainer).LightningModule()), "_hparams_initial", "forward"}
 
 

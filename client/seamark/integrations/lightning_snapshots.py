@@ -373,7 +373,7 @@ class AsWithoutSeamark(FitLoop):
         self._files = Files(trainer, training, continues=self._has_state or training.has_begun)
         self._batches: Iterator[Any] | None = None
         self._first_index = 0
-        """That of the epoch's first batch. It is above 0 if Lightning has continued from its own checkpoint."""
+        """The index of the epoch's first batch, above 0 if Lightning resumed from its own checkpoint."""
 
     @contextlib.contextmanager
     def attached(self) -> Iterator[None]:

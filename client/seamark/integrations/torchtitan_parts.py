@@ -70,7 +70,9 @@ class Checkpoints:
 
 
 class Parts:
-    """Those of one trainer. Raises AttributeError or TypeError if one is not as in the tested versions.
+    """Version-independent access to the components of one torchtitan trainer.
+
+    Raises AttributeError or TypeError if a component differs from the tested versions.
 
     Attributes:
         step: returns the number of finished steps.

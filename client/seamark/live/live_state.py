@@ -99,7 +99,10 @@ class LiveState(CommittedState):
 
     @property
     def _kept(self) -> LiveState | None:
-        """The same training in the last iteration. After a fault in a later one, the script comes to this one first."""
+        """The live state that this run kept from the wrapper's previous iteration, or None.
+
+        The kept state may belong to a later run: after a failure there, the script passes through this run first.
+        """
         kept = self._call.kept_live
         return kept if isinstance(kept, LiveState) and kept._training.number == self._training.number else None
 

@@ -39,7 +39,7 @@ class Seeding:
 
     @property
     def seed(self) -> int | None:
-        """That of the code before the first step and of the loaders; None if the generators run on."""
+        """The seed for the loaders and the code before the first step, or None if the RNGs are not reseeded."""
         return self._seeds.setup if self._given is ... else self._given
 
     def to_keep(self) -> dict[str, Value]:

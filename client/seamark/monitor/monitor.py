@@ -79,7 +79,7 @@ class Monitor:
         """Processes of the last child are still ending, and the next child waits for them."""
         self._fork_at: float | None = None
         self._exit_code = 0
-        """Of the last child, and so of this process."""
+        """The exit code of the last child, which becomes the monitor's exit code."""
         self._is_final = False
         """Nothing is started after this child, however it ends."""
         self._completed = False

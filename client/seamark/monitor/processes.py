@@ -117,7 +117,7 @@ class StoreService:
             self._service.forget()
 
     def _reports(self) -> None:
-        """It prints a line once it is ready, and closes its output if it ends before."""
+        """Handles the store process's output: a line means it is ready, and EOF means it exited before that."""
         service = self._service
         assert service is not None
         assert service.process.stdout is not None

@@ -12,7 +12,7 @@ from seamark._worker.host_memory import SAVE_ORDER, HostMemory
 
 
 class RankWriter:
-    """That of one monitor. ``report`` prints a sentence."""
+    """Manages the process that writes one rank's emergency checkpoint. ``report`` prints a message."""
 
     def __init__(self, memory: int | None, rank: int, report: Callable[[str], None]) -> None:
         self._memory, self._rank, self._report = memory, rank, report

@@ -150,7 +150,10 @@ _QUESTIONS = frozenset[type[Message]](
         StatusRequest,
     }
 )
-"""Of ``seamark status``, ``why``, ``report``, ``logs`` and ``events``: without an operator's key they use a node's."""
+"""The queries sent by ``seamark status``, ``why``, ``report``, ``logs`` and ``events``.
+
+These commands use a node key if they have no operator key.
+"""
 ABOUT_ANY_JOB = _QUESTIONS | {SnapshotRequest}
 """A node's key allows these also about jobs that do not use the node."""
 _OF_A_PERSON = _QUESTIONS | frozenset[type[Message]](

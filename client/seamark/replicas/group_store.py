@@ -70,7 +70,10 @@ class GroupStore:
         return address, replica_id
 
     def find_manager(self) -> tuple[str, str] | None:
-        """The same, of the manager that has replaced the first one, if any; None if the store does not answer."""
+        """Returns the current manager's address and the replica group's name, or None if the store does not respond.
+
+        If the first manager has been replaced, this finds its replacement.
+        """
         found: list[str] = []
         try:
             # On a connection of its own: torch would wait forever for a store whose host has disappeared.

@@ -20,7 +20,7 @@ SHARD = "seamark.sharded"
 
 
 def without_meshes(state: Any) -> Any:
-    """The same state, with a description and the local shard in place of each sharded tensor."""
+    """Returns ``state`` with each sharded tensor replaced by a description and its local shard."""
     kind = _sharded_type()
     if kind is None:
         return state
@@ -79,7 +79,7 @@ def with_meshes(state: Any, own_state: Callable[[], Any]) -> Any:
 
 
 def replaced(value: Any, replace: Callable[[Any], Any]) -> Any:
-    """The same nested data with other leaves. A container in which nothing changes is not copied."""
+    """Applies ``replace`` to the leaves of nested data. Containers in which nothing changes are not copied."""
     changed = replace(value)
     if changed is not value:
         return changed

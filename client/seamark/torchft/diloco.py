@@ -110,7 +110,10 @@ class DiLoCo(InnerSteps):
             self._next().end()
 
     def _next(self) -> Fragment:
-        """The same one in all replica groups: the manager's step is equal after the quorum."""
+        """Returns the next fragment to synchronize.
+
+        All replica groups choose the same fragment, because their managers agree on the step after the quorum.
+        """
         return self._fragments[self._manager.current_step() % len(self._fragments)]
 
 

@@ -25,11 +25,11 @@ class ProcessGroupNCCL(ReconfigurableGroup):
 
 
 class ProcessGroupBabyGloo(ProcessGroupGloo):
-    """The same as ``ProcessGroupGloo``: Seamark can end its collectives, so they need no process of their own."""
+    """Equivalent to ``ProcessGroupGloo``. Seamark can abort Gloo collectives, so they need no subprocess."""
 
 
 class ProcessGroupBabyNCCL(ProcessGroupNCCL):
-    """The same as ``ProcessGroupNCCL``: Seamark can end its collectives, so they need no process of their own."""
+    """Equivalent to ``ProcessGroupNCCL``. Seamark can abort NCCL collectives, so they need no subprocess."""
 
 
 class ProcessGroupXCCL(ReconfigurableGroup):

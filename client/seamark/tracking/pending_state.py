@@ -70,7 +70,11 @@ class PendingState:
             self._objects.go_back(moment, self._state)
 
     def go_back_to_variables(self, small: Mapping[str, Any]) -> None:
-        """The same with only what ``Variables.small`` has returned."""
+        """Prepares for code that runs again before the loop resumes.
+
+        Loads the snapshot's weights like `go_back_to`, but rewinds only the variables in ``small``, a result of
+        ``Variables.small``.
+        """
         self.go_back_to(None)
         if self._objects.variables:
             self._objects.variables.go_back(small, self._state)
@@ -91,7 +95,7 @@ class PendingState:
         return epoch.go_before_last(position, on_all_ranks) if position else []
 
     def position_in(self, loader: object, call: str) -> Position | None:
-        """That in the interrupted epoch, for the present ranks."""
+        """Returns the position of ``loader`` in the interrupted epoch for the current ranks, or None if not saved."""
         packed = self.saved.get("position_in_the_epoch")
         return unpacked_position(packed, loader, repeats=1, call=call) if packed else None
 

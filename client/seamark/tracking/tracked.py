@@ -274,7 +274,10 @@ class Tracked:
                 self._end_loop(saves=True, is_outer=True)
 
     def _batches(self, loader: Iterable[Batch], saved: PendingState | None) -> Iterator[Batch]:
-        """Those of `epoch`. A loader comes back to its position at once, before the generators get their states."""
+        """Returns the batch iterator for `epoch`.
+
+        On resume, the loader is fast-forwarded immediately, before the RNG state is restored.
+        """
         self._begin_inner_loop(loader, saved)
         number = self._position.place.epoch if self._is_in_epochs else self._position.place.outer - 1
         self._position.epoch = batches = Epoch(loader, number, own_rank())

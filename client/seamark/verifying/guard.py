@@ -84,7 +84,7 @@ class FileGuard:
             self._refuse("write", absolute(os.fsdecode(path)))
 
     def before_resume(self) -> None:
-        """The same if an optimizer is about to get its state from a file of the user."""
+        """Raises PermissionError and stops the run if an optimizer is about to load its state from a user's file."""
         path = self._last_read
         is_allowed = not path or self._is_own(path) or is_within(os.path.realpath(path), self._plan.inputs)
         # After a kill the script continues from what it has written, which may have a name of any kind.

@@ -25,7 +25,7 @@ LIBRARIES = (*(sysconfig.get_path(name) for name in ("stdlib", "purelib")), str(
 RARE_SCHEDULES = (
     lr_scheduler.StepLR, lr_scheduler.MultiStepLR, lr_scheduler.SequentialLR, lr_scheduler.ReduceLROnPlateau
 )  # fmt: skip
-"""These change the learning rate so seldom that a lost count would not show in it within a few steps."""
+"""LR schedulers that change the rate so rarely that a lost step count would not show within a few steps."""
 
 
 def tracked_objects(tracked: Any) -> tuple[Mapping[str, Any], Mapping[str, Any]]:

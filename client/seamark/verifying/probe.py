@@ -55,7 +55,7 @@ class Probe:
         """The number of the present or next step."""
         self._is_located = True
         self._kills = self._restarts = 0
-        """Those that have happened before this attempt."""
+        """The numbers of kills and restarts before this attempt."""
         self._next_kill: Kill | None = None
         self._open: list[Values] = []
         """The states before the steps that have begun: an optimizer may contain another one."""

@@ -54,7 +54,7 @@ class Step(Struct):
 
 
 class Kill(Struct, frozen=True):
-    """These ranks are killed in this step."""
+    """A planned failure: which ranks to kill, in which step, and at which point of that step."""
 
     ranks: tuple[int, ...]
     step: int

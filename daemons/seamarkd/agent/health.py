@@ -312,7 +312,7 @@ def _start_cuda() -> int:
 
 
 def _read_gpu(nvml: Any, number: int, names: Sequence[str] | None) -> Gpu:
-    """Of a GPU that is not among these names, only the UUIDs are read."""
+    """Reads the health of GPU ``number`` through NVML. If the GPU is not in ``names``, only its UUIDs are read."""
     name = f"GPU {number}"
     uuids: tuple[str, ...] = ()
 

@@ -37,10 +37,10 @@ class Source(NamedTuple):
 
     file: Path
     address: str = ""
-    """Of the coordinator; empty if none runs."""
+    """The coordinator's address, or an empty string if no coordinator is running."""
     key: Key | None = None
     url: str = ""
-    """Of the PostgreSQL database that has the records instead of the file."""
+    """The URL of the PostgreSQL database, if the records are stored there instead of in ``file``."""
     is_standalone: bool = False
     is_copy: bool = False
 

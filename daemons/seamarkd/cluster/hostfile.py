@@ -18,7 +18,7 @@ MAX_SLOTS = ("max_slots", "slots_max")
 """Open MPI's two names for the most processes that a host may get."""
 USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._@-]*")
 VALUE = re.compile(r"[A-Za-z0-9_./:~+-]+")
-"""These characters need no quotes in a shell."""
+"""Matches values that need no quoting in a shell."""
 COUNTS = {"slots": (0, 65_535), "agents": (0, 64)}
 
 

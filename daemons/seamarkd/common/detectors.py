@@ -20,7 +20,10 @@ CUT_OFF = "probes of the agents"
 QUARANTINE = "quarantine"
 """The coordinator moves the ranks of a node that lives, because its hardware may be bad."""
 COORDINATOR = "the coordinator"
-"""It has restarted or moved workers before a lighthouse published a failure, for instance because none was there."""
+"""The detector recorded when the coordinator restarted or moved workers before a failure was published.
+
+This happens, for example, when no lighthouse was running.
+"""
 FOUND_LATE = frozenset({NEVER_HEARD, REBOOTED})
 """No lighthouse saw the node go, so it was lost some time before this was detected."""
 LOST_NODE = FOUND_LATE | {MISSED_HEARTBEATS}

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Literal
 
 Turn = Literal["old", "same", "new"]
-"""Of the lighthouse: an earlier process, the present one, or a restarted one."""
+"""Which lighthouse process an event came from: an earlier one, the current one, or a newly restarted one."""
 
 
 class EventCursor:

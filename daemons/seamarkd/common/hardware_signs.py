@@ -56,7 +56,10 @@ def sign_in_exit(report: WorkerExited) -> str:
 
 
 def sign_in_cause(cause: Cause) -> str:
-    """The same for an exception that has ended a wrapped function."""
+    """Describes evidence of a hardware failure in the exception that ended a wrapped function.
+
+    Returns a sentence fragment, or an empty string if there is no evidence.
+    """
     first = cause.text.partition("\n")[0]
     return shortened(f"raised {first}", LONGEST_SIGN) if cause.kind == "exception" and _OF_A_GPU.search(first) else ""
 

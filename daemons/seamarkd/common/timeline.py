@@ -133,7 +133,7 @@ def restored_step(incident: Incident) -> int:
 
 
 def repeated(incident: Incident) -> str:
-    """The same as a text; empty if it is not known."""
+    """Describes how many completed steps the ranks recomputed. Returns an empty string if unknown."""
     steps = repeated_steps(incident)
     is_exact = _repeated_by_ranks(incident) >= 0
     count = (steps or "no") if is_exact else f"at least {steps}" if steps else "no known"
@@ -191,7 +191,7 @@ def state_sources(incident: Incident) -> dict[str, list[int]]:
 
 
 def state_origin(incident: Incident) -> str:
-    """The same as a text; empty if it is not known."""
+    """Describes where the ranks restored their state from. Returns an empty string if unknown."""
     sources = state_sources(incident)
     if len(sources) == 1:
         return "".join(f"from {SOURCES.get(source, source)}" for source in sources)

@@ -23,7 +23,7 @@ def on_loopback(address: str) -> bool:
 
 
 def own_part(address: str, host: str) -> str:
-    """Of the addresses of several heads, that of this host: ``host`` is its ``agent.host``.
+    """Returns this host's entry in a list of head addresses. ``host`` is this host's ``agent.host`` setting.
 
     Raises:
         ValueError: none belongs to this host, or more than one.

@@ -20,7 +20,7 @@ NVIDIA_VARIABLES = (CUDA_VARIABLE,)
 AMD_VARIABLES = ("HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", CUDA_VARIABLE)
 """The first one that is set is used, as in torch."""
 ORDER_VARIABLE = "CUDA_DEVICE_ORDER"
-"""It says which GPU a number means."""
+"""The environment variable that determines which GPU a device index refers to."""
 
 
 class Gpus(NamedTuple):

@@ -79,7 +79,7 @@ def shorten(effects: Iterable[Effect]) -> list[Effect]:
 
 
 def _key(effect: Outgoing) -> object:
-    """Of two effects with the same key, only the later one is needed."""
+    """Returns the deduplication key of an effect. If two effects share a key, only the later one is needed."""
     if isinstance(effect, NotifyFollowers):
         return effect.job
     message = effect.message

@@ -151,7 +151,7 @@ class Coordinator:
             NodeHello: self._hello,
             SubmitJob: self._submit,
         }
-        """These also get the guest, who will own the new node or job."""
+        """Handlers that also receive the guest user who will own the new node or job."""
         self._job_requests: dict[type[Message], Callable[[float, bytes, Job, Any], list[Effect]]] = {
             FollowJob: users.follow,
             StopJob: users.stop,

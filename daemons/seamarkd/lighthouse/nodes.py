@@ -88,7 +88,7 @@ class NodeWatch:
         self._hosts: Counter[str] = Counter()
         """The number of nodes on each host."""
         self._suite_hosts: Counter[str] = Counter()
-        """The same without the nodes of clients."""
+        """The number of nodes on each host, excluding the nodes of clients."""
         self._draining: set[str] = set()
         self._excused = 0.0
         self._questions = count(1)
@@ -165,7 +165,10 @@ class NodeWatch:
         return node.last_beat if node else None
 
     def surely_absent(self, missing: Collection[str]) -> Collection[str]:
-        """Those of the nodes that never introduced themselves which are lost: none if too many are missing at once."""
+        """Returns which of the ``missing`` nodes, which never registered, can be declared lost.
+
+        The result is empty if too many nodes are missing at once.
+        """
         hosts = len(self._hosts) + len(missing)
         alone = not self._hosts or (len(missing) > 1 and len(missing) > self.mass_suspicion * hosts)
         return () if alone or self.sentence else missing

@@ -39,7 +39,7 @@ class Session:
 
     @property
     def quorum_id(self) -> int:
-        """Of the last quorum; 0 before the first."""
+        """The id of the last quorum, or 0 before the first quorum."""
         return self.previous.quorum_id if self.previous else 0
 
     def renew(self, roster: Roster) -> None:

@@ -44,7 +44,7 @@ def most_frequent(counts: Mapping[str, int]) -> dict[str, int]:
 
 
 Value: TypeAlias = float | Distribution | Mapping[str, float] | Mapping[tuple[str, str], float]
-"""Of a metric with labels: by the values of the labels."""
+"""The value of a metric. For a metric with labels, a mapping keyed by the label values."""
 Reading: TypeAlias = dict[str, Value]
 """By the names in ``catalogue.py``."""
 Finish: TypeAlias = Callable[[], Reading]

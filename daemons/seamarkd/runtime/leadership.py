@@ -168,7 +168,7 @@ class Leadership:
         return self._has_standby()
 
     def _has_standby(self, since: float = -math.inf) -> bool:
-        """The same; ``since``: it has given a sign after this moment."""
+        """Returns whether another head is ready to take over immediately and has sent a heartbeat after ``since``."""
         # Ages count as of the last read: a leader reads the standbys' heartbeats every second, as often as they come.
         read_at, heads = self._heads
         others = (head for head in heads if head.role == self._role and head.address != self._holder)

@@ -24,7 +24,7 @@ CONNECT_TIMEOUT = 2
 ENCODING = "utf8"
 """From a database with the encoding SQL_ASCII, psycopg would otherwise return bytes in place of texts."""
 WRITABLE = "read-write"
-"""Of several servers, a replica is not enough."""
+"""The session attribute that selects a writable server among several, since a replica is not sufficient."""
 SETTINGS = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL synchronous_commit = on;"
 SESSION = "SELECT quote_ident(current_schema()), current_setting('search_path'), pg_backend_pid()"
 KEEPALIVES = """

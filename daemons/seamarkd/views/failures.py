@@ -36,7 +36,7 @@ def describe(failure: Failure) -> str:
 
 
 def further_failures(incident: Incident) -> list[Failure]:
-    """Those after the first. Each rank reports a bad step, which is only one event."""
+    """Returns an incident's failures after the first. A bad step counts once, although every rank reports it."""
     first, *others = incident.failures
     return [other for other in others if not (is_bad_step(first.cause) and is_bad_step(other.cause))]
 

@@ -64,7 +64,7 @@ Severity: TypeAlias = Literal["problem", "warning", "note", "remark"]
 """A problem makes the exit code other than 0. A warning is about now, and does not. A note is what a job has said at
 some time. A remark only informs."""
 Health: TypeAlias = Literal["good", "warn", "bad"]
-"""Of a node. ``warn``: it drains, or has left in order."""
+"""The health of a node. ``warn`` means that it is draining or has left cleanly."""
 
 
 class Finding(NamedTuple):
@@ -94,7 +94,7 @@ class NodeRow(NamedTuple):
     """Used and all slots: ``2/8``."""
     beat_age: float | None
     version: str
-    """Of its agent, if that differs from the coordinator's."""
+    """The version of the node's agent, if it differs from the coordinator's version."""
     faults: str
     since: str
     state: str

@@ -52,7 +52,7 @@ def _with_colours(text: str) -> str:
 
 
 def printable_json(text: str) -> str:
-    """The same JSON data, with escapes in place of control characters and invisible ones."""
+    """Returns equivalent JSON text with control characters and invisible characters escaped."""
     if text.isascii():
         return text
     return "".join(char if char.isprintable() or char == "\n" else json.dumps(char)[1:-1] for char in text)

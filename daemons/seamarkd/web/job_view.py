@@ -72,7 +72,7 @@ class RankLine(NamedTuple):
     computes: str = ""
     """For how long in each step; empty if that is not known."""
     computes_width: int = 0
-    """The same in hundredths of the longest time of any rank."""
+    """The rank's compute time per step, as a percentage of the slowest rank's."""
     is_awaited: bool = False
 
 

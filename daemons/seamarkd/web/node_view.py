@@ -14,7 +14,7 @@ _TONES: dict[str, Tone] = {
     **dict.fromkeys(("up", "cleared"), "good"),
     **dict.fromkeys(("unhealthy", "quarantined", "lost"), "bad"),
 }
-"""Of the kinds of events. The others are warnings."""
+"""The display tone for each kind of node event. Unlisted kinds are shown as warnings."""
 
 
 class NodeView(NamedTuple):

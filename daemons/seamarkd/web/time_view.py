@@ -32,7 +32,7 @@ class Day(NamedTuple):
 
     date: str
     left: int
-    """Its place, counted from 0."""
+    """The zero-based position of the day's column in the chart."""
     hours: float
     parts: list[Part]
 
@@ -51,7 +51,7 @@ class TimeView(NamedTuple):
 
     days: list[Day]
     classes: list[Share]
-    """Of the last seven days."""
+    """The share of each class of time over the last seven days."""
     productive: float | None
     """The productive percentage of the last seven days; None if no rank ran."""
     causes: list[Share]

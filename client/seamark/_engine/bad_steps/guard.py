@@ -89,7 +89,7 @@ class StateCheck:
 
 
 class StepGuard:
-    """That of one training, in one attempt.
+    """Checks a run's state for bad steps before it is kept. Each attempt has its own guard.
 
     Args:
         state: is checked.

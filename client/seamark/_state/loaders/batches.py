@@ -396,7 +396,10 @@ class Batches(Generic[Batch]):
             return next(batches)
 
     def _random_numbers(self, batch: int) -> AbstractContextManager[None]:
-        """Those of a batch of this epoch. They are not the step's, because a batch may be loaded again to skip it."""
+        """Returns a context manager that sets the RNG state for loading one batch of the current epoch.
+
+        This state is separate from the step's, because fast-forwarding may load a batch again.
+        """
         if self._seed is None:
             return nullcontext()
         # Steps have positive numbers.
@@ -442,7 +445,7 @@ class Epoch(Batches[Batch]):
 
     @property
     def last_digest(self) -> int:
-        """That of the last batch; 0 if it was only counted."""
+        """The digest of the last batch, or 0 if that batch was only counted."""
         return self._position.digests.get(self.taken, 0)
 
     @property
@@ -487,7 +490,7 @@ class Epoch(Batches[Batch]):
         return self._last[0]
 
     def _set_epoch(self, epoch: int) -> None:
-        """That is left to the script, as without Seamark."""
+        """Does nothing: the script calls the sampler's ``set_epoch`` itself, as it would without Seamark."""
 
 
 def _first_after_lost_draws(position: Position) -> int:

@@ -46,7 +46,7 @@ os.register_at_fork(after_in_child=lambda: vars(_thread).clear())
 
 
 def taking_passes() -> Passes | None:
-    """Those of the iterable from which this thread takes a batch now."""
+    """Returns the `Passes` of the iterable from which this thread is fetching a batch, if any."""
     return getattr(_thread, "passes", None)
 
 
@@ -366,7 +366,7 @@ class Passes:
         self._stand_ins.setdefault(kind, batch)
 
     def stand_in(self, kind: str) -> Any:
-        """That batch once more."""
+        """Returns the cached batch for this ``kind`` of loader as a placeholder for a skipped batch."""
         self._uses[kind] = self._uses.get(kind, 0) + 1
         self.has_skipped = True
         return self._stand_ins[kind]

@@ -47,7 +47,7 @@ class Division(NamedTuple):
 
     @classmethod
     def of(cls, loader: object, ranks: int) -> Division:
-        """That of a loader in a job with so many ranks."""
+        """Returns how the samples of ``loader`` are sharded in a job with ``ranks`` ranks."""
         batches = getattr(loader, "batch_sampler", None)
         sampler = getattr(batches, "sampler", None)
         size = _batch_size(loader)

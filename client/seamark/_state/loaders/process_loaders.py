@@ -56,7 +56,7 @@ class _Known:
 
 _known: dict[int, _Known] = {}
 _unclaimed: list[tuple[SavedWorkers, list[weakref.ref[Any]]]] = []
-"""Those of a loaded state that have not begun a pass since, each with the loaders that it may belong to."""
+"""Restored states of persistent workers that have not started a pass yet, each with its candidate loaders."""
 
 
 @functools.cache

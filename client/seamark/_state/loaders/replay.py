@@ -17,7 +17,10 @@ SIGN_EVERY, LINE_EVERY = 0.5, 10.0
 
 
 class ReplayProgress:
-    """That of one way back to a position, which lies after so many batches. Only a pass knows the name."""
+    """Reports progress while a DataLoader is fast-forwarded by ``until`` batches.
+
+    ``name`` is a callable because the loader's name is known only during a pass.
+    """
 
     def __init__(self, name: Callable[[], str], until: int) -> None:
         self._name, self._until = name, until

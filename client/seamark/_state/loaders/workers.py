@@ -138,7 +138,10 @@ _own: Generators | None = None
 
 
 class _Message:
-    """It acts when a worker unpickles it, so it also reaches workers that were spawned, or that run already."""
+    """A message that carries RNG states to a DataLoader worker and takes effect when it is unpickled.
+
+    It therefore also reaches workers that were spawned or are already running.
+    """
 
     def __init__(self, states: States | None) -> None:
         self._states = states

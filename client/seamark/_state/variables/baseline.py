@@ -96,7 +96,7 @@ class Contents:
         return MISSING if (thing := value.get()) is None else thing
 
     def changed_keys(self, now: Mapping[Any, Any]) -> list[Any]:
-        """Those that are new, or have another value."""
+        """Returns the keys of ``now`` that were added or whose values have changed since the baseline."""
         return [
             key
             for key, value in now.items()
@@ -104,7 +104,7 @@ class Contents:
         ]
 
     def removed_keys(self, now: Mapping[Any, Any]) -> list[Any]:
-        """Those that it has no more."""
+        """Returns the keys that were present in the baseline and are missing from ``now``."""
         return [key for key in self.first.keys() - now.keys() if key not in self.ignored]
 
 
@@ -120,7 +120,7 @@ def _differs(first: Any, now: Any) -> bool:
 
 
 class Baseline:
-    """It is taken when this object is made.
+    """A record of the objects reachable from the script's variables, captured on construction.
 
     Args:
         scopes: has the variables of the script.
@@ -148,7 +148,7 @@ class Baseline:
         self.left_out: list[Path] = []
         self._waiting: deque[Node] = deque()
         self._quiet: list[Contents] = []
-        """Those without a change so far, which are all compared at once."""
+        """The containers that have not changed so far. They are all checked in a single comparison."""
         self._busy: list[Contents] = []
         self._small = 0
         self._has_freed: list[object] = []
@@ -369,7 +369,7 @@ class Baseline:
             self._list_quiet_members()
 
     def busy_holders(self, *, looks: bool) -> list[Contents]:
-        """Those that may have changed. If it does not look, it returns those that it knows of."""
+        """Returns the containers that may have changed. If ``looks`` is False, returns only those already known."""
         if looks and (self._has_freed or self._ids != self._present_ids()):
             self._has_freed.clear()
             quiet, self._quiet = self._quiet, []

@@ -45,13 +45,13 @@ class Kind(enum.Enum):
     DATA = enum.auto()
     """A tensor, an array or a generator of random numbers."""
     OPEN = enum.auto()
-    """It holds other objects, in `parts_of` it."""
+    """An object that contains other objects, in the parts listed by `parts_of`."""
     ITERATOR = enum.auto()
     """Only taking its items again can bring it to a position."""
     OF_PROCESS = enum.auto()
     """A file, a thread, a progress bar: each process has its own, and nothing is lost with it."""
     CLOSED = enum.auto()
-    """Its state can't be read."""
+    """An opaque object, whose state cannot be read."""
 
 
 # The parts of an object. Snapshots have these signs.
@@ -99,7 +99,7 @@ LEADING_ON: dict[type, tuple[str, ...]] = {
     classmethod: ("__func__",),
     property: ("fget", "fset"),
 }
-"""These slots lead to other objects, and can't be set."""
+"""For each type, the attributes that refer to other objects and cannot be set."""
 
 _NEEDS_A_LOOK = None
 T = TypeVar("T")
@@ -111,7 +111,7 @@ def _by_class(function: Callable[[type], T]) -> Callable[[type], T]:
 
 
 def kind_of(thing: Any) -> Kind:
-    """That of any object but a scalar."""
+    """Returns the `Kind` of ``thing``, which must not be a scalar."""
     kind = type(thing)
     if kind is dict and "__spec__" in thing:
         # The result of globals() leads to the builtins. The variables of modules are read as scopes.
@@ -244,7 +244,7 @@ def can_change(kind: type, part: str) -> bool:
 
 
 def attributes_of(thing: object) -> dict[str, Any]:
-    """Its ``__dict__``; an empty one if it has none."""
+    """Returns the ``__dict__`` of ``thing``, or an empty dict if it has none."""
     try:
         found: dict[str, Any] = object.__getattribute__(thing, "__dict__")
     except AttributeError:

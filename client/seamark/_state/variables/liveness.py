@@ -19,7 +19,10 @@ EVERYTHING = "*"
 
 @functools.cache
 def live_names(code: CodeType, offset: int) -> frozenset[str]:
-    """Those that may be read after the instruction at this offset. If that asks for a loop's item, there is one."""
+    """Returns the names of the variables that may be read after the instruction at ``offset``.
+
+    If that instruction fetches a loop's next item, the iterator is assumed not to be exhausted.
+    """
     instructions, following, live = _analysis(code)
     index = bisect.bisect_right([each.offset for each in instructions], offset) - 1
     after = following[index]
@@ -37,7 +40,10 @@ def globals_of(code: CodeType) -> frozenset[str]:
 
 @functools.cache
 def names_in(code: CodeType) -> frozenset[str]:
-    """The same with all attributes that they use, which is found much faster."""
+    """Returns the global and attribute names used by ``code`` and its nested functions.
+
+    This is a superset of `globals_of`, and much faster to compute.
+    """
     return frozenset(code.co_names).union(*(names_in(inner) for inner in code.co_consts if isinstance(inner, CodeType)))
 
 

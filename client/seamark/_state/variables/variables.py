@@ -40,7 +40,7 @@ class Iterators(Protocol):
 
 
 class Variables:
-    """Those of a baseline.
+    """Saves and restores the script's variables that have changed since a baseline.
 
     Attributes:
         iterators: None if the script's calls of ``next()`` are not seen.
@@ -119,7 +119,10 @@ class Variables:
         return entries(variables=saved) | ({LARGE_VARIABLES: large} if large else {})
 
     def small(self, *, looks: bool = True) -> dict[str, Any]:
-        """The same with small values only, for the code around a loop that runs again. Its tensors are not copied."""
+        """Captures only the small changed values, for the code around a loop that runs again on resume.
+
+        Tensors are not copied.
+        """
         return self._write(SMALL, tuple, looks=looks).result()
 
     @contextlib.contextmanager

@@ -27,13 +27,13 @@ from seamark._torch.tensors import has_memory, local, version_of
 SMALL_BYTES, MOST_SMALL = 64 << 10, 64
 """So many tensors and arrays of this size in the host's memory have their digest as their sign."""
 LARGE_BYTES = 256 << 20
-"""Of a larger one in the host's memory, the digest has only samples, because it may be a mapped file."""
+"""The size above which a CPU tensor or array is only sampled for its digest, as it may be memory-mapped."""
 MOST_ITEMS = 20_000
-"""The same for a longer container."""
+"""The length above which a container is only sampled for its digest."""
 
 
 class DataWatch:
-    """That of a tensor, an array or a generator.
+    """Detects changes in a tensor, an array or a random number generator.
 
     Args:
         thing: what is watched. The script may free it, unless it belongs to a model.
@@ -80,7 +80,7 @@ def is_small(thing: Any) -> bool:
 
 
 class LongWatch:
-    """That of one part of a long container, whose items are not looked at one by one.
+    """Detects changes in one part of a long container without inspecting every item.
 
     Attributes:
         first: its first items.
@@ -98,7 +98,7 @@ class LongWatch:
         return self._thing
 
     def sign(self) -> object:
-        """Its length and some of its items."""
+        """Returns a cheap signature of the container: its length and the ids of a few items."""
         items = members(self._thing, self.part)
         some = items[:: len(items) // 16 + 1] if type(items) is list else itertools.islice(items, 4)
         return len(items), list(map(id, some))  # type: ignore[arg-type]
@@ -156,5 +156,5 @@ class Watches:
         return self.known_changes()
 
     def known_changes(self) -> dict[int, Watch]:
-        """The same without a new look."""
+        """Returns the watches of live objects that are already known to have changed, without checking again."""
         return {number: watch for number, watch in self.all.items() if watch.has_changed and watch.get() is not None}

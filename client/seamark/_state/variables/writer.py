@@ -81,7 +81,7 @@ class _TooLarge(Exception):
 
 
 class VariableWriter:
-    """That of one snapshot.
+    """Serializes the script's changed variables for one snapshot.
 
     Attributes:
         left: by the path of a variable or attribute that is not complete: why, and what shows a later change in it.

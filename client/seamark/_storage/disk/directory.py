@@ -56,7 +56,11 @@ class SavedSnapshot:
             tell_user(f"a file in {path.parent} can't be read, and is not used: {error.strerror}")
 
     def for_reading(self) -> memoryview:
-        """Its data. Unlike ``mmap``, torch keeps no descriptor, of which a rank has fewer than a job may have files."""
+        """Returns the data of the snapshot file, memory-mapped if possible.
+
+        Unlike ``mmap``, torch keeps no file descriptor open. This matters because a job may have more files than a rank
+        has descriptors.
+        """
         assert self.description is not None
         try:
             size = self.description.size

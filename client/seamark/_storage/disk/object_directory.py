@@ -53,7 +53,7 @@ class StoredSnapshotFile:
             tell_user(f"{error}, and is not used")
 
     def for_reading(self) -> memoryview:
-        """Its data, which is valid where `fetch` was called."""
+        """Returns the data of the snapshot file. Only the ranges requested with `fetch` are valid."""
         return self.file.data
 
     def fetch(self, offset: int, size: int) -> None:

@@ -33,12 +33,12 @@ def folder_of(directory: Path, version: Version) -> Path:
 
 
 def folders_in(directory: Path) -> dict[Path, int]:
-    """Those of all versions, complete or not, with their steps."""
+    """Returns all snapshot folders in ``directory``, complete or not, mapped to their steps."""
     return {directory / name: int(match[1]) for name in names_in(directory) if (match := _FOLDER.fullmatch(name))}
 
 
 def files_in(folder: Path) -> list[Path]:
-    """Those that were written to their end."""
+    """Returns the snapshot files in ``folder`` that were written completely."""
     return [folder / name for name in names_in(folder) if (match := _FILE.fullmatch(name)) and not match["unfinished"]]
 
 

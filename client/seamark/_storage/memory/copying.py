@@ -118,7 +118,10 @@ class _FromHost:
             self._result.not_finite |= Scan({number: tensors[number] for number in numbers}).found
 
     def _copy_large(self, number: int, tensor: torch.Tensor, floats: torch.dtype | None) -> None:
-        """It goes piece by piece, so that the second and third pass find the bytes in the processor's cache."""
+        """Copies and checksums a large CPU tensor, and checks it for NaN and inf.
+
+        The tensor is processed in chunks so that the second and third passes hit the CPU cache.
+        """
         checksum, offset = xxhash.xxh3_64(), self._offsets[number]
         for piece in bytes_of(tensor).split(checksums.HOST_PIECE_BYTES):
             if offset != ELSEWHERE:

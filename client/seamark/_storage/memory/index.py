@@ -73,7 +73,10 @@ class OnHost:
             yield torch.frombuffer(data, dtype=torch.uint8, count=content.size, offset=offset)
 
     def read(self, wanted: Wanted) -> torch.Tensor | None:
-        """Its bytes, which are not copied; None if they are missing or damaged."""
+        """Returns the bytes of a tensor or snapshot description, or None if they are missing or corrupt.
+
+        Tensor data is not copied.
+        """
         if isinstance(wanted, int):
             found = self._descriptions.get(wanted)
             return torch.frombuffer(bytearray(found.encode()), dtype=torch.uint8) if found else None
@@ -113,11 +116,11 @@ class SnapshotView(NamedTuple):
     on_host: OnHost
 
     def fingerprints(self) -> dict[str, Fingerprint]:
-        """Those of its objects."""
+        """Returns the fingerprints of the snapshot's objects, keyed by name."""
         return {name: entry.fingerprint() for name, entry in self.description.entries.items()}
 
     def select(self, names: Collection[str]) -> dict[str, Any]:
-        """These objects of the packed state."""
+        """Returns the objects called ``names`` from the snapshot's packed state."""
         return state_of({name: self.description.entries[name] for name in names}, self.on_host.unchecked)
 
     def check(self, refusal: str) -> None:
@@ -236,7 +239,7 @@ class SnapshotFinder:
 
 
 class SnapshotIndex(SnapshotFinder):
-    """Those in the memory of the hosts.
+    """Finds the snapshots held in the memory of the job's hosts.
 
     Attributes:
         outlives: whether the memory of all ranks outlives their processes.

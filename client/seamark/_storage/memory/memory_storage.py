@@ -107,7 +107,7 @@ class MemoryStorage(Storage):
         """The entries that were taken for stable, and have changed during a copy."""
         self._known_changing = self._changing
         self._slot_size: int | None = None
-        """That of the largest snapshot; None before the first."""
+        """The size of the largest snapshot so far, or None before the first snapshot."""
         self._growths = 0
         self._looked_at_memory = time.monotonic()
         self._most_slots, self._allowed = MOST_SLOTS, 0
@@ -183,7 +183,7 @@ class MemoryStorage(Storage):
 
     @property
     def state_bytes(self) -> int:
-        """Those of this rank's last state, also the ones that another rank stores."""
+        """The size in bytes of this rank's latest state, including the tensors that another rank stores."""
         return self._arrangement.state_bytes if self._arrangement else 0
 
     @property

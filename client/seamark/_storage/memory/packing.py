@@ -71,7 +71,7 @@ class Packed:
         return {name: Entry(self._skeletons[name], contents[span], offsets[span]) for name, span in self.spans.items()}
 
     def fingerprints(self) -> dict[str, Fingerprint]:
-        """Those of the objects, computed from the tensors as they are now."""
+        """Returns the fingerprint of each packed object, computed from the current values of its tensors."""
         entries = self.entries([content_of(tensor) for tensor in self.tensors], [])
         return {name: entry.fingerprint() for name, entry in entries.items()}
 

@@ -54,7 +54,7 @@ class SnapshotSlot:
 
     @property
     def version(self) -> Version | None:
-        """That of the snapshot in it."""
+        """The version of the snapshot in this staging buffer, or None if it holds no snapshot."""
         return self.description.version if self.description else None
 
     @property
@@ -120,7 +120,7 @@ class SnapshotSlot:
         self._area.free()
 
     def data(self, offset: int, size: int) -> torch.Tensor:
-        """These bytes of the slot, as a tensor with a storage of its own."""
+        """Returns ``size`` bytes of the staging buffer at ``offset``, as a tensor with its own storage object."""
         if not size:
             return torch.empty(0, dtype=torch.uint8, device="cpu")
         if self._mapping is None:
@@ -197,7 +197,7 @@ class Slots:
         self._prefix = f"{PREFIX}{rank} "
         self._slots = [SnapshotSlot(area) for area in memory.areas(self._prefix).values()]
         self._growing: list[SnapshotSlot] = []
-        """These belong to the thread."""
+        """The staging buffers that are being enlarged, which the background thread owns meanwhile."""
         self._error: OSError | None = None
         self._is_awaited = False
         self.gpu: torch.device | None = None

@@ -23,7 +23,10 @@ from seamark._worker.hangs.frames import Places, places_in_backward
 from seamark._worker.hangs.thread_times import name_gloo_threads, spent, thread_times
 
 WORKING_SHARE = 0.005
-"""Of a processor. A thread that works in short turns uses more, and all waiting threads together use less."""
+"""The fraction of one CPU that counts as work.
+
+A thread that works in short bursts uses more, and all waiting threads together use less.
+"""
 STUCK_AFTER = 1.0
 GPU_STUCK_AFTER = 10.0
 """Seconds."""

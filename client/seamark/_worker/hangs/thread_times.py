@@ -56,7 +56,7 @@ def name_gloo_threads() -> None:
 
 
 def autograd_threads(pid: int, threads: Iterable[int]) -> set[int]:
-    """Those of these threads that run the backward pass on a GPU."""
+    """Returns the ids in ``threads`` of the autograd threads, which run the backward pass on a GPU."""
     found = set()
     for thread in threads:
         with contextlib.suppress(OSError):  # it has ended

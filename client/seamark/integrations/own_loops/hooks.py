@@ -45,7 +45,7 @@ _tracker: Tracker | None = None
 
 
 def is_compiling() -> bool:
-    """It gives way to torch's function, which the compiler knows."""
+    """Returns False. This placeholder is later replaced by torch's function, which the compiler recognizes."""
     return False
 
 
@@ -73,12 +73,16 @@ def _is_script() -> bool:
 
 
 def _is_under_compiler() -> bool:
-    """It gives way to one that knows of functions which the compiler could not take as a whole."""
+    """Returns False.
+
+    This placeholder is later replaced by a check that also detects functions which ``torch.compile`` could not capture
+    whole.
+    """
     return False
 
 
 def tracker() -> Tracker:
-    """That of this process. Call it when torch is imported."""
+    """Returns this process's loop tracker, creating it on first use. Call it only after torch is imported."""
     global _tracker
     if _tracker is None:
         from seamark.integrations.own_loops.tracker import Tracker
@@ -259,7 +263,10 @@ def _hide_own_frames() -> None:
 
 
 def without_own_frames(frames: TracebackType | None) -> TracebackType | None:
-    """The same traceback without the frames that only hand a call on. Those at its end have raised the error."""
+    """Returns the traceback without the Seamark frames that only forward a call.
+
+    Seamark frames at the end are kept, because they raised the error.
+    """
     kept: list[TracebackType] = []
     own: list[TracebackType] = []
     while frames is not None:

@@ -83,7 +83,7 @@ class _Followed:
 
 
 class ScriptIterators:
-    """Those of this process. It is the ``Iterators`` of the variables."""
+    """Tracks the iterators that the script uses in this process. Implements ``Iterators`` for ``Variables``."""
 
     def __init__(self) -> None:
         self._followed: dict[int, _Followed] = {}

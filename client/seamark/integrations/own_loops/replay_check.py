@@ -28,7 +28,10 @@ Marks = dict[str, int]
 
 
 class ReplayCheck:
-    """That of one training on this rank. After a bad step it ``compares`` nothing, because that has to differ."""
+    """Checks on one rank that a step repeated after a failure matches its first execution in the run.
+
+    ``compares`` is False after a bad step, whose repetition has to differ.
+    """
 
     def __init__(self, memory: HostMemory | None, *, compares: bool = True) -> None:
         self._area = memory.area(f"witness {own_rank()} of {world_size()}") if memory else None

@@ -60,7 +60,7 @@ _END: Any = object()
 
 
 class Tracker:
-    """That of this process. The arguments are those of ``hooks``."""
+    """Tracks the running loops of this process and detects training loops. The arguments come from ``hooks``."""
 
     def __init__(self, cold: set[str], sites: Mapping[str, Site], optimizers: Collection[Any]) -> None:
         watch_loaders()
@@ -453,7 +453,7 @@ class Tracker:
             found_trainings.tell_of_updates(*unseen_updates.place_of_update(has_optimizer=bool(self._optimizers)))
 
     def _cold_sites_around(self) -> set[str]:
-        """Those of the loops that the script is in."""
+        """Returns the names of the cold loop sites that the script is currently inside."""
         places = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_stack(sys._getframe())]
         cold = (self._sites[name] for name in self._cold - self._parts_of_steps if name in self._sites)
         return {site.name for site in cold if any(file == site.file and line in site.lines for file, line in places)}

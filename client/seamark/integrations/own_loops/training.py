@@ -85,7 +85,7 @@ class Start:
         return any(self.baseline.node_of(weight) for group in optimizer.param_groups for weight in group["params"])
 
     def state(self, optimizer: Any, position: Any, iterators: ScriptIterators) -> TrackedState:
-        """That of the training. Raises `Unsupported` if it can't have snapshots."""
+        """Builds the run's tracked state. Raises `Unsupported` if the run cannot be snapshotted."""
         kinds = {kind.__name__ for module in self._named(nn.Module).values() for kind in type(module).__mro__}
         for kind in kinds & UNKNOWN_MODULES.keys():
             raise Unsupported(f"it uses {UNKNOWN_MODULES[kind]}")
@@ -177,7 +177,7 @@ class OwnTraining:
         RUN.end_set_up()
 
     def levels(self) -> Iterator[Level]:
-        """Those that train, from the outside in."""
+        """The nested loops that take part in training, outermost first."""
         return (level for level in self._levels if level.trains)
 
     def _position(self) -> PackedState:

@@ -36,7 +36,7 @@ WITH_OWN_FILES = (
     "torch._dynamo", "torch.hub", "torch.utils.cpp_extension", "torch.distributed.elastic", "matplotlib.font_manager",
     "numpy._core.memmap", "importlib",
 )  # fmt: skip
-"""These modules have caches or stores, or map their files into memory. Their calls are left alone."""
+"""Modules whose file operations are not intercepted, because they keep caches or stores, or memory-map files."""
 WRAPPERS = ("save_unless_protected", "load_first_version")
 DEEPEST = 24
 HIDDEN = "The run has written it after its set-up, so --auto-resume hides it until the training resumes"

@@ -28,7 +28,7 @@ class RankLog(Part, frozen=True):
     generation: Count
     node: Name
     size: Count
-    """Its length. The beginning may have been deleted meanwhile."""
+    """The length of the log, whose start may have been deleted since it was written."""
     written_at: Moment
     """Unix time of the last line."""
     identity: Short = ""

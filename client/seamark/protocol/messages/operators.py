@@ -264,7 +264,7 @@ class NodeStatus(Part, frozen=True):
     gpus: list[str] = []
     """The GPUs that its agent has for jobs."""
     free_gpus: list[str] = []
-    """Those of them that no rank has."""
+    """The entries of ``gpus`` that are not assigned to a rank."""
     problems: list[Text] = []
     """What is wrong on the node at this moment. Unlike ``unhealthy``, this does not keep jobs away."""
     host: Short = ""
@@ -360,7 +360,7 @@ class HeadStatus(Part, frozen=True):
     """Seconds since its last sign in the database, or since the leader's start if there was none."""
     leads: bool = False
     waits: bool = False
-    """It would take over at once."""
+    """Whether this head is a standby that is ready to take over immediately."""
 
 
 class CoordinatorStatus(Message, frozen=True):
@@ -396,7 +396,11 @@ class CoordinatorStatus(Message, frozen=True):
     """Identifies this start of a coordinator that runs inside the master's ``seamark run``; empty for all others."""
 
     def for_first_release(self) -> Self:
-        """Its ``seamark status`` reports each node without a heartbeat, so the lost ones are among the others."""
+        """Returns this status in the form that the first release expects.
+
+        That release's ``seamark status`` reports every node without a heartbeat, so lost nodes are included in
+        ``nodes``.
+        """
         nodes = [*self.nodes, *(node for node in self.absent_nodes if node.state == "lost")]
         old = [
             replace(
@@ -452,7 +456,7 @@ class LighthouseStatus(Message, frozen=True):
     dropped_ago: dict[str, float] = {}
     """Seconds since each number in ``dropped`` last rose."""
     clock: Moment = -1.0
-    """Its monotonic clock at ``wall_clock``: gives the dates of its events on any host."""
+    """The lighthouse's monotonic time at ``wall_clock``, which lets any host convert event times to dates."""
 
     def for_first_release(self) -> Self:
         return replace(self, clock=-1.0)

@@ -357,7 +357,7 @@ class ShardDecision(Part, frozen=True):
     action: Short
     reason: Text
     unix: float = -1.0
-    """The same moment as Unix time; negative if release 0.1.0 has decided."""
+    """The Unix time of the decision, or a negative value if release 0.1.0 made it."""
 
 
 class Decisions(Message, frozen=True):

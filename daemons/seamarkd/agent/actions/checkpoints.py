@@ -96,7 +96,7 @@ class Found(NamedTuple):
     """Seconds since 1970."""
     path: str
     proven: bool
-    """Its name says that it is the last file of a checkpoint."""
+    """Whether the file's name identifies it as the last file of a checkpoint."""
 
 
 def newest_checkpoint(directory: Path) -> float | None:

@@ -20,10 +20,10 @@ from seamarkd.agent.keeper.base.processes import stat_fields
 
 # Each use counts as work from a rate (for each second) and a least amount on.
 WORKING_SHARE = 0.003
-"""Of a processor. The threads of a worker that only waits use less than 0.001."""
+"""The fraction of one CPU that counts as work. The threads of an idle worker use less than 0.001."""
 LEAST_WORK = 0.005
 CHILDREN_SHARE = 0.01
-"""Of a processor. Helper processes, such as a logger's, are seldom idle."""
+"""The fraction of one CPU that counts as work in child processes. Helpers such as loggers are rarely idle."""
 LEAST_CHILDRENS_WORK = 0.05
 DISK_RATE = 4_096
 LEAST_DISK = 65_536
@@ -39,7 +39,7 @@ class Use(NamedTuple):
     threads: dict[int, float]
     """Seconds of processor time, by thread."""
     children: dict[int, float]
-    """The same for the threads of its child processes."""
+    """CPU seconds used by the worker's child processes, by thread."""
     disk: int
     """Bytes read and written."""
     faults: int

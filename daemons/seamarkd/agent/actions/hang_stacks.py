@@ -120,7 +120,10 @@ class HangFinder:
             await self._explain(job, incarnation, pid, page, why, locked=locked)
 
     async def ask_launched(self, job: str, incarnation: str, launched: LaunchedRanks, why: str) -> None:
-        """The same for the ranks below a worker. If none answers, this agent looks at the first one."""
+        """Requests stack traces from the ranks that a worker has launched.
+
+        If none responds, the agent inspects the first rank itself and logs ``why`` with its findings.
+        """
         with contextlib.suppress(ValueError):
             if ranks := launched.living():
                 asked = (self._ask(job, incarnation, rank.watch.page, str(rank.listed.rank)) for rank in ranks)

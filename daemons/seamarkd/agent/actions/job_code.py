@@ -117,7 +117,7 @@ class CodeChecks:
 
     @staticmethod
     async def _digest(job: Job, running: RunningJob, keeper: Ready) -> str:
-        """Of the Seamark that a new worker of this keeper would have."""
+        """Returns the digest of the Seamark code that a new worker of this fork server would run."""
         if not keeper.copied and running.replaced_under != keeper.pid:
             is_older = running.adopted and keeper.code == UNKNOWN
             if await was_replaced(job.spec, keeper.start_time, is_older=is_older):

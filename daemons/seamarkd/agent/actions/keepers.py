@@ -67,7 +67,7 @@ class Keepers:
         self._code_directory = code_directory
         self._loop = asyncio.get_running_loop()
         self.worker_environment: Callable[[str], dict[str, str]] = lambda job: {}
-        """That of one of a job's workers."""
+        """Returns the environment of one of the given job's workers."""
 
     def of(self, job: str) -> RunningJob:
         """The job with its keeper. Starts the keeper if there is none."""

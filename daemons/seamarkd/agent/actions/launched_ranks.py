@@ -36,7 +36,7 @@ class Rank(NamedTuple):
 
 
 class LaunchedRanks:
-    """Those of one worker.
+    """Monitors the ranks that a launcher has started under one worker.
 
     Args:
         pid, pidfd, page: the worker's, which the caller closes.
@@ -64,7 +64,7 @@ class LaunchedRanks:
         return min(self._ranks.values(), key=lambda rank: rank.listed.rank).watch.page
 
     def living(self) -> list[Rank]:
-        """Those that have not ended, by rank."""
+        """Returns the launched ranks that are still running, sorted by rank."""
         self.follow_list()
         found = (rank for rank in self._ranks.values() if rank.listed not in self._ended)
         return sorted(found, key=lambda rank: rank.listed.rank)

@@ -18,7 +18,7 @@ AT_ONCE = 50
 
 
 async def unreachable(addresses: Mapping[str, str]) -> list[str]:
-    """Those of the nodes to which no connection came about. ``addresses``: by node.
+    """Returns the nodes that this agent could not connect to. ``addresses`` maps each node to its address.
 
     A node that refuses the connection is reachable: only its agent is down.
     """

@@ -124,7 +124,7 @@ class AgentSockets:
         self.lighthouse_heard_at: float | None = None
         """When the last message of the lighthouse came, by the loop's clock; None before the first one."""
         self.on_coordinator: list[Callable[[Message], None]] = []
-        """These get each message of the coordinator, before the rules do."""
+        """Callbacks that receive each message from the coordinator before the agent's rules do."""
         self.local_command: JobSpec | None = None
         """The job as it was started on this host, if each host has its own ``seamark run``."""
         self.name_taken: asyncio.Future[str] = self._loop.create_future()

@@ -108,7 +108,7 @@ def _numbers(cpus: Iterable[Cpu]) -> frozenset[int]:
 
 
 def with_visible_gpus(topology: Topology, names: Sequence[str] | None) -> Topology:
-    """The same host with only the GPUs of these names, in their order; None stands for all GPUs."""
+    """Returns ``topology`` restricted to the GPUs in ``names``, in that order. None selects all GPUs."""
     return topology if names is None else Topology(topology.cpus, tuple(_node_of(topology, name) for name in names))
 
 

@@ -51,7 +51,7 @@ def job_environment(env: Mapping[str, str], gpus: AgentGpus, assigned: Sequence[
 
 
 def with_single_gpu(env: Mapping[str, str], variables: Sequence[str], local_rank: int) -> dict[str, str]:
-    """The same environment for a rank that sees only the GPU of its local rank; none if there are too few."""
+    """Returns ``env`` with only the GPU of ``local_rank`` visible, or with no GPU if there are too few."""
     names = named_gpus(env, variables)
     return _showing(env, variables, [str(local_rank)] if names is None else names[local_rank : local_rank + 1])
 

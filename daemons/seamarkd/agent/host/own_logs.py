@@ -99,7 +99,7 @@ def identity_of(path: Path) -> str:
 
 
 def is_own_open(path: Path, descriptor: int) -> bool:
-    """The same for an open file. ``path`` is the one that it was opened by."""
+    """Returns whether Seamark created the open file ``descriptor``, which was opened as ``path``."""
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         return False
     return _is_private(path.parent) or _mark(path, descriptor).exists()

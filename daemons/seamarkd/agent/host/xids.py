@@ -33,13 +33,17 @@ OF_HARDWARE = {
     156: "a part of it was retired",
     158: "a fatal timeout",
 }
-"""Those for which NVIDIA's Xid catalog asks for a reset or a reboot, but for two that healthy GPUs have too: programs
-cause 109, and a link that goes to sleep 155. Whenever the driver itself wants a reset, it adds Xid 154."""
+"""The Xids that indicate a hardware failure, with their descriptions.
+
+These are the Xids for which NVIDIA's catalog recommends a reset or reboot, except for two that also occur on healthy
+GPUs: 109, caused by programs, and 155, caused by a link going to sleep. Whenever the driver itself requires a reset, it
+also logs Xid 154.
+"""
 OF_NEW_NVLINKS = range(144, 151)
 """Their line says whether they are fatal."""
 RECOVERY_ACTION = 154
 MOST_RECORDS = 50_000
-"""Of one look at the log. Some drivers write without end."""
+"""The maximum number of records read in one scan of the kernel log. Some drivers log endlessly."""
 RECORD_BYTES = 8_192
 
 # With MIG, the numbers of the instances follow the address.

@@ -140,13 +140,13 @@ class Reading(NamedTuple):
     traced: bool = False
     """A debugger holds it."""
     worked: bool = False
-    """It has worked visibly since the last look."""
+    """Whether the worker has shown activity since the last check."""
     given_up: int = -1
     """The last iteration that the job has given up."""
     is_writing: bool = False
-    """It writes a checkpoint of Seamark."""
+    """Whether the worker is writing a Seamark checkpoint."""
     is_patient: bool = False
-    """Its step has come to a line that may be slow, and has the longer idle timeout."""
+    """Whether the worker's step has reached a potentially slow line, so that the longer idle timeout applies."""
 
     @classmethod
     def of(cls, page: ProgressPage, *, stopped: bool, traced: bool, worked: bool, given_up: int) -> Reading:

@@ -48,7 +48,7 @@ class Worker(Struct):
     hang: str = ""
     """Why the agent ends this worker: it hangs."""
     orphan: bool = False
-    """Its keeper was killed, and the agent watches it directly."""
+    """Whether the worker's fork server was killed, so that the agent monitors the worker directly."""
     status: int | None = None
     failed_starts: int = field(default=0, name="in_vain")
     """How many processes in a row failed in this place before they made progress."""
@@ -68,7 +68,7 @@ class Job(Struct):
     losses: list[MemberLost] = field(default_factory=list)
     """Losses since the last quorum. The agent reports them again to a lighthouse that was restarted."""
     store_loss: StoreLost | None = None
-    """The same for the loss of the job's TCPStore."""
+    """The loss of the job's TCPStore since the last quorum, reported again if the lighthouse restarts."""
     allowance: int = 0
     """How many workers the agent may still replace without asking the coordinator."""
     store: StoreAddress = field(default_factory=StoreAddress)

@@ -42,7 +42,7 @@ CLOCK_FIELDS = frozenset(
     {"uptime", "beat_age", "running_for", "lateness", "dropped_ago", "refused_ago", "wall_clock", "clock"}
     | {"age", "still_for"}
 )
-"""These differ in any two answers, so a difference in them alone is no change."""
+"""Status fields that differ between any two responses, and are ignored when detecting changes."""
 
 
 @click.command()
@@ -165,7 +165,7 @@ def as_data(coordinator: CoordinatorStatus | str, lighthouse: LighthouseStatus |
 
 
 def without_clocks(value: Any) -> Any:
-    """The same data without the fields that change with time alone."""
+    """Returns nested status data without the fields that change merely because time passes."""
     if isinstance(value, dict):
         return {key: without_clocks(item) for key, item in value.items() if key not in CLOCK_FIELDS}
     if isinstance(value, list):

@@ -18,7 +18,7 @@ from seamarkd.coordinator.model.effects import Effect
 from seamarkd.coordinator.model.job import Job
 
 BYTES_PER_SECOND = 16 << 20
-"""Of all logs together."""
+"""The rate limit for forwarding logs, shared by all logs."""
 BURST = 1 << 20
 PATIENCE = 0.9
 """Seconds after which a repeated question gets an answer without the nodes that are silent. Who asks repeats a question

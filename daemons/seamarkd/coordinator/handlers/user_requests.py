@@ -245,7 +245,7 @@ def _listed(job: JobStatus, room: int) -> JobStatus:
 
 
 def _with_grace(effect: Effect, grace: float) -> Effect:
-    """The same effect; in an order to stop workers, they get so many seconds to end."""
+    """Returns ``effect``, with the grace period set to ``grace`` seconds if it sends ``StopWorkers``."""
     if isinstance(effect, Send) and isinstance(effect.message, StopWorkers):
         return replace(effect, message=replace(effect.message, grace=grace))
     return effect

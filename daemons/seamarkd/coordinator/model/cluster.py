@@ -106,7 +106,7 @@ class Node(Struct):
     refused_at: dict[str, float] = field(default_factory=dict)
     """By reason: when the latest of them was refused."""
     told_jobs: bool = False
-    """Its agent has told which jobs run there. Only a coordinator that was restored from a copy asks for this."""
+    """Whether the node's agent has reported its jobs. Only a coordinator restored from a copy requests this."""
     introduced_at: float = 0.0
     gpus: NodeGpus | None = None
     problems: list[str] = field(default_factory=list)

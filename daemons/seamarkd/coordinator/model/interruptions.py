@@ -18,7 +18,10 @@ UNPUBLISHED = "the ranks have restarted in process; the lighthouse has ended bef
 
 
 def cause_of_restart(now: float, job: Job, sentence: str, *, drains: bool = False) -> Failure:
-    """Of all workers: the first rank that has failed. If none has, the job's ``sentence`` says why."""
+    """Returns the cause of a restart of all workers, which is the failure of the first failed rank.
+
+    If no rank has failed, the job's ``sentence`` gives the reason.
+    """
     slot = next((slot for slot in job.slots if slot.member in job.failed), None)
     if slot is None:
         return of_whole_job(now, job, sentence)

@@ -144,7 +144,7 @@ class Process(Struct):
     started_at: float = 0.0
     """When the coordinator heard of it."""
     route: bytes = b""
-    """Of the agent that has reported it last. Each start of an agent has another one."""
+    """The route to the agent that last reported this process. It changes each time an agent starts."""
 
 
 class Job(Struct):

@@ -99,7 +99,7 @@ def _without(pairs: Sequence[Link], size: int) -> set[str] | None:
 
 
 def connected(nodes: Sequence[str], links: Collection[Link], staying: Collection[str] = ()) -> list[str]:
-    """Those of the nodes that reach each other and all nodes that are ``staying``."""
+    """Returns a subset of ``nodes`` that can reach each other and every node in ``staying``."""
     if not links:
         return list(nodes)
     reach = [node for node in nodes if not any(link(node, other) in links for other in staying)]

@@ -18,8 +18,10 @@ from seamarkd.coordinator.model.cluster import Node
 HELD = 2.0
 """Seconds after its last beat for which a node keeps its name. It beats every half second."""
 HELD_AGAINST_REFUSED = 30.0
-"""The same towards a host that was refused before. systemd starts its agent again and again, and it must not get the
-name while the holder's agent restarts."""
+"""Seconds after its last heartbeat for which a node keeps its name against a previously refused host.
+
+systemd keeps restarting the refused agent, which must not get the name while the holder's agent restarts.
+"""
 IN_FLIGHT = 0.5
 """Seconds after a claim in which a beat proves nothing: an agent that has ended may have sent it before."""
 SHOWN = 300.0

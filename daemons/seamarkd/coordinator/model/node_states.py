@@ -46,7 +46,7 @@ class NodeRecord(Struct, frozen=True):
     """The evidence for which the node is in quarantine, whatever its state; empty if it is not."""
     trial: Trial | None = None
     signs: list[Sign] = []
-    """Its latest faults that may come from the hardware, the oldest first."""
+    """The node's most recent failures that may have been caused by hardware, oldest first."""
     events: list[NodeEvent] = []
     """The latest things that have happened to it, the oldest first."""
 

@@ -31,7 +31,7 @@ LASTING = 300.0
 NEW_PACE_AFTER = 3_600.0
 """Seconds after which a job that has become slower on all ranks, as with longer sequences, has a new usual pace."""
 PEERS = 32
-"""Of a large job, so many ranks stand for the others."""
+"""The number of ranks sampled to represent the other ranks of a large job."""
 POINTS = 240
 MOVES = 50
 

@@ -29,7 +29,7 @@ NO_COPIES = "no other host gets its snapshots, because one has too little memory
 
 
 class JobProtection:
-    """That of one job.
+    """Tracks how much work a failure would cost one job, and whether the job has stalled.
 
     Attributes:
         at_risk, snapshot, warm_spare: as in ``Pace``.

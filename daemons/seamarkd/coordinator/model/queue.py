@@ -17,7 +17,7 @@ def in_order(cluster: Cluster) -> list[Job]:
 
 
 def free_in_turn(cluster: Cluster, now: float, job: Job, free: dict[str, int]) -> tuple[dict[str, int], list[str]]:
-    """Those of the ``free`` slots that no earlier job waits for, and the earlier jobs that wait for the others."""
+    """Returns the ``free`` slots that no earlier job is waiting for, and the earlier jobs waiting for the rest."""
     is_one_host = any(node.user for node in cluster.nodes.values())
     earlier: list[str] = []
     for other in in_order(cluster):

@@ -114,7 +114,7 @@ def _completes(incomplete: Incomplete, report: SaveReport) -> bool:
 
 
 def present_disk(disks: Disks, trainings: Trainings) -> Disk:
-    """That of the present training. A script without one has only its own checkpoints."""
+    """Returns the checkpoint status of the current run. A script without a tracked run has only its own checkpoints."""
     return disks.get(next(reversed(trainings or disks), ""), Disk())
 
 

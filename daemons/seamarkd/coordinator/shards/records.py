@@ -47,7 +47,7 @@ class ShardChanges(Struct):
     """Numbers of the data sets to delete."""
 
     def followed_by(self, later: ShardChanges) -> ShardChanges:
-        """These changes and later ones together."""
+        """Returns these shard changes merged with ``later``, which takes precedence."""
         return ShardChanges(
             job=self.job,
             datasets=self.datasets | later.datasets,

@@ -43,7 +43,7 @@ class PreviousRun(Struct, frozen=True):
     previous_runs: list[str] = []
     """Submission ids of the previous run and the runs before it."""
     argv: list[str] = []
-    """Its script with the arguments."""
+    """The script and arguments of the previous run."""
 
 
 def resumed_datasets(earlier: PreviousRun, resume: Resume, *, independent: bool) -> list[SavedDataset]:

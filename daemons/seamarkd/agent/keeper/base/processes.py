@@ -127,7 +127,10 @@ def kill(pid: int, number: int) -> bool:
 
 
 def kill_group(leader: int, number: int) -> bool:
-    """The same for a process group. A process that was just forked and leads no group yet is signalled alone."""
+    """Sends a signal to a process group and returns whether the target existed.
+
+    A newly forked process that does not lead a group yet is signalled alone.
+    """
     try:
         os.killpg(leader, number)
     except ProcessLookupError:

@@ -122,7 +122,7 @@ class Records:
         return {pid for pid, record in self.living.items() if record.kind == "store"}
 
     def launched_ranks(self) -> dict[int, list[int]]:
-        """The same for the ranks below each living worker that has any."""
+        """Maps the pid of each running worker that has launched ranks to the pids of those ranks."""
         return {pid: ranks for pid, record in self.living.items() if (ranks := record.launched_ranks())}
 
     def workers(self) -> set[int]:

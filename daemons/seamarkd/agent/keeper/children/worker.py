@@ -32,7 +32,7 @@ CHECKPOINT_DIR = "SEAMARK_CHECKPOINT_DIR"
 CHECKPOINT_SECONDS = "SEAMARK_CHECKPOINT_SECONDS"
 
 OWN_LOOPS = "seamark.integrations.own_loops.hooks"
-"""It is loaded if the job has ``--auto-resume``, and its Seamark is new enough."""
+"""The hook module for custom loops, loaded if the job uses ``--auto-resume`` and its Seamark is new enough."""
 
 KEEPER_DIRECTORY = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 

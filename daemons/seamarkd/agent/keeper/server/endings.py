@@ -22,7 +22,7 @@ EXIT_TIMEOUT = "SEAMARK_EXIT_TIMEOUT"
 DEFAULT_SECONDS = 20.0
 """Shorter than the time for which the other ranks wait for a replacement."""
 WORKING_SHARE = 0.01
-"""Of a processor. A destructor that polls for something uses less."""
+"""The fraction of one CPU that counts as work. A destructor that only polls uses less."""
 MOST_PERIODS = 30
 """A thread that waits for a GPU seems to work, so work does not count for ever."""
 FILES_SHOWN = 3

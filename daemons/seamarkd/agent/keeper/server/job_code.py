@@ -20,7 +20,10 @@ DIRECTORY = "SEAMARK_CODE_DIRECTORY"
 COPY = "copy"
 SOURCES = "sources"
 KEEPER_IN_COPY = "agent/seamarkd/agent/keeper"
-"""Its end is as in an installation, because stacks and process lists are searched for that."""
+"""The path of the fork server in the job's copy of Seamark.
+
+It ends like the installed path, because stack traces and process lists are searched for that suffix.
+"""
 UNKNOWN = "unknown"
 """In place of the digest of a Seamark that could not be read, or that a keeper of an earlier release has imported."""
 

@@ -20,7 +20,10 @@ from ..imports.import_log import LOG_BYTES, ImportLog, Step, stamp
 CODE = "\0code"
 """Stands for the directory of the job's Seamark, which differs between nodes. No path has this character."""
 SET_BY_AUTO_RESUME = {"PYTHONPATH", "SEAMARK_LOOPS_DIRECTORY"}
-"""These paths change before the script's first line, and alike in all ranks. They are carried as ``sys.path`` is."""
+"""Environment variables with paths that ``--auto-resume`` changes before the script starts.
+
+They change identically on all ranks, and are transferred in the same way as ``sys.path``.
+"""
 
 
 def pack(steps: Iterable[Step], code_directory: str, argv: list[str]) -> str:

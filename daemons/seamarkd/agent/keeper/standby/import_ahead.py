@@ -58,7 +58,10 @@ PER_START = frozenset((
 PER_PLACE = frozenset((
     "RANK", "ROLE_RANK", "GROUP_RANK", "WORLD_SIZE", "ROLE_WORLD_SIZE", "GROUP_WORLD_SIZE", "SEAMARK_MEMBER",
 ))  # fmt: skip
-"""The same for a standby process on a warm node, in addition: it does not know which node's ranks will come."""
+"""Environment variables that a standby process on a warm node cannot predict, in addition to `PER_START`.
+
+It does not know which node's ranks it will take over, so imports that read them are not run in advance.
+"""
 WITHOUT_CUDA = "PYTORCH_NVML_BASED_CUDA_CHECK"
 """With this variable, `torch.cuda.is_available()` does not start CUDA."""
 

@@ -55,7 +55,7 @@ def with_nul(text: str) -> str:
 
 
 def storable(values: Iterable[Any]) -> list[Any]:
-    """These values as they are stored."""
+    """Returns ``values`` as they are stored in PostgreSQL, with no NUL characters in strings."""
     return [without_nul(value) if isinstance(value, str) else value for value in values]
 
 

@@ -65,7 +65,7 @@ def prepare(run: Callable[[str, Sequence[Any]], list[Any]], place: str) -> None:
 
 
 def own_tables(run: Callable[[str, Sequence[Any]], list[Any]], place: str) -> list[str]:
-    """Those of the coordinator's tables that exist. The arguments are those of ``prepare``.
+    """Returns the names of the coordinator's tables that exist. See ``prepare`` for the arguments.
 
     Raises:
         DatabaseFileError: the tables are another program's, or a newer release's.
