@@ -1,6 +1,6 @@
-"""All guesses about the mistakes of a script. They read its objects and its source, and never change the training.
+"""Heuristic checks for mistakes in a script. They inspect its objects and source, and never affect training.
 
-``untracked`` finds what a loop changes beside its state, with ``reachable`` and ``loop_source``. ``commits``,
-``between_loops`` and ``accelerate_rules`` check a loop of ``call.live``, and ``callbacks`` what a framework's
-checkpoint leaves out.
+``untracked`` finds what a loop changes outside its tracked state, using ``reachable`` and ``loop_source``. ``commits``,
+``between_loops`` and ``accelerate_rules`` check ``call.live`` loops. ``callbacks`` finds state that a framework's
+checkpoint omits.
 """

@@ -1,7 +1,10 @@
-"""The engine of all trainings. ``track``, ``call.live`` and the frameworks' adapters are entries to it.
+"""The snapshot and checkpoint engine behind ``track``, ``call.live`` and the framework integrations.
 
-``training_run`` orders the sources of a state, saves, and stops at SIGTERM. ``save_schedule`` has the rules for when a
-state is saved. ``snapshots`` takes them and holds the ranks' votes, and ``bad_steps`` keeps NaN out of them.
-``intervals`` has the rule for how often, ``pacing`` turns that into steps, and ``step_clock`` measures for both.
-``stalls`` finds ranks with loops of different lengths, and ``trainings`` says which training of a job a call means.
+``training_run`` chooses where to resume from, writes checkpoints, and stops on SIGTERM. ``save_schedule`` decides when
+a checkpoint is due. ``snapshots`` takes snapshots and runs the ranks' votes, and ``bad_steps`` keeps NaN out of
+snapshots.
+
+``intervals`` computes the snapshot interval, ``pacing`` converts it to steps, and ``step_clock`` supplies timings to
+both. ``stalls`` detects ranks whose loops differ in length. ``trainings`` identifies which run of a job a call refers
+to.
 """

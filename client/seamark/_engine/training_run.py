@@ -141,7 +141,10 @@ class TrainingRun:
             return self.prefers_snapshot() or (self._directory is not None and has_saved_state(self._directory))
 
     def meet(self, own: Any) -> list[Any]:
-        """Returns what each rank says. With that they have all accepted the directory, and the training begins."""
+        """All-gathers one object per rank.
+
+        Once it returns, all ranks have accepted the directory and the run starts.
+        """
         told = gather(own)
         self._call.stamp("state_agreed")
         self.training.begin()

@@ -1,4 +1,4 @@
-"""Object storage: a bucket, or a mounted one. Nothing here imports torch.
+"""Access to object storage, directly or through a mounted bucket. This package does not import torch.
 
 Objects are written once under a new name. They are never renamed, appended to, locked, or read while they are open.
 

@@ -1,12 +1,13 @@
-"""The state of a training: from the script's objects to tensors and bytes, and back.
+"""Serializes a run's state from the script's objects to tensors and bytes, and restores it.
 
-``schema`` is the format of a packed state, ``encoding`` turns it into bytes, and ``checksums`` compares tensors.
-``legacy`` reads what only earlier releases have saved. ``loop_state`` is what the engine sees of a training.
+``schema`` defines the packed state format, ``encoding`` converts it to bytes, and ``checksums`` compares tensors.
+``legacy`` reads formats that only earlier releases wrote. ``loop_state`` is the engine's interface to a run's state.
 
-``training_state`` packs and loads models and optimizers, with ``state_dicts``, ``stateful``, ``buffers`` and
-``settings``. ``tracked_state`` adds what a loop without commits needs: ``gradients``, ``ddp_state`` and its position.
-``own_state`` has the small objects of a loop with commits. ``loaders`` and ``random_numbers`` are for both.
+``training_state`` packs and loads models and optimizers, using ``state_dicts``, ``stateful``, ``buffers`` and
+``settings``. For loops without ``live.commit()``, ``tracked_state`` adds ``gradients``, ``ddp_state`` and the loop
+position. For loops with commits, ``own_state`` holds the small objects. Both kinds of loop use ``loaders`` and, for RNG
+state, ``random_numbers``.
 
-``layout`` finds the ranks with equal states, ``resharding`` divides a state among other ranks, and ``transfer`` sends
-one.
+``layout`` finds ranks with identical state, ``resharding`` redistributes a state to a different set of ranks, and
+``transfer`` sends a state between ranks.
 """

@@ -1,4 +1,5 @@
-"""Where a state outlives its process: in the hosts' ``memory`` and on the ``disk``, which have one ``interface``.
+"""Storage backends that let training state outlive its process.
 
-``catalog`` and ``export`` read saved steps without ranks, for ``seamark checkpoints``.
+``memory`` (host memory) and ``disk`` implement the same ``interface``. ``catalog`` and ``export`` read checkpoints
+without running any ranks, for ``seamark checkpoints``.
 """

@@ -1,1 +1,1 @@
-"""The only package that uses torch's private names: tensors, modules, DDP, process groups, NCCL, GPUs, aborts."""
+"""The only package that uses PyTorch's private APIs: tensors, modules, DDP, process groups, NCCL, GPUs, aborts."""

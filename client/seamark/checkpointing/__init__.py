@@ -1,4 +1,4 @@
-"""The parts of `seamark.checkpoints`. Its docstring explains the rules that they follow.
+"""The implementation of `seamark.checkpoints`, whose docstring explains the rules that these modules follow.
 
-``saving`` writes a checkpoint, ``reading`` finds the complete ones, and ``tidying`` removes old ones.
+``saving`` writes a checkpoint, ``reading`` finds complete checkpoints, and ``tidying`` deletes old checkpoints.
 """

@@ -1,1 +1,1 @@
-"""Kinds of failure, how they are recognised, and when a restart helps. Workers and daemons share these rules."""
+"""Rules that classify failures and decide whether a restart can help, shared by workers and daemons."""

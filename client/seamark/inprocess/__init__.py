@@ -1,10 +1,10 @@
-"""Restart in process: the wrapper around a training function and its components, with the names of NVRx.
+"""In-process restart: a wrapper for a training function and its components, with the API names of NVRx.
 
-A script for ``nvidia_resiliency_ext.inprocess`` only needs another import: ``import seamark.inprocess as inprocess``.
-Importing this package imports nothing else; each part is loaded when it is first used.
+A script written for ``nvidia_resiliency_ext.inprocess`` only needs to change its import to ``import seamark.inprocess
+as inprocess``. Importing this package imports nothing else; submodules load on first use.
 
-``restarter`` runs the function again and again. It talks to the agent and interrupts the function through ``_worker``,
-and frees a blocked collective through ``_torch``.
+``restarter`` calls the function again after each failure. It uses ``_worker`` to talk to the agent and interrupt the
+function, and ``_torch`` to abort a blocked collective.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
-"""Training frameworks that continue after a fault. Import only the module of the framework that you use.
+"""Integrations that let training frameworks resume after a failure.
 
-``auto_resume`` waits for the script to import a framework. One that it supports has a ``*_loop`` module with
-all that depends on its private names. That uses ``attached``, which takes snapshots in the framework's loop: of its
-models and optimizers, and of its callbacks' ``attributes``, without the ``frozen`` weights of a pretrained model.
-``deepspeed_engine`` has the state of DeepSpeed under transformers. ``own_loops`` is for a script without
-a trainer. The modules with the frameworks' names are public.
+The modules named after frameworks are public. Import only the module for the framework that you use.
+
+``auto_resume`` waits for the script to import a framework. Each supported framework has a ``*_loop`` module that
+contains all uses of its private APIs. These modules use ``attached`` to take snapshots inside the framework's loop. A
+snapshot includes models, optimizers and the ``attributes`` of callbacks, but not the ``frozen`` weights of a pretrained
+model. ``deepspeed_engine`` handles DeepSpeed state under transformers, and ``own_loops`` handles custom loops that use
+no trainer.
 """

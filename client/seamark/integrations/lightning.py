@@ -235,7 +235,7 @@ class SeamarkCallback(Callback):  # type: ignore[misc] # Lightning may not be in
         self._as_seeded = b""
         """The generators at the begin of the first batch."""
         self._fetcher: Any = None
-        """What had the loaders when the training began."""
+        """Lightning's initial data fetcher, which held the loaders when training started."""
         self._is_shuffled = False
         """Whether a loader shuffles with a generator: then its state does not lead back to the same order."""
         self._first_seed = self._seed

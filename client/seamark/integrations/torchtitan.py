@@ -1,4 +1,4 @@
-"""Lets torchtitan's trainer lose at most one step in a fault, without ``seamark run --auto-resume``::
+"""Resumes torchtitan's trainer from its latest snapshot after a failure, without ``seamark run --auto-resume``::
 
 from seamark.integrations.torchtitan import enable_auto_resume
 

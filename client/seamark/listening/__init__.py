@@ -1,4 +1,4 @@
-"""The parts of ``seamark.FailureListener``."""
+"""The implementation of ``seamark.FailureListener``."""
 
 from __future__ import annotations
 

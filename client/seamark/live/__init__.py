@@ -1,6 +1,7 @@
-"""Live state: after a fault, training goes on from the memory of the ranks that live (``CallWrapper.live``).
+"""Live state: after a failure, training resumes from the memory of the surviving ranks (``CallWrapper.live``).
 
-``live`` is what the script calls, and ``live_state`` what a process keeps through a fault. Then the ranks tell each
-other what they have (``agreement``), and ``plan`` chooses the step and the senders. ``equal_ranks`` finds out which
-ranks can stand in for each other, ``building`` makes the objects of a new process, and ``seeding`` seeds each step.
+``live`` is the API that scripts call, and ``live_state`` holds what a process keeps across a failure. On restart, the
+ranks exchange what state they have (``agreement``), and ``plan`` chooses the step and the sending ranks.
+``equal_ranks`` finds ranks that are replicas of each other, ``building`` constructs the objects in a new process, and
+``seeding`` seeds each step.
 """

@@ -1,4 +1,4 @@
-"""The parts of ``seamark.autorestart``: a monitor that forks a training process and starts it again.
+"""The implementation of ``seamark.autorestart``: a monitor that forks a training process and restarts it.
 
-These modules need the standard library alone, and load fast: they run before torch is imported.
+These modules run before torch is imported, so they use only the standard library and load quickly.
 """

@@ -1,4 +1,5 @@
-"""The parts of ``seamark.Manager``: quorum and votes, process groups across replica groups, and healing.
+"""The implementation of ``seamark.Manager``: quorum, votes, cross-replica process groups, and healing.
 
-``manager_rules`` decides, ``plan`` says which group heals from which, and ``healing`` sends the state.
+``manager_rules`` makes the manager's decisions, ``plan`` chooses the source from which each replica group heals, and
+``healing`` transfers the state.
 """

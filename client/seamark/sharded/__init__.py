@@ -1,4 +1,4 @@
-"""The parts of ``seamark.shards``, ``seamark.batches``, ``seamark.results`` and ``seamark.ShardDataset``.
+"""Implements ``seamark.shards``, ``seamark.batches``, ``seamark.results`` and ``seamark.ShardDataset``.
 
-``leases`` gets shards from the coordinator, and ``results`` says which of the written results count.
+``leases`` leases shards from the coordinator, and ``results`` determines which written results are valid.
 """

@@ -1,1 +1,1 @@
-"""What Seamark keeps in a job's TCPStore: counters, and the state that all ranks share."""
+"""Seamark's data in a job's TCPStore: counters, and the state shared by all ranks."""

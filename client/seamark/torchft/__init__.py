@@ -1,4 +1,4 @@
-"""Training loops written for torchft, on Seamark's replica groups: change ``torchft`` in the imports.
+"""Runs torchft training loops on Seamark's replica groups. Import ``seamark.torchft`` instead of ``torchft``.
 
     from seamark.torchft import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
     from seamark.torchft.local_sgd import DiLoCo

@@ -1,4 +1,5 @@
-"""``seamark.track``: a loop that stays as it is, and goes on after a fault from a snapshot of each rank's own state.
+"""Implements ``seamark.track``, which resumes an unchanged loop from per-rank snapshots after a failure.
 
-``tracked`` is what the script calls. ``pending_state`` holds a restored state until the script comes to its loop.
+``tracked`` is the API that scripts call. ``pending_state`` holds a restored state until the script reaches the
+interrupted loop.
 """

@@ -1,4 +1,5 @@
-"""The part of ``seamark verify`` that runs in the ranks, and the comparison of what they record.
+"""The part of ``seamark verify`` that runs in the ranks, and the comparison of their recordings.
 
-``probe`` records the script's ``objects``, ``comparison`` compares them, and ``guard`` protects the user's files.
+``probe`` records the script's ``objects``, ``comparison`` compares the recordings, and ``guard`` protects the user's
+files.
 """

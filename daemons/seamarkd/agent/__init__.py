@@ -1,10 +1,10 @@
-"""The agent of a node: starts and watches workers, and replaces a dead one at once.
+"""The per-node agent, which starts and monitors workers and immediately replaces any that die.
 
-``main`` starts the ``shell``, which joins the packages below. ``companion`` is the local agent of a single process in a
+``main`` starts the ``shell``, which connects the subpackages. ``companion`` is the local agent of a single process in a
 job without daemons.
 
-    rules      what the agent decides; pure
-    actions    what it does with processes and sockets
-    host       the files, logs and processors of its host
-    keeper     the parent process of a job's workers, which runs in the job's interpreter
+    rules      the agent's decisions, as pure logic
+    actions    operations on processes and sockets
+    host       the host's files, logs and CPUs
+    keeper     the fork server: the parent of a job's workers, which runs in the job's interpreter
 """

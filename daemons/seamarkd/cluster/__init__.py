@@ -1,1 +1,1 @@
-"""What ``scripts/cluster-up.sh`` and ``cluster-down.sh`` need: the ``hostfile``, and the commands for each host."""
+"""Supports ``scripts/cluster-up.sh`` and ``cluster-down.sh`` with a ``hostfile`` parser and per-host commands."""

@@ -1,5 +1,6 @@
-"""Terms and pure rules that several daemons and commands share. Nothing here has a socket.
+"""Definitions and pure rules shared by several daemons and commands. This package uses no sockets.
 
-They concern jobs (``jobs``), failures (``detectors``, ``failure_patterns``, ``worker_exits``), time (``host_clock``,
-``timeline``), events (``event_cursor``), numbers in sentences (``counts``) and what each core returns (``effects``).
+The modules cover jobs (``jobs``), failures (``detectors``, ``failure_patterns``, ``worker_exits``), time
+(``host_clock``, ``timeline``), events (``event_cursor``), counts in messages (``counts``), and the return values of
+each daemon's core (``effects``).
 """

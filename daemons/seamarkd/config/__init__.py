@@ -1,5 +1,6 @@
-"""The settings of daemons and commands.
+"""The configuration of the daemons and commands.
 
-``settings`` defines them, ``loading`` reads them from flags, variables and files, and ``validation`` checks them. The
-other modules find defaults (``directories``, ``slots``, ``default_suite``) or read one kind of value.
+``settings`` defines the settings, ``loading`` reads them from flags, environment variables and files, and
+``validation`` checks them. The other modules compute defaults (``directories``, ``slots``, ``default_suite``) or parse
+one type of value.
 """

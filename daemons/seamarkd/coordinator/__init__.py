@@ -1,4 +1,4 @@
-"""The coordinator: places jobs on nodes, counts their restarts, gives out shards, and keeps all this in a database.
+"""The coordinator, which places jobs on nodes, counts restarts, assigns shards, and persists this in a database.
 
 ``main`` starts the ``shell``, which has the sockets, timers and commits. ``core`` passes each message to a handler, and
 returns effects. Each package below may import those after it, but handlers and storage never import each other.

@@ -1,9 +1,9 @@
-"""The lighthouse: membership, quorum, failure broadcast.
+"""The lighthouse daemon, which tracks membership, forms quorums and broadcasts failures.
 
-``shell`` has the sockets, and ``core`` passes each message to pure rules. ``nodes`` and ``suspicion`` say when a silent
-node is lost. The ranks of a job are a ``group``: ``quorum`` decides whether they may begin an iteration, and
-``group_failures`` which of their failures are published. ``replicas`` does both for replica groups. ``recovery`` is
-what a restarted lighthouse waits for.
+``shell`` owns the sockets, and ``core`` passes each message to pure rules. ``nodes`` and ``suspicion`` decide when a
+silent node is lost. The ranks of a job form a ``group``: ``quorum`` decides whether they may start an iteration, and
+``group_failures`` decides which of their failures are published. ``replicas`` makes both decisions for replica groups.
+``recovery`` defines what a restarted lighthouse waits for.
 """
 
 from __future__ import annotations

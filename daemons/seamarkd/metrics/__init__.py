@@ -1,4 +1,4 @@
-"""The daemons' metrics for Prometheus.
+"""The daemons' Prometheus metrics.
 
-``catalogue`` lists them, the module measures of each daemon has their values, and ``page`` serves them.
+``catalogue`` lists the metrics, each daemon's measures module computes their values, and ``page`` serves them.
 """

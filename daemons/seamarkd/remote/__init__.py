@@ -1,4 +1,4 @@
-"""How commands, the web page and torchrun's handler ask the daemons.
+"""Clients through which commands, the web UI and the torchrun handler query the daemons.
 
 client          requests and their answers
 event_feed      the subscription to the lighthouse's events, which event_reader puts in order

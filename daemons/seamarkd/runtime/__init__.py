@@ -1,6 +1,7 @@
-"""What runs a daemon.
+"""Runtime infrastructure shared by the daemons.
 
-``daemon`` has the options, signals and exit codes, ``listener`` and ``channel`` the sockets. ``key_authentication`` and
-``guest_users`` decide who may connect. With several heads, ``lease`` has the rules of leadership, ``leadership`` keeps
-them in PostgreSQL, and ``leading_head`` tells peers which head to listen to. ``job_ports`` chooses free ports.
+``daemon`` handles options, signals and exit codes, and ``listener`` and ``channel`` provide the sockets.
+``key_authentication`` and ``guest_users`` decide who may connect. With several head nodes, ``lease`` defines the rules
+of leader election, ``leadership`` applies them through PostgreSQL, and ``leading_head`` tells peers which head to
+follow. ``job_ports`` chooses free ports.
 """

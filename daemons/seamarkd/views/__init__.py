@@ -1,8 +1,8 @@
-"""What the terminal and the web page show, computed from the daemons' answers. No sockets and no database.
+"""View models for the terminal and the web UI, computed from daemon responses without sockets or a database.
 
-status     what is wrong with a suite, and a record for each daemon, node, job and rank
-failures   failures and other events in words
-pace       a slow job and the rank that it waits for, in words
-accounts   sums of the time of jobs and of the cost of faults
-text       dates, durations, and text of others without control characters
+status     the cluster's problems, and a record for each daemon, node, job and rank
+failures   descriptions of failures and other events
+pace       descriptions of a slow job and its straggler rank
+accounts   totals of job time and of the cost of failures
+text       formats dates and durations, and removes control characters from untrusted text
 """

@@ -1,4 +1,4 @@
-"""``seamark-web``: the suite as a web page, for reading only.
+"""``seamark-web``, a read-only web UI for the cluster.
 
     HTTP            main starts the server with the routes of application; live sends the changes of open pages
     who may read    access, token, visitors

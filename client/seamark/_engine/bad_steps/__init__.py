@@ -1,5 +1,5 @@
-"""Keeps a bad step out of snapshots and checkpoints.
+"""Keeps steps that produce NaN or inf out of snapshots and checkpoints.
 
-``guard`` checks each state with ``finite``, the pure rules in ``verdicts`` say what follows, and ``skipping`` leaves an
-update out.
+``guard`` checks each state using ``finite``, the pure rules in ``verdicts`` decide how to respond, and ``skipping``
+skips an optimizer update.
 """

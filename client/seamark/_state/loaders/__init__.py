@@ -1,5 +1,6 @@
-"""The position of a rank in its data, and the way back to it.
+"""Tracks each rank's position in its data and restores that position on resume.
 
-``batches`` follows any iterable, and ``positions`` has those of all ranks. ``passes`` follows the DataLoaders behind an
-iterable, with their ``workers`` and ``counters``. ``process_loaders`` has the loaders that are no part of a position.
+``batches`` tracks any iterable, and ``positions`` holds the positions of all ranks. ``passes`` tracks the DataLoaders
+underlying an iterable, with their ``workers`` and ``counters``. ``process_loaders`` covers the loaders that are not
+part of a position.
 """

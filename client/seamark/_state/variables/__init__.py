@@ -1,11 +1,11 @@
-"""What a loop changes beside the states of its models and optimizers: variables, attributes, items, tensors.
+"""Saves the variables, attributes, items and tensors that a loop changes outside its models and optimizers.
 
-A new process runs the script's set-up again, and so has most objects already. The ``baseline`` is what the variables
-lead to when the loop begins, and a snapshot has only what has changed since. So a data set costs nothing, and a new
-process keeps its own files, devices and arguments.
+A restarted process runs the script's setup again, which recreates most objects. ``baseline`` records the objects
+reachable from the variables when the loop starts, and a snapshot stores only the changes since then. An unchanged
+dataset therefore costs nothing, and a new process keeps its own files, devices and arguments.
 
-``scopes`` reads and sets the variables, and ``liveness`` leaves out those that are never read again. ``kinds`` sorts
-objects, and ``watches`` finds changes in large ones. ``writer`` turns the changes into plain data, whose format it
-describes, and ``reader`` applies them, with ``functions`` for closures. ``clocks`` keeps timers running, and
-``variables`` puts all this together.
+``scopes`` reads and sets variables, and ``liveness`` excludes variables that are never read again. ``kinds`` classifies
+objects, and ``watches`` detects changes in large objects. ``writer`` serializes the changes and documents their format.
+``reader`` applies them, using ``functions`` for closures. ``clocks`` keeps timers running, and ``variables`` combines
+these modules.
 """

@@ -1,6 +1,7 @@
-"""Checkpoints of a training, for the case that no host has its state in memory any more.
+"""Checkpoints, from which a run resumes when no host has its state in memory.
 
-``disk_storage`` divides a state into parts and writes them, and ``reader`` finds the newest step that has all its
-parts. Both use a ``state_directory``: a ``directory`` of files, or an ``object_directory`` in a bucket or on a mount.
-``snapshot_files`` and ``snapshot_places`` are for the last save, and ``rollback`` is for ``--resume-step``.
+``disk_storage`` splits a state into parts and writes them, and ``reader`` finds the latest step for which all parts
+exist. Both use a ``state_directory``, which is either a ``directory`` of files or an ``object_directory`` in a bucket
+or on a mount. ``snapshot_files`` and ``snapshot_places`` store emergency checkpoints, and ``rollback`` implements
+``--resume-step``.
 """

@@ -1,10 +1,9 @@
-"""Snapshots: each rank copies its state into memory that outlives its process.
+"""In-memory snapshots: each rank copies its state into host memory that outlives its process.
 
-``memory_storage`` is what the engine calls, and ``index`` gets a state back after a fault. ``slots`` and
-``description`` are the format,
-``packing`` gives each tensor its place, ``copying`` fills a slot, and ``mirror`` sends
-it to another host.
+The engine calls ``memory_storage``, and ``index`` retrieves a state after a failure. ``slots`` (the staging buffers)
+and ``description`` define the format. ``packing`` assigns each tensor an offset, ``copying`` fills a buffer, and
+``mirror`` replicates it to another host.
 
-The rules are pure: ``retention`` says which steps are kept and restored, ``sharing`` which rank keeps a tensor that
-several have, and ``limits`` how much memory all this may take.
+The policies are pure: ``retention`` decides which steps are kept and restored, ``sharing`` which rank stores a
+replicated tensor, and ``limits`` how much memory snapshots may use.
 """

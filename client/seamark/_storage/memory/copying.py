@@ -26,7 +26,10 @@ from seamark._storage.memory.packing import HOST, Arrangement, Keeping, Run
 from seamark._storage.memory.slots import SnapshotSlot
 
 MOST_PIECES = 160
-"""Each piece takes four launches, and a stream with about 1,000 makes the host wait."""
+"""The maximum number of chunks in which a GPU copies a state.
+
+Each chunk takes four launches, and CUDA blocks the host once about 1,000 launches are queued on a stream.
+"""
 
 
 def gpu_piece_bytes(state_bytes: int) -> int:

@@ -1,1 +1,4 @@
-"""Evidence of hangs: whether a process works, and where it is. A worker collects some of it, and its agent the rest."""
+"""Collects evidence of hangs: whether a process is active, and which code it is running.
+
+The worker collects part of the evidence, and its agent collects the rest.
+"""

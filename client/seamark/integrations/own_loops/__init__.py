@@ -1,12 +1,12 @@
-"""``--auto-resume`` for a script with a custom loop.
+"""Implements ``--auto-resume`` for scripts with a custom training loop.
 
-rewriting       gives the loops in the user's files a call of ``hooks``, which imports no torch
-packages        finds such loops in installed packages, and caches their rewritten code
-original_code   hides these calls from libraries that read bytecode
-tracker         follows the loops that run, each as a ``level``, until an optimizer steps in them
-meeting         finds out whether all ranks train in that loop
-training        takes the snapshots, and leads a new process back through the loops
-iterators       follows ``next()``
-replay_check    compares a repeated step with its first time
-unseen_updates  notices updates that call no optimizer's hooks
+rewriting       instruments loops in the user's files with calls to ``hooks``, which does not import torch
+packages        finds loops in installed packages, and caches their instrumented code
+original_code   hides the instrumentation from libraries that read bytecode
+tracker         tracks each running loop as a ``level`` until an optimizer steps inside it
+meeting         determines whether all ranks train in the same loop
+training        takes snapshots, and fast-forwards a restarted process through the loops
+iterators       tracks calls to ``next()``
+replay_check    compares a repeated step with its first execution
+unseen_updates  detects weight updates that bypass the optimizer hooks
 """

@@ -1,9 +1,10 @@
-"""The snapshots of a script's own loops, and the way back into them.
+"""Takes snapshots in a script's custom loops, and resumes those loops after a failure.
 
-A snapshot can be taken at the top of the first turn after an update, in whichever loop that is. A new process runs the
-script up to the outermost loop. There it leaves out the earlier turns, and gets the small state of the top of the saved
-turn. The code up to the next inner loop then runs again, and makes the files, bars and loaders that no snapshot has.
-At the innermost loop the whole state is loaded, so nothing counts twice.
+A snapshot can be taken at the start of the first iteration after ``optimizer.step()``, in whichever loop that is. A
+restarted process runs the script up to the outermost loop, skips the completed iterations, and restores the small
+values saved at the start of the interrupted iteration. The code up to the next inner loop then runs again and recreates
+the files, progress bars and loaders that snapshots do not contain. The full state is loaded at the innermost loop, so
+nothing is counted twice.
 """
 
 from __future__ import annotations

@@ -1,19 +1,19 @@
-"""Makes a script that ``--auto-resume`` starts again the same *run*, with a custom loop or with a trainer.
+"""Makes a script restarted by ``--auto-resume`` continue the same *run*, with a custom loop or a trainer.
 
-A run begins with the first job of a command, and ends when the script has finished. Only the last two modules import
-torch.
+A run starts with the first job of a command and ends when the script finishes. Only ``trainings`` and ``time_stamps``
+import torch.
 
-names         pure rules: the identity of a run, and names with a time or a number in them
-record        the stored format: what has happened in the run
-directory     finds, locks and removes the directory with the record
-journal       rules: which files are outputs, and what a repeated set-up sees of them
-outputs       applies these rules in one process, and records its writes
-file_hooks    brings the script's calls there
-logs          cuts logs back to the restored step
-versions      notices other writers, and keeps the files that repeated code reads
-loggers       continues the runs of Weights & Biases, MLflow and TensorBoard
-fingerprint   rules: whether a saved state belongs to this run
-run           the run of this process, from the start of the script to its exit
-trainings     what all ranks do together when a training starts
-time_stamps   gives variables with the time of the set-up their first values
+names         pure rules for a run's identity, and for names that contain a time or a number
+record        the stored format of the run's history
+directory     finds, locks and removes the directory that holds the record
+journal       decides which files are outputs, and what setup code sees of them when it runs again
+outputs       applies the journal's rules in one process, and records its writes
+file_hooks    routes the script's file operations to ``outputs``
+logs          truncates logs to the restored step
+versions      detects other writers, and preserves the files that repeated code reads
+loggers       resumes Weights & Biases, MLflow and TensorBoard runs
+fingerprint   decides whether a saved state belongs to this run
+run           manages this process's run, from the start of the script to its exit
+trainings     the collective operations at the start of a training loop
+time_stamps   restores the original values of variables that hold a timestamp taken during setup
 """

@@ -1,4 +1,4 @@
-"""torchft's transports of a state. A loop may make one, but Seamark sends states in its own way."""
+"""Stand-ins for torchft's checkpoint transports. A script may construct one, but Seamark uses its own transport."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""What an agent does: it starts, watches and stops processes, and talks to the other daemons.
+"""The agent's side effects: starting, monitoring and stopping processes, and talking to the other daemons.
 
-A worker is started by ``start_workers`` through ``keeper_client``. ``death_watch`` sees its death, ``exits`` reports
-its status, and ``effort`` and ``hang_stacks`` look for hangs. ``recovery`` finds the jobs again after a restart of
-the agent, and ``orphans`` watches the workers of a keeper that was killed. ``job_code`` holds back workers whose
-Seamark is not that of their job. ``warm_spares`` prepares this node for jobs that run elsewhere.
+``start_workers`` starts a worker through ``keeper_client``. ``death_watch`` detects its death, ``exits`` reports its
+exit status, and ``effort`` and ``hang_stacks`` detect hangs. ``recovery`` rediscovers jobs after the agent restarts,
+and ``orphans`` monitors workers whose fork server was killed. ``job_code`` holds back workers whose Seamark code
+differs from their job's. ``warm_spares`` prepares this node as a spare for jobs running elsewhere.
 """

@@ -1,7 +1,7 @@
-"""What an agent keeps and checks on its host: files, logs, health, processors.
+"""Host resources that the agent manages and checks: files, logs, health and CPUs.
 
-``state_directory`` has the records for the next agent, and ``leftovers`` finds processes without a record.
-``directory_watch`` finds directories that hang.
-``availability`` says whether the node takes workers, also by ``xids``; ``binding`` and ``gpus`` what a rank gets of it.
-``preemption_notice`` finds out when the host is taken away, in a cloud through ``metadata_services``.
+``state_directory`` stores records for the next agent process, and ``leftovers`` finds processes that have no record.
+``directory_watch`` detects unresponsive directories. ``availability`` decides whether the node accepts workers, taking
+``xids`` into account. ``binding`` and ``gpus`` determine a rank's CPUs and GPUs. ``preemption_notice`` detects that the
+host is being preempted, using ``metadata_services`` in a cloud.
 """

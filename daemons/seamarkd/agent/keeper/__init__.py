@@ -1,4 +1,4 @@
-"""The keeper: the parent process of all workers of one job on one node.
+"""The keeper: a fork server that is the parent process of all workers of one job on one node.
 
     <the job's python> keeper/__main__.py --socket PATH --job NAME [--linger SECONDS] [--preload MODULE,...]
 

@@ -1,6 +1,6 @@
-"""What an agent decides: pure rules, without sockets, processes and clocks.
+"""The agent's decision logic: pure rules that use no sockets, processes or clocks.
 
-``core`` takes each message, and returns ``effects``. ``workers`` decides which worker starts, ends or is replaced,
-``hang`` when one hangs, ``spares`` which keepers wait for jobs of other nodes and when ranks leave for such a one, and
-``reports`` repeats what the other daemons have not acknowledged.
+``core`` handles each message and returns ``effects``. ``workers`` decides which workers to start, stop or replace, and
+``hang`` decides when a worker is hung. ``spares`` decides which fork servers stand by for other nodes' jobs, and when
+ranks move to a spare. ``reports`` resends reports that the other daemons have not acknowledged.
 """

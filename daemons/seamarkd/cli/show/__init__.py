@@ -1,4 +1,4 @@
-"""Commands that only read. Each has a module of its name, and some have helpers.
+"""The read-only ``seamark`` commands. Each is in a module of the same name, and some have helper modules.
 
     status     status_tables draws the report, and watch waits for changes
     why        history gets the records, why_output prints them, and perfetto writes them as a trace

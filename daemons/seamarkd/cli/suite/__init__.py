@@ -1,5 +1,6 @@
-"""Commands for the daemons of this host: ``up``, ``down``, ``restart``, ``leave`` and ``restore``.
+"""Commands that manage this host's daemons: ``up``, ``down``, ``restart``, ``leave`` and ``restore``.
 
-``supervisor`` talks to supervisord, ``programs`` has what the commands share, and ``file_conflicts`` keeps supervisord
-from overwriting other files. ``installation`` saves the settings and the ``systemd`` unit, as ``written_files``.
+``supervisor`` talks to supervisord, ``programs`` contains code shared by the commands, and ``file_conflicts`` prevents
+supervisord from overwriting unrelated files. ``installation`` saves the settings and the ``systemd`` unit through
+``written_files``.
 """

@@ -1,5 +1,5 @@
-"""``seamark verify``: tests whether a script really survives a fault.
+"""Implements ``seamark verify``, which tests whether a script resumes correctly after a failure.
 
-``command`` plans the ``runs`` without and with kills, each in a ``scratch`` copy of the user's directories, and
-``report`` judges them. What runs inside the ranks is in ``seamark.verifying``.
+``command`` plans ``runs`` with and without kills, each in a ``scratch`` copy of the user's directories, and ``report``
+evaluates the results. The code that runs inside the ranks is in ``seamark.verifying``.
 """

@@ -1,7 +1,7 @@
-"""Handlers change the coordinator's state after a message or a timer, and return effects. They have no sockets.
+"""Handlers that update the coordinator's state on a message or timer and return effects. They use no sockets.
 
-``lifecycle`` has the states of a job, and the other handlers ask it for each change. They are named after what they
-handle: ``user_requests``, ``worker_reports``, ``lighthouse_events``, ``nodes``, ``shard_requests`` and so on. Where a
-decision is hard, a pure rule makes it: ``failures`` carries out ``model.policy``, ``reachability`` carries out
-``model.links``, and after a restore ``inventory`` carries out ``adoption``.
+``lifecycle`` is the job state machine, and the other handlers request every transition from it. Handlers are named
+after their input: ``user_requests``, ``worker_reports``, ``lighthouse_events``, ``nodes``, ``shard_requests`` and so
+on. Complex decisions are delegated to pure rules: ``failures`` applies ``model.policy``, ``reachability`` applies
+``model.links``, and after a restore ``inventory`` applies ``adoption``.
 """

@@ -1,6 +1,6 @@
-"""The shards of a job. Nothing here knows nodes, sockets or the job itself.
+"""Tracks the data shards of a job, independently of nodes, sockets and the job itself.
 
-``service`` answers the ranks from a ``ledger`` for each data set. After a failure, ``classification`` finds its kind,
-``retry`` decides, and ``failures`` applies that to the ledger. ``records`` is what the database stores, and ``resume``
-says which of it the next run takes over.
+``service`` answers the ranks' requests from one ``ledger`` per dataset. After a failure, ``classification`` determines
+its kind, ``retry`` decides how to respond, and ``failures`` applies the decision to the ledger. ``records`` defines
+what the database stores, and ``resume`` decides which records the next run inherits.
 """

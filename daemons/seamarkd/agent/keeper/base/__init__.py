@@ -1,4 +1,4 @@
-"""What all parts of the keeper build on. The agent uses most of it too.
+"""Utilities shared by all parts of the fork server (the keeper). The agent also uses most of them.
 
 requests    reading the values in a request
 records     the processes that were started, and their progress pages

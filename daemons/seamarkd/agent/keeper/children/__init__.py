@@ -1,4 +1,4 @@
-"""The processes that the keeper starts, from their fork or exec to their exit.
+"""Code that runs in the children of the fork server (the keeper), from fork or exec until exit.
 
 child_process  fork and exec
 worker         running a script as `__main__`

@@ -1,7 +1,7 @@
-"""What the keeper imports for its workers, and what happens when a worker imports.
+"""Preloads modules in the fork server (the keeper), and observes the imports of its workers.
 
-preload          importing modules before workers start; whether workers can be forked then
-first_import     thread counts and variables that a script sets before it imports torch
-import_recorder  a worker describes its imports, up to the first one whose time matters
-import_log       the memory with that description
+preload          imports modules before workers start, and checks that forking is still safe
+first_import     handles thread counts and environment variables that a script sets before importing torch
+import_recorder  records a worker's imports, up to the first one whose timing matters
+import_log       the memory that holds the recorded imports
 """

@@ -1,4 +1,4 @@
-"""The keeper's own process: it answers the agent, starts processes, and sees them end.
+"""The main process of the fork server (the keeper), which serves the agent, starts processes and reaps them.
 
 loop        the event loop: requests, exits, deadlines
 connection  the keeper's socket and the packets

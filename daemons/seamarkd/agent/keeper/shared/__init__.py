@@ -1,4 +1,4 @@
-"""The modules that the keeper shares with the client library.
+"""Modules that the fork server (the keeper) shares with the client library.
 
 The job's interpreter may have no Seamark, or another release. So this package loads them by path, from the client that
 was installed with this keeper. They may import only the standard library and, by relative imports, each other.

@@ -1,6 +1,6 @@
-"""Standby processes, which are forked in advance and make a worker's imports before they replace it.
+"""Standby processes, which are forked in advance and run a worker's imports so that they can replace it.
 
-pool             the process of each rank that waits to replace its worker
-import_ahead     it repeats the imports that the worker has recorded
-foreign_imports  those imports on their way to a warm node
+pool             keeps a standby process for each rank
+import_ahead     replays a worker's recorded imports in its standby process
+foreign_imports  transfers recorded imports to a warm spare node
 """
