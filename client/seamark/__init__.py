@@ -1,6 +1,6 @@
 """Seamark keeps distributed PyTorch training alive when processes or hosts fail.
 
-After a fault of any rank, this loop goes on at the step that was interrupted:
+After a failure on any rank, this loop resumes from its latest snapshot:
 
     state = seamark.track("ckpt", model=model, optimizer=optimizer)
     for step in state.steps(10_000):
@@ -11,16 +11,16 @@ Start the script with ``seamark run --standalone --nproc-per-node 4 train.py``. 
     help(...)                        what it is for
     seamark.track                    a loop that resumes from snapshots; it returns a seamark.Tracked
     seamark.Wrapper                  restarts a function in the same process after faults and hangs
-    seamark.unwrapped                the same function for --restart-policy any-failed
+    seamark.unwrapped                runs a Wrapper-style function under --restart-policy any-failed
     seamark.CallWrapper              what the training function receives: rank, store, ping()
     seamark.checkpoints              checkpoints that survive crashes
-    seamark.section                  time limits for parts of the training
-    seamark.on_preemption            save a checkpoint when the host goes away; also: preempted
+    seamark.section                  timeouts for sections of the training code
+    seamark.on_preemption            save a checkpoint when the host is preempted; also: preempted
     seamark.batches                  process a data set in batches, each exactly once; results: seamark.results
-    seamark.shards                   the same with your own output; for a DataLoader: seamark.ShardDataset
+    seamark.shards                   lease shards and write your own output; for a DataLoader: seamark.ShardDataset
     seamark.map_failure              how failures are retried; also: report_failure, RuntimeConfig
-    seamark.Manager                  replica groups that train on when one of them dies
-    seamark.torchft                  the same for loops that were written for torchft
+    seamark.Manager                  replica groups that keep training when one of them dies
+    seamark.torchft                  replica groups for loops written for torchft
     seamark.FailureListener          receive the failures of a job in your own program
     seamark.autorestart              restarts without Seamark's daemons, under torchrun or srun
 

@@ -36,7 +36,7 @@ def fork_and_monitor(
     max_restarts: int | None = None,
     insecure: bool = False,
 ) -> None:
-    """Return in a child process, which goes on with the script. The caller becomes its monitor and never returns.
+    """Forks a child that runs the rest of the script. The calling process becomes its monitor and never returns.
 
     The monitor ends with the child's exit code if that is 0 or in ``clean_exit_codes`` (130 follows a
     ``RestartAbort``). Otherwise it forks another child after ``restart_delay`` seconds. The delay doubles with each

@@ -1,4 +1,4 @@
-"""Checkpoints that are complete or don't exist, also after a crash.
+"""Atomic checkpoints: even after a crash, a checkpoint is either complete or absent.
 
     seamark.checkpoints.save("ckpt", step, state)
     newest = seamark.checkpoints.latest("ckpt")

@@ -81,7 +81,7 @@ class RankMonitorClient:
 
     @property
     def hb_timeouts(self) -> HeartbeatTimeouts:
-        """The timeouts of heartbeats. They count outside of a wrapped function."""
+        """The heartbeat timeouts. They apply outside a wrapped function."""
         first = max(FIRST_HEARTBEAT, self._calculated.get(FIRST, 0.0))
         return HeartbeatTimeouts(first, self._calculated.get(NEXT, NEXT_HEARTBEAT), NEXT in self._calculated)
 
@@ -91,13 +91,13 @@ class RankMonitorClient:
         return SectionTimeouts({name: limit for (kind, name), limit in self._calculated.items() if kind == "section"})
 
     def init_workload_monitoring(self, num_warmup_iters: int | None = None) -> None:
-        """Begin to be watched.
+        """Starts hang monitoring for this rank.
 
         Args:
-            num_warmup_iters: accepted and not used.
+            num_warmup_iters: accepted for compatibility and ignored.
 
         Raises:
-            RankMonitorClientError: it has begun already, or this process was not started by Seamark.
+            RankMonitorClientError: monitoring has already started, or this process was not started by Seamark.
         """
         if self._page is not None:
             raise RankMonitorClientError("init_workload_monitoring() was called before: call it once")
@@ -115,7 +115,7 @@ class RankMonitorClient:
             self._page.enter(Phase.WORKING)
 
     def shutdown_workload_monitoring(self) -> None:
-        """End it. A second call does nothing."""
+        """Stops hang monitoring for this rank and closes all open sections. Repeated calls do nothing."""
         if self._page is not None:
             self.end_all_sections()
             if not self._page.wrapped:
@@ -176,9 +176,12 @@ class RankMonitorClient:
         calc_out_of_section: bool = True,
         skip_if_not_ready: bool = False,
     ) -> bool:
-        """Do the same for sections: all that were closed so far, or the selected ones. It counts when one is opened.
+        """Sets each section's timeout to five times its longest duration so far, and at least 5 s.
 
-        The time between two sections has no limit. With ``calc_out_of_section``, the terminal says so.
+        This covers ``selected_sections``, or by default all sections closed so far. A new timeout applies the next time
+        its section is opened. Call it on all ranks; it returns and raises as `calculate_and_set_hb_timeouts` does.
+
+        The time between sections is not limited. Setting ``calc_out_of_section`` prints a warning that says so.
         """
         self._watched()
         if calc_out_of_section:
@@ -221,11 +224,11 @@ class RankMonitorClient:
         return True
 
     def state_dict(self) -> dict[str, Any]:
-        """What a checkpoint has to keep: the calculated timeouts."""
+        """Returns the calculated timeouts, to be stored in a checkpoint."""
         return to_checkpoint(self._calculated)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue with the timeouts of a checkpoint, also of one that was written with NVRx. Call it at any time.
+        """Restores the timeouts from a checkpoint, including one written with NVRx. May be called at any time.
 
         Raises:
             ValueError: a timeout is not a number of seconds.

@@ -91,7 +91,7 @@ class FailureListener:
             raise StopIteration from None
 
     def wait_ready(self, timeout: float | None = None) -> bool:
-        """Wait until the listener misses no later failure, even if the lighthouse is down when it happens.
+        """Waits until all later failures are sure to be delivered, even if the lighthouse is down when they occur.
 
         Failures before that moment may or may not be delivered.
 
@@ -108,7 +108,7 @@ class FailureListener:
         return self._inbox.wait_ready(timeout)
 
     def get(self, timeout: float | None = None) -> Delivery:
-        """The next delivery.
+        """Waits for the listener's next event and returns it.
 
         Args:
             timeout: seconds to wait; None for no limit.

@@ -70,14 +70,14 @@ WITHDRAW_TIMEOUT = 10.0
 
 
 class Quorum(Struct, frozen=True):
-    """The replica groups that take part together, sorted by replica_id, and the id of their quorum."""
+    """The id of a quorum and its participating replica groups, sorted by ``replica_id``."""
 
     quorum_id: int
     participants: list[Replica]
 
 
 class CommitFailures(RuntimeError):
-    """More steps in a row could not be committed than ``max_retries`` allows."""
+    """Raised when more than ``max_retries`` consecutive steps fail to commit."""
 
 
 class ManagedWork:
@@ -87,7 +87,10 @@ class ManagedWork:
         self._future = future
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Wait until it has ended. Always True: ``should_commit`` tells whether the step succeeded."""
+        """Waits for the all-reduce to finish.
+
+        Always returns True; ``should_commit`` reports whether the step succeeded.
+        """
         self._future.wait()
         return True
 
@@ -97,7 +100,9 @@ class ManagedWork:
 
 
 class Manager:
-    """One rank of one replica group. Durations are seconds or ``datetime.timedelta``.
+    """Manages fault-tolerant training for one rank of a replica group.
+
+    Durations are given in seconds or as ``datetime.timedelta``.
 
     Args:
         pg: the process group across replica groups; Gloo by default.
@@ -283,7 +288,7 @@ class Manager:
         target_world_size: int = 0,
         target_min_world_size: int | None = None,
     ) -> Quorum | None:
-        """Start a step: find out which replica groups take part.
+        """Starts a step by forming a quorum of the participating replica groups.
 
         Args:
             allow_heal: whether a group that is behind loads the state of another one.
@@ -495,13 +500,16 @@ class Manager:
         return collectives
 
     def report_error(self, error: Exception) -> None:
-        """Note an error, so that this step is not committed. The next quorum finds out which replicas are alive."""
+        """Records an error so that the current step is not committed.
+
+        The next quorum determines which replicas are alive.
+        """
         if self._error is None:
             self._error = error
             log.warning("replica %s rank %d, step %d: %s", self.replica_id, self._rank, self._step, error)
 
     def errored(self) -> Exception | None:
-        """The first error of this step."""
+        """Returns the first error of the current step, or None."""
         return self._error
 
     def _on_failure(self, event: FailureEvent) -> None:
@@ -522,7 +530,7 @@ class Manager:
     # --- commit --------------------------------------------------------------------------------------------
 
     def should_commit(self, timeout: float | timedelta | None = None) -> bool:
-        """End a step: True if all ranks of this replica group may apply their optimizer's step.
+        """Ends a step, and returns True if all ranks of this replica group may call ``optimizer.step()``.
 
         Raises:
             QuorumTimeout: the other ranks of this replica group did not vote in time, or there was no quorum.
@@ -585,19 +593,22 @@ class Manager:
         return self._batches_committed
 
     def num_participants(self) -> int:
-        """How many replica groups take part, as of the last quorum; 0 before the first one."""
+        """Returns the number of participating replica groups in the last quorum, or 0 before the first quorum."""
         return self._participation[1]
 
     def participating_rank(self) -> int | None:
-        """This group's rank among those that take part, as of the last quorum; None if it is a spare or heals."""
+        """Returns this replica group's rank in the last quorum, or None if it is a spare or healing."""
         return self._participation[0]
 
     def is_participating(self) -> bool:
-        """Whether this replica group's tensors count, as of the last quorum."""
+        """Returns whether this replica group contributes to all-reduces, as of the last quorum."""
         return self._participation[0] is not None and not (self._healing and self._use_async_quorum)
 
     def shutdown(self) -> None:
-        """Leave the job, so that the others don't wait, and end all threads. A second call does nothing."""
+        """Leaves the job, so that other replica groups do not wait, and stops all threads.
+
+        Repeated calls do nothing.
+        """
         if os.getpid() != self._pid:
             return  # a forked child has its parent's sockets
         with self._closing_lock:

@@ -75,7 +75,7 @@ class RuntimeConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> RuntimeConfig:
-        """Make one from the result of ``to_dict``, or a part of it. Missing fields get their defaults.
+        """Creates a `RuntimeConfig` from all or part of a ``to_dict`` result. Missing fields get their defaults.
 
         Args:
             values: by name. ``schema_version`` may be missing, or that of an older release.

@@ -21,19 +21,19 @@ _words = functools.lru_cache(maxsize=1_024)(name_words)
 
 
 class section:  # noqa: N801 - it reads as a statement, like contextlib.suppress
-    """Limit the time of a part of the training::
+    """A context manager that applies a timeout to a section of the training code::
 
         with seamark.section("forward", timeout=30.0):
             loss = model(batch)
 
-    If the block takes longer, this rank is interrupted, and all ranks restart in process. If it can't be interrupted,
-    it is killed after the time between the wrapper's ``soft_timeout`` and ``hard_timeout``. In a section with a timeout
-    the wrapper's own timeouts don't count. You can nest sections, and each open one is watched, up to 16. Without an
-    agent a section does nothing.
+    If the block exceeds its timeout, this rank is interrupted and all ranks restart in process. A rank that cannot be
+    interrupted is killed after a further ``hard_timeout - soft_timeout``, as set on the wrapper. The wrapper's own
+    timeouts do not apply inside a section that has a timeout. Sections can be nested, and up to 16 open sections are
+    monitored. Without an agent, a section has no effect.
 
     Args:
-        name: for people; the first 48 bytes are kept.
-        timeout: seconds; None for no limit of its own.
+        name: a human-readable label, truncated to 48 bytes.
+        timeout: the limit in seconds, or None if the section has no limit of its own.
 
     Raises:
         ValueError: the timeout is not above 0.

@@ -1,4 +1,4 @@
-"""Shards through a DataLoader: its workers read ahead, and a batch counts once the trainer has used it.
+"""Loads shards through a DataLoader, whose workers prefetch. A batch is done only once the trainer has used it.
 
     dataset = seamark.ShardDataset("corpus", size=1_000_000, shard_size=1_000, batch_size=32, load=read)
     for batch in DataLoader(dataset, batch_size=None, num_workers=4):
@@ -150,7 +150,7 @@ def _set_loading(loader: int, what: InHand | None) -> None:
 
 
 class ShardDataset(IterableDataset[ShardBatch]):  # type: ignore[misc]
-    """A data set in shards for ``DataLoader(dataset, batch_size=None, num_workers=N)``::
+    """A sharded, fault-tolerant dataset for ``DataLoader(dataset, batch_size=None, num_workers=N)``::
 
         dataset = seamark.ShardDataset("corpus", size=1_000_000, shard_size=1_000, batch_size=32, load=read)
         for batch in DataLoader(dataset, batch_size=None, num_workers=4):
@@ -255,7 +255,10 @@ class ShardDataset(IterableDataset[ShardBatch]):  # type: ignore[misc]
             )
 
     def close(self) -> None:
-        """Give back what was read but not trained on, and close the connection. A second call does nothing."""
+        """Releases the shards that were read but not trained on, and closes the connection.
+
+        Repeated calls do nothing.
+        """
         trainer = _trainers.pop(self.spec.name, None)
         if trainer is not None:
             trainer.give_all_back()

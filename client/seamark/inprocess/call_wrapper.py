@@ -1,4 +1,4 @@
-"""What a wrapped function receives."""
+"""`CallWrapper`, the handle that `seamark.Wrapper` passes to the training function."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class CallWrapper(Call):
-    """The handle of a running call: its iteration, its place in the job, its store.
+    """A handle to the running call of a wrapped function, which exposes its iteration, rank and store.
 
     Attributes:
         iteration: rises with every restart; a job never uses a number twice.
@@ -42,25 +42,27 @@ class CallWrapper(Call):
         max_overhead: float | None = 0.02,
         bad_steps: str | None = None,
     ) -> Live:
-        """The training state, which survives faults in the memory of the other ranks::
+        """Returns training state that is recovered from the memory of the surviving ranks after a failure::
 
             live = call.live(build, "ckpt")
             for step in live.steps(1000):
                 loss(live.model, step).backward()
                 live.commit(live.optimizer.step, live.optimizer.zero_grad)
 
-        Call it after ``init_process_group``, and before the model is wrapped, for example in DDP. Each call in a
-        script is a training of its own.
+        Call this method after ``init_process_group`` and before wrapping the model, for example in DDP. Each call in a
+        script creates a separate run.
 
         Args:
-            build: returns the objects with a state, by name: ``{"model": model, "optimizer": optimizer}``. Dicts, lists
-                and generators may be among them. It must not communicate, except to shard a model.
-            directory: for checkpoints, which are read when no host has the state in memory. Empty: none are written.
-            every: the steps between two saves to the disk.
-            seed: each step sets the random numbers from this seed, its number and the rank, so that a repeated step
-                gives the same result. By default it is the script's own, ``torch.initial_seed()`` of rank 0. With
-                None the generators run on as the script has seeded them, and each rank keeps their states.
-            max_overhead: the share of the time that snapshots may take, as in `seamark.track`.
+            build: a function that returns the stateful objects by name: ``{"model": model, "optimizer": optimizer}``.
+                They may include dicts, lists and random number generators. It must not communicate, except to shard a
+                model.
+            directory: the directory for checkpoints, which are read when no host has the state in memory. If empty, no
+                checkpoints are written.
+            every: the number of steps between checkpoints.
+            seed: the RNGs are reseeded at each step from this seed, the step and the rank, so that a repeated step
+                gives the same result. Defaults to the script's seed, ``torch.initial_seed()`` on rank 0. If None, the
+                RNGs continue as the script seeded them, and each rank saves its RNG state.
+            max_overhead: the fraction of time that snapshots may take, as in `seamark.track`.
             bad_steps: "stop", "skip" or "off", as in `seamark.track`.
         """
         from seamark.live.live import Live

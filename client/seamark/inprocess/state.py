@@ -27,7 +27,7 @@ class Mode(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """A rank's place in one iteration.
+    """The rank, world size and role of a process in one iteration of `seamark.Wrapper`.
 
     Attributes:
         rank: its number among all members of the quorum, spares included.

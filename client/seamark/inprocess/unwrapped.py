@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 
 def unwrapped(function: Callable[P, T]) -> Callable[P, T]:
-    """Calls a function as `seamark.Wrapper` does, but without restarts in process::
+    """Calls a training function as `seamark.Wrapper` does, but without in-process restarts::
 
         @seamark.unwrapped
         def train(call: seamark.CallWrapper) -> None: ...

@@ -37,7 +37,7 @@ T = TypeVar("T")
 
 
 class Wrapper:
-    """Restarts a training function in the same process after every fault::
+    """Restarts a training function in the same process after each failure::
 
         @seamark.Wrapper()
         def train(call: seamark.CallWrapper) -> None:
@@ -46,8 +46,9 @@ class Wrapper:
 
         train()
 
-    If any rank of the job raises or dies, all ranks call the function again, from its beginning. The call returns once
-    the function has returned on all ranks. A parameter annotated with ``CallWrapper`` receives the call's handle.
+    If any rank raises an exception or dies, all ranks call the function again from the start. The call returns once the
+    function has returned on all ranks. A parameter annotated with ``CallWrapper`` receives a handle to the call. Each
+    attempt to run the function is called an iteration.
 
     The first seven arguments are components: functions of a ``State`` (``rank_assignment``: of ``Ranks``), or a
     ``Compose`` of several.

@@ -1,4 +1,4 @@
-"""Continues the training of a Lightning ``Trainer`` after a fault.
+"""Resumes a Lightning ``Trainer`` after a failure.
 
     from seamark.integrations.lightning import AutoResume
 
@@ -70,9 +70,10 @@ _torch_seeds: dict[str, int] = {}
 
 
 class AutoResume(Callback):  # type: ignore[misc] # Lightning may not be installed
-    """Does for one trainer what ``seamark run --auto-resume`` does: ``Trainer(..., callbacks=[AutoResume()])``.
+    """Enables ``seamark run --auto-resume`` for one trainer: ``Trainer(..., callbacks=[AutoResume()])``.
 
-    Under torchrun or plain Python, the same command continues from the state that it writes to ``default_root_dir``.
+    Under torchrun or plain Python, running the same command again resumes from the checkpoints that Seamark writes to
+    ``default_root_dir``.
     """
 
     def __new__(cls) -> Any:

@@ -12,8 +12,8 @@ from seamark.integrations import auto_resume
 
 
 def enable_auto_resume() -> None:
-    """Does what the flag does, for the trainings that begin afterwards. Call it in a script or in a recipe.
+    """Enables ``--auto-resume`` for torchtitan runs that start after this call. Call it in a script or a recipe.
 
-    Under torchrun, a new run continues from the state that it writes to ``dump_folder``.
+    Under torchrun, running the script again resumes from the checkpoints that Seamark writes to ``dump_folder``.
     """
     auto_resume.attach("seamark.integrations.torchtitan_loop")

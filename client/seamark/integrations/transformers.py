@@ -1,4 +1,4 @@
-"""Continues the training of a ``transformers.Trainer`` after a fault.
+"""Resumes a ``transformers.Trainer`` after a failure.
 
     from seamark.integrations.transformers import AutoResume
 

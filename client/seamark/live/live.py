@@ -1,4 +1,4 @@
-"""A training state that survives faults in the memory of the other ranks."""
+"""Training state that is recovered from the memory of the surviving ranks after a failure."""
 
 from __future__ import annotations
 
@@ -34,10 +34,11 @@ VOTE_BITS = 20
 
 
 class Live:
-    """The state of a training, made by `CallWrapper.live`. The objects of ``build`` are attributes: ``live.model``.
+    """The state of a training run, returned by `CallWrapper.live`.
 
-    After a fault, the ranks that live keep their objects, and a new process gets the state from another rank. No
-    committed step is lost or repeated.
+    The objects returned by ``build`` are available as attributes, such as ``live.model``. After a failure, the
+    surviving ranks keep their objects, and a replacement process receives the state from another rank. No committed
+    step is lost or repeated.
     """
 
     def __init__(
@@ -119,10 +120,11 @@ class Live:
     # --- the loop ------------------------------------------------------------------------------------------
 
     def steps(self, until: int) -> Iterator[int]:
-        """The steps that are left, from 0 to ``until``. Call `commit` once in each, or skip it on all ranks.
+        """Iterates over the remaining steps of ``range(until)``.
 
-        Random numbers of torch, numpy and ``random`` depend only on the seed, the step and the rank, so that a repeated
-        step gives the same result. With ``call.live(..., seed=None)`` the generators run on.
+        Call `commit` once in each step, or skip it on all ranks. The RNG state of torch, numpy and ``random`` depends
+        only on the seed, the step and the rank, so a repeated step gives the same result. With ``call.live(...,
+        seed=None)``, the RNGs are not reseeded.
 
         Raises:
             RuntimeError: no step was committed, or parameters, hyperparameters or a schedule were changed outside of
@@ -230,7 +232,7 @@ class Live:
                 self.state.back_up_parameters()
 
     def data(self, loader: Iterable[Batch]) -> Batches[Batch]:
-        """The batches of a DataLoader, epoch after epoch. After a fault they go on where the step began::
+        """Iterates over a DataLoader across epochs, and resumes at the start of the interrupted step after a failure::
 
             batches = live.data(loader)
             for step in live.steps(1000):
@@ -239,8 +241,8 @@ class Live:
         Call it before the first step, on all ranks, with the same loaders in the same order.
 
         Args:
-            loader: each rank's own loader. It continues at once if its data set has indices, or if its ``state_dict``
-                restores its order. Of another one, the batches of the epoch are loaded again and left out.
+            loader: this rank's loader. It resumes immediately if its dataset is map-style or its ``state_dict``
+                restores its order. Otherwise the epoch's earlier batches are loaded again and discarded.
         """
         if self._kept.open_step >= 0:
             raise RuntimeError("call live.data() before the first step")
@@ -248,7 +250,7 @@ class Live:
         return self._kept.positions.open(loader, self.step, self._kept.seeding.seed)
 
     def commit(self, *updates: Callable[[], object]) -> None:
-        """Ends the step on all ranks, or on none.
+        """Commits the current step atomically: on all ranks or on none.
 
         Args:
             updates: the functions that change the state, in order, such as ``live.optimizer.step`` and

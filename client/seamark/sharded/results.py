@@ -33,7 +33,7 @@ _finished: dict[Path, Dataset] = {}
 
 
 class Results(Mapping[int, Any]):
-    """The results by the number of their sample, in this order. Samples without a result are missing.
+    """A mapping from sample index to result, in sample order. Samples without a result are omitted.
 
     Attributes:
         skipped: the numbers of the missing samples: those of quarantined batches and shards, and of failed shards.

@@ -1,11 +1,10 @@
-"""`track`, and the loops of what it returns.
+"""`track` and the resumable loops of the `Tracked` object that it returns.
 
-After a fault the script runs again from its beginning, as it did the first time. Only when it comes to the loop that
-was interrupted is the state loaded. So the code before that loop sees what it saw then, and draws the same random
-numbers.
+After a failure, the script runs again from the top. The saved state is loaded only when the script reaches the
+interrupted loop, so the code before that loop sees the same values and RNG state as it did the first time.
 
-A snapshot is taken before a step, and never after the last one. So the code after a loop always follows a step of the
-same process, and finds that step's variables.
+Snapshots are taken before a step, and never after the last step. The code after a loop therefore always follows a step
+in the same process, and can use that step's variables.
 """
 
 from __future__ import annotations
@@ -56,35 +55,41 @@ def track(
     bad_steps: str | None = None,
     **objects: Any,
 ) -> Tracked:
-    """Keeps the state of a training through faults, and loses as little time as it can::
+    """Tracks training state so that a loop resumes after a failure with as little lost time as possible::
 
         state = seamark.track("ckpt", model=model, optimizer=optimizer, schedule=schedule, totals=totals)
         for step in state.steps(10_000):
             ...  # the loop as it was
 
-    From time to time, each rank copies its own state into memory that outlives its process. So it works with any kind
-    of parallelism, and the result has the bits of the script without Seamark. Under torchrun or plain Python, a new run
-    continues from the directory.
+    Each rank periodically takes a snapshot: it copies its own state into host memory that outlives its process. This
+    works with any kind of parallelism, and the result is bitwise identical to running the script without Seamark. Under
+    torchrun or plain Python, running the script again resumes from ``directory``.
 
-    Call it on all ranks, after ``init_process_group`` and ``fully_shard``. The objects get their saved state when the
-    loop begins.
+    Call this function on all ranks, after ``init_process_group`` and ``fully_shard``. The saved state is loaded into
+    the objects when the loop starts.
 
     Args:
-        directory: for checkpoints, which are read if no host has the state in memory. It may be the URL of
-            a bucket. With None, none are written.
-        save_every: seconds between two checkpoints, which are written in the background. By default
-            SEAMARK_SAVE_EVERY, or else at most 300.
-        max_overhead: "auto" chooses the interval of snapshots by their cost and the failures so far. A number is the
-            share of the time that they take, and None gives each step one.
-        bad_steps: a step that puts NaN or inf into the weights is computed again. If it does so again, "stop" ends the
-            job, and "skip" leaves its update out. "off" checks nothing. By default SEAMARK_BAD_STEPS, or else "stop".
-        objects: the models and optimizers, which then go the fast way. Also anything else with a ``state_dict``,
-            tensors, random number generators, dicts and lists. What else the loop changes in the script's variables is
-            kept without being named, and so are the global generators of torch, numpy and ``random``.
+        directory: the checkpoint directory, or the URL of a bucket. Checkpoints are read if no host has the state in
+            memory. If None, no checkpoints are written.
+        save_every: the interval in seconds between checkpoints, which are written in the background. Defaults to the
+            environment variable SEAMARK_SAVE_EVERY if set, and otherwise to at most 300.
+        max_overhead: controls how often snapshots are taken. "auto" chooses the interval from the cost of a snapshot
+            and the failures so far. A number is the fraction of time to spend on snapshots. None takes one at every
+            step.
+        bad_steps: how to handle a step that puts NaN or inf into the weights. The step is first recomputed. If it is
+            bad again, "stop" ends the job and "skip" skips its update. "off" disables the check. Defaults to the
+            environment variable SEAMARK_BAD_STEPS if set, and otherwise to "stop".
+        objects: the objects to track, by name. Pass models and optimizers here so that they take the fast path.
+            Tensors, random number generators, dicts, lists and anything with a ``state_dict`` are also accepted. Other
+            variables that the loop changes are saved automatically, as is the global RNG state of torch, numpy and
+            ``random``.
+
+    Returns:
+        A `Tracked` object, which provides the resumable loops.
 
     Raises:
-        TypeError: an object can't be saved.
-        RestartAbort: the saved state is of other objects, or another running job uses the directory.
+        TypeError: an object cannot be saved.
+        RestartAbort: the saved state belongs to different objects, or another running job is using ``directory``.
     """
     if not isinstance(directory, str | os.PathLike | None):
         raise TypeError('track() takes a directory first, and the objects by name: track("ckpt", model=model)')
@@ -99,9 +104,9 @@ def track(
 
 
 class Turns(Generic[T]):
-    """What a ``for`` statement goes through.
+    """The iterable returned by the loop methods of `Tracked`.
 
-    It is no iterator itself, so that a ``break`` ends the loop at once, also if a progress bar still refers to this.
+    It is not itself an iterator, so ``break`` ends the loop immediately even if a progress bar still refers to it.
     """
 
     def __init__(self, begin: Callable[[], Iterator[T]], length: Callable[[], int]) -> None:
@@ -116,10 +121,10 @@ class Turns(Generic[T]):
 
 
 class Tracked:
-    """A training whose state survives faults. Made by `seamark.track`.
+    """A training run whose state survives failures, returned by `seamark.track`.
 
     Attributes:
-        batch_index: inside of `epoch`, the number of the batch in the epoch, from 0.
+        batch_index: inside an `epoch` loop, the zero-based index of the current batch in the epoch.
     """
 
     def __init__(
@@ -146,13 +151,13 @@ class Tracked:
 
     @property
     def step(self) -> int:
-        """The number of steps that are done, in all loops together. Inside of a step it is that step's number."""
+        """The number of completed steps across all loops. During a step, this is the index of that step."""
         return self._run.step
 
     # --- the loops -----------------------------------------------------------------------------------------
 
     def steps(self, until: int) -> Turns[int]:
-        """Like ``range(until)``, but it begins at `step`. When the loop ends, its state is on the disk."""
+        """Iterates like ``range(until)``, but starts at `step`. The state is checkpointed when the loop ends."""
         site = _site_of(sys._getframe(1))
 
         def left(_: object = None) -> range:
@@ -161,7 +166,7 @@ class Tracked:
         return Turns(lambda: self._loop(left, site, saves=True), lambda: len(left()))
 
     def epochs(self, count: int) -> Turns[int]:
-        """Like ``range(count)``, but it begins with the epoch that was interrupted::
+        """Iterates like ``range(count)``, but resumes at the interrupted epoch::
 
             for epoch in state.epochs(10):
                 sampler.set_epoch(epoch)
@@ -169,27 +174,28 @@ class Tracked:
                     ...
                 evaluate()
 
-        When the loop ends, its state is on the disk.
+        The state is checkpointed when the loop ends.
         """
         site = _site_of(sys._getframe(1))
         return Turns(lambda: self._epochs(count, site), lambda: count)
 
     def epoch(self, loader: Iterable[Batch]) -> Turns[Batch]:
-        """The batches of one pass over a loader, each as a step. It begins with the batch that was interrupted.
+        """Iterates once over ``loader``, counting each batch as a step, and resumes at the interrupted batch.
 
-        To get there, only a stream without a ``state_dict`` loads the earlier batches of the epoch again.
+        Resuming reloads the epoch's earlier batches only for a streaming dataset without a ``state_dict``.
         """
         site, batches = _site_of(sys._getframe(1)), functools.partial(self._batches, loader)
         return Turns(lambda: self._loop(batches, site, saves=False), lambda: len(cast(Sized, loader)))
 
     def data(self, loader: Iterable[Batch]) -> Batches[Batch]:
-        """The batches of a loader without end, for `steps`. Each epoch begins with the sampler's ``set_epoch``::
+        """Returns an endless, resumable iterator over ``loader`` for use with `steps`::
 
             batches = state.data(loader)
             for step in state.steps(1000):
                 inputs, targets = next(batches)
 
-        Call it before the loop, on all ranks, with the same loaders in the same order.
+        The sampler's ``set_epoch`` is called at the start of each epoch. Call this method before the loop, on all
+        ranks, with the same loaders in the same order.
         """
         if self._run.is_in_step:
             raise RuntimeError("call state.data() before the loop, not in a step")
