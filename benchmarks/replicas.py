@@ -1,7 +1,7 @@
 """From a replica group's death to the others' next commit: Seamark beside torchft.
 
 Three replica groups of one rank train over Gloo on this machine; again and again one is killed, and comes back.
-README.md has the method, `--help` the options.
+methods.md has the method, `--help` the options.
 """
 
 from __future__ import annotations

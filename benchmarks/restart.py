@@ -1,7 +1,7 @@
 """From a fault to the first collective of the last rank: Seamark beside torchrun and nvidia-resiliency-ext.
 
 Four ranks over Gloo on this machine run one training loop (`training/`) under each system in turn, and are
-made to raise or are killed. README.md has the method, `--help` the options.
+made to raise or are killed. methods.md has the method, `--help` the options.
 """
 
 from __future__ import annotations

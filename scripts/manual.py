@@ -34,6 +34,7 @@ ELSEWHERE = {
     "CHANGELOG.md": "reference",
     "CONTRIBUTING.md": "internals",
     "benchmarks/README.md": "internals",
+    "benchmarks/methods.md": "internals",
     "docs/compatibility.md": "operate",
     "docs/frameworks.md": "train",
     "tests/gpu/simulator/README.md": "internals",

@@ -21,7 +21,7 @@ BETWEEN_FAULTS = [RAREST * (DENSEST / RAREST) ** (index / 200) for index in rang
 KINDS = ("kill", "hang", "preemption", "lost host")
 KILLS = {"kill": 1.0}
 MIX = {"kill": 0.25, "hang": 0.3, "preemption": 0.3, "lost host": 0.15}
-"""The README of the benchmarks says where these shares come from."""
+"""benchmarks/methods.md says where these shares come from."""
 TIMEOUT_AS_RUN, SEAMARK_TIMEOUT, PEER_TIMEOUT = 10.0, 60.0, 600.0
 """After these seconds a hang is noticed: in the measurement, and by the defaults of Seamark and of torch with NCCL."""
 
