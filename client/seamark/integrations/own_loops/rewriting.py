@@ -29,7 +29,8 @@ NEVER_TRAINING = re.compile(r"forward\w*|__(?!call__|next__)\w+__")
 """The names of functions that are left alone."""
 OF_TRAINING = re.compile("train|optim|step|epoch|fit|backward|grad|loss", re.IGNORECASE)
 MAY_UPDATE = re.compile(r"(^|_)(step|backward|train|training|fit|learn|optimi[sz]e|epoch|(run|one)_(iter|batch))(_|$)")
-"""In an installed package, a loop gets hooks only if it calls a function with such a name, or counts epochs."""
+"""In an installed package, a loop gets hooks if it calls a function with such a name, or counts epochs. So does a loop
+over steps or batches inside of such a loop."""
 
 
 class Site(NamedTuple):
@@ -129,7 +130,8 @@ class _Rewriter(ast.NodeTransformer):
         calls = [node.func for part in loop.body for node in ast.walk(part) if isinstance(node, ast.Call)]
         if self._is_in_class or all(hasattr(builtins, getattr(function, "id", "")) for function in calls):
             return None
-        if self._is_installed and not _may_update(loop, calls):
+        counts_steps = re.search("step|batch", head) and any(loop.lineno in outer.lines for outer in self.sites)
+        if self._is_installed and not counts_steps and not _may_update(loop, calls):
             return None
         self._names[name := f"{'.'.join(self._scope)}: {head}"] += 1
         name += f" ({self._names[name]})" * (self._names[name] > 1)
