@@ -23,7 +23,6 @@ from typing import Any, Self
 import zmq
 from msgspec import Struct
 
-from seamark._base.environment import save_timeout
 from seamark._base.system_calls import why_unsupported
 from seamark.protocol import keys
 from seamark.protocol.keys import Key
@@ -37,6 +36,7 @@ from seamarkd.agent.host.state_directory import JobRecords
 from seamarkd.agent.shell import AgentShell
 from seamarkd.common.host_clock import this_clock
 from seamarkd.common.jobs import ENDED
+from seamarkd.common.worker_exits import longest_stop
 from seamarkd.config.directories import keep_from_cleaners, private, run_directory
 from seamarkd.config.rendezvous import PORT, Rendezvous
 from seamarkd.config.settings import AgentSettings
@@ -137,7 +137,7 @@ class EmbeddedDaemons(ABC):
     def __exit__(self, *exception: object) -> None:
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._stopping.set)
-        self._thread.join(STOP_TIMEOUT + save_timeout(self._spec.env))
+        self._thread.join(STOP_TIMEOUT + longest_stop(self._spec.env))
 
     def _main(self) -> None:
         context: zmq.Context[Any] = zmq.Context()

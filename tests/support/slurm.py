@@ -117,7 +117,9 @@ class Cluster:
             "SLURM_CONF": str(self.conf),
             "XDG_RUNTIME_DIR": str(home / "run"),
             "XDG_STATE_HOME": str(home / "state"),
+            "XDG_CONFIG_HOME": str(home / "config"),
             "TMPDIR": str(home / "tmp"),
+            "PET_LOCAL_ADDR": "127.0.0.1",
         }
         self._daemons: dict[str, subprocess.Popen[bytes]] = {}
         self._outputs: list[IO[bytes]] = []

@@ -398,7 +398,7 @@ def test_srun_needs_no_option_and_a_requeued_job_resumes(slurm, tmp_path, monkey
     (hold := tmp_path / "hold").touch()
     (output := tmp_path / "output").touch()
     monkeypatch.setenv("EPOCHS", "4")
-    env = {"EPOCHS": "4", "HOLD": str(hold), "XDG_CONFIG_HOME": str(tmp_path), "PET_LOCAL_ADDR": "127.0.0.1"}
+    env = {"EPOCHS": "4", "HOLD": str(hold)}
     env["PATH"] = f"{Path(sys.executable).parent}:{slurm.env['PATH']}"
     batch = ["--nodes=2", f"--chdir={tmp_path}", f"--output={output}", str(EXAMPLES / "schedulers/srun.sbatch")]
     job = str(slurm.submit(*batch, str(SCRIPT), **env))
@@ -501,7 +501,7 @@ def test_a_suite_outlives_a_node(slurm: Cluster, tmp_path: Path) -> None:
 PRINTED = re.findall(r"^sbatch -.*", (EXAMPLES.parent / "docs/operate/slurm.md").read_text(), re.MULTILINE)
 
 
-@pytest.mark.parametrize("command", PRINTED, ids=["alone", "suite"])
+@pytest.mark.parametrize("command", PRINTED, ids=["srun", "alone"])
 def test_what_the_guide_prints(slurm: Cluster, tmp_path: Path, command: str) -> None:
     """Typed as it stands, for one script."""
     shutil.copy(PROGRAMS / "train_monitored.py", tmp_path / "train.py")
