@@ -56,7 +56,7 @@ def count_time_of(owner: Any, name: str) -> None:
 
 transformers.trainer.DEFAULT_CALLBACKS.append(Report)
 if sys.argv.pop(1) == "auto-resume":
-    from seamark.integrations.attached import AttachedTraining
+    from seamark.integrations._core.attached import AttachedTraining
 
     count_time_of(AttachedTraining, "before_step")
     count_time_of(AttachedTraining, "after_step")

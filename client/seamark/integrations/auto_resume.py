@@ -18,17 +18,17 @@ from seamark._base.after_import import AfterImport
 from seamark._base.environment import AUTO_RESUME
 from seamark._base.exceptions import RestartAbort
 from seamark._worker import launched, script_handlers
-from seamark.integrations.attaching import attaching
-from seamark.integrations.found_trainings import tell_that_nothing_is_found
+from seamark.integrations._core.attaching import attaching
+from seamark.integrations._core.found_trainings import tell_that_nothing_is_found
+from seamark.integrations._core.seeding import seed_as_at_first
 from seamark.integrations.own_loops import hooks
 from seamark.integrations.runs.run import RUN
-from seamark.integrations.seeding import seed_as_at_first
 
 FRAMEWORKS = {
-    "transformers.trainer": "seamark.integrations.transformers_loop",
-    "lightning.pytorch.trainer.trainer": "seamark.integrations.lightning_snapshots",
-    "pytorch_lightning.trainer.trainer": "seamark.integrations.lightning_snapshots",
-    "torchtitan.trainer": "seamark.integrations.torchtitan_loop",
+    "transformers.trainer": "seamark.integrations._transformers.loop",
+    "lightning.pytorch.trainer.trainer": "seamark.integrations._lightning.snapshots",
+    "pytorch_lightning.trainer.trainer": "seamark.integrations._lightning.snapshots",
+    "torchtitan.trainer": "seamark.integrations._torchtitan.loop",
 }
 """By the module that has a framework's trainer, the module whose ``attach()`` has to follow its import."""
 

@@ -42,12 +42,9 @@ from seamark._worker.preemption import take_sigterm_back
 from seamark.checkpointing.saving import writing
 from seamark.inprocess.call_wrapper import CallWrapper
 from seamark.integrations import auto_resume
-from seamark.integrations.attached import AttachedTraining
-from seamark.integrations.directories import directory_of, next_training, tell_of_continuing
-from seamark.integrations.first_checkpoint import check_first_checkpoint, has_restarted
-from seamark.integrations.framework_checkpoints import newest_of_lightning, outdated_of_lightning
-from seamark.integrations.lightning_data import go_to, has_random_order, set_order, states_of_loaders
-from seamark.integrations.lightning_loop import (
+from seamark.integrations._core.attached import AttachedTraining
+from seamark.integrations._lightning.data import go_to, has_random_order, set_order, states_of_loaders
+from seamark.integrations._lightning.loop import (
     fetcher_of,
     leave_finished_epoch,
     metrics_of,
@@ -55,7 +52,10 @@ from seamark.integrations.lightning_loop import (
     states_in,
     trained_batches,
 )
-from seamark.integrations.lightning_snapshots import WithSeeds, why_not, with_own_loading
+from seamark.integrations._lightning.snapshots import WithSeeds, why_not, with_own_loading
+from seamark.integrations._trainer_checkpoints.directories import directory_of, next_training, tell_of_continuing
+from seamark.integrations._trainer_checkpoints.first_checkpoint import check_first_checkpoint, has_restarted
+from seamark.integrations._trainer_checkpoints.framework_checkpoints import newest_of_lightning, outdated_of_lightning
 
 KEEP = 2
 """The newest checkpoints that are kept."""
@@ -77,7 +77,7 @@ class AutoResume(Callback):  # type: ignore[misc] # Lightning may not be install
     """
 
     def __new__(cls) -> Any:
-        auto_resume.attach("seamark.integrations.lightning_snapshots")
+        auto_resume.attach("seamark.integrations._lightning.snapshots")
         other = getattr(sys.modules.get("pytorch_lightning"), "Callback", Callback)
         return super().__new__(cls if issubclass(cls, other) else _with_base(cls, other))  # type: ignore[arg-type]
 

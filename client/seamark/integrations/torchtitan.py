@@ -16,4 +16,4 @@ def enable_auto_resume() -> None:
 
     Under torchrun, running the script again resumes from the checkpoints that Seamark writes to ``dump_folder``.
     """
-    auto_resume.attach("seamark.integrations.torchtitan_loop")
+    auto_resume.attach("seamark.integrations._torchtitan.loop")

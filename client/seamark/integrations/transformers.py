@@ -22,12 +22,16 @@ from seamark._checks.callbacks import name_unsaved
 from seamark._engine.training_run import TrainingRun
 from seamark._worker.notices import tell_user
 from seamark.inprocess.call_wrapper import CallWrapper
-from seamark.integrations.attached import AttachedTraining
-from seamark.integrations.directories import directory_of, next_training, tell_of_continuing
-from seamark.integrations.first_checkpoint import check_first_checkpoint, has_restarted
-from seamark.integrations.framework_checkpoints import is_torn, newest_of_trainer, remove_torn_random_state
-from seamark.integrations.transformers_loop import AutoResume as AutoResume
-from seamark.integrations.transformers_loop import TrainerLoop, load_weights, why_not
+from seamark.integrations._core.attached import AttachedTraining
+from seamark.integrations._trainer_checkpoints.directories import directory_of, next_training, tell_of_continuing
+from seamark.integrations._trainer_checkpoints.first_checkpoint import check_first_checkpoint, has_restarted
+from seamark.integrations._trainer_checkpoints.framework_checkpoints import (
+    is_torn,
+    newest_of_trainer,
+    remove_torn_random_state,
+)
+from seamark.integrations._transformers.loop import AutoResume as AutoResume
+from seamark.integrations._transformers.loop import TrainerLoop, load_weights, why_not
 
 ENDED = "ended.txt"
 """Names the checkpoint of the last step, until the next job begins: a callback may have stopped the training early."""

@@ -24,11 +24,11 @@ from seamark._base.user_code import HOOKED_FILES, SEAMARK, is_users_file
 from seamark._worker import script_handlers
 from seamark._worker.hook_errors import contained
 from seamark._worker.step_hooks import timed
+from seamark.integrations._core.seeding import adopt_seed
 from seamark.integrations.own_loops import original_code, packages
 from seamark.integrations.own_loops.rewriting import Site, rewritten
 from seamark.integrations.runs import file_hooks, loggers
 from seamark.integrations.runs.run import RUN
-from seamark.integrations.seeding import adopt_seed
 
 if TYPE_CHECKING:
     from seamark.integrations.own_loops.tracker import Tracker

@@ -6,7 +6,7 @@ import contextlib
 import io
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
@@ -17,9 +17,7 @@ from seamark._state.schema import Position
 from seamark._torch.group import on_all_ranks, own_rank, world_size
 from seamark._torch.hooks import autograd_nodes
 from seamark.integrations.own_loops.rewriting import Site
-
-if TYPE_CHECKING:
-    from seamark.integrations.own_loops.training import Start
+from seamark.integrations.own_loops.start import Start
 
 Saved = Mapping[str, Any]
 """What `Level.packed` returns."""

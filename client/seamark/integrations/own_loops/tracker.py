@@ -33,13 +33,14 @@ from seamark._worker import script_handlers
 from seamark._worker.hook_errors import contained, has_failed
 from seamark._worker.running_calls import is_in_wrapped_function
 from seamark._worker.step_hooks import STEP_HOOKS, timed
-from seamark.integrations import found_trainings
-from seamark.integrations.attaching import Unsupported, reason_of
+from seamark.integrations._core import found_trainings
+from seamark.integrations._core.attaching import Unsupported, reason_of
 from seamark.integrations.own_loops import unseen_updates
 from seamark.integrations.own_loops.iterators import ScriptIterators
 from seamark.integrations.own_loops.level import Level, Saved
 from seamark.integrations.own_loops.rewriting import Site
-from seamark.integrations.own_loops.training import OwnTraining, Start
+from seamark.integrations.own_loops.start import Start
+from seamark.integrations.own_loops.training import OwnTraining
 from seamark.integrations.runs import time_stamps
 from seamark.integrations.runs.run import RUN
 

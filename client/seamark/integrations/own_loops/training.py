@@ -11,35 +11,22 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
-
-import torch
-from torch import nn
-from torch.utils.data import DataLoader
 
 from seamark._base import urls
 from seamark._engine.save_schedule import FOR_AUTO_RESUME
 from seamark._engine.training_run import TrainingRun, explained
-from seamark._state import megatron
 from seamark._state.encoding import from_bytes, to_bytes
 from seamark._state.schema import PackedState, entries
-from seamark._state.settings import Settings
-from seamark._state.tracked_state import TrackedState, does_not_fit, unsavable
-from seamark._state.unchanged import UnchangedTensors, sample_frozen
-from seamark._state.variables.baseline import Baseline, shown
-from seamark._state.variables.kinds import attributes_of
-from seamark._state.variables.scopes import Scopes
-from seamark._state.variables.variables import Variables
+from seamark._state.tracked_state import does_not_fit, unsavable
 from seamark._torch.group import gather, own_rank
-from seamark._torch.modules import all_buffers
-from seamark._worker import script_handlers
 from seamark._worker.hook_errors import contained
 from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import current_call, why_no_rank
 from seamark._worker.state_settings import StateSettings
 from seamark._worker.step_hooks import timed
-from seamark.integrations.attaching import Unsupported, refuse
+from seamark.integrations._core.attaching import Unsupported, refuse
 from seamark.integrations.own_loops.iterators import ScriptIterators
 from seamark.integrations.own_loops.level import Level, Saved
 from seamark.integrations.own_loops.meeting import Meeting
@@ -48,102 +35,8 @@ from seamark.integrations.own_loops.unseen_updates import HandUpdates
 from seamark.integrations.runs import time_stamps
 from seamark.integrations.runs.record import DamagedRecord
 from seamark.integrations.runs.run import RUN
-from seamark.integrations.runs.trainings import RecordedTraining, describe, packed_files
+from seamark.integrations.runs.trainings import RecordedTraining, packed_files
 from seamark.tracking.pending_state import PendingState
-
-UNKNOWN_MODULES = {"FullyShardedDataParallel": "FSDP1", "DeepSpeedEngine": "DeepSpeed without a Trainer"}
-
-
-class Start:
-    """What the script had when a loop began.
-
-    Attributes:
-        objects: its models, optimizers and gradient scalers, by the names that the script has for them.
-        built: as in ``RunFingerprint``.
-        frozen: only for the script's first training. A later one may freeze what an earlier one has trained, which a
-            restart need not repeat bit for bit.
-    """
-
-    def __init__(self, optimizers: Collection[Any], *, is_first: bool) -> None:
-        self.scopes = Scopes()
-        self.baseline = Baseline(self.scopes, {}, lambda _: False)
-        self._earlier = set(map(id, optimizers))
-        models = self._models()
-        self.objects = {**models, **self._optimizers(), **self._named(torch.amp.GradScaler)}
-        self._is_lazy = any(map(nn.parameter.is_lazy, self._named(nn.Parameter).values()))
-        self.frozen = sample_frozen(models.values()) if is_first and not self._is_lazy else {}
-        self._settings = Settings(self.objects) if self.objects and not self._is_lazy else None
-        is_compared = RUN.record.rank == 0
-        self.built = (
-            describe(self.objects, self._settings.first, self._named(DataLoader))
-            if self._settings and is_compared
-            else {}
-        )
-        script_handlers.WATCHERS.add(self.baseline)
-
-    def has_weights_of(self, optimizer: Any) -> bool:
-        """Whether an optimizer trains something that was there."""
-        return any(self.baseline.node_of(weight) for group in optimizer.param_groups for weight in group["params"])
-
-    def state(self, optimizer: Any, position: Any, iterators: ScriptIterators) -> TrackedState:
-        """Builds the run's tracked state. Raises `Unsupported` if the run cannot be snapshotted."""
-        kinds = {kind.__name__ for module in self._named(nn.Module).values() for kind in type(module).__mro__}
-        for kind in kinds & UNKNOWN_MODULES.keys():
-            raise Unsupported(f"it uses {UNKNOWN_MODULES[kind]}")
-        if problem := megatron.unknown(self._named(nn.Module).values()):
-            raise Unsupported(problem)
-        if self._is_lazy:
-            raise Unsupported("a lazy layer has no weights yet when the loop begins: make one forward pass before it")
-        models = [thing for thing in self.objects.values() if isinstance(thing, nn.Module)]
-        added = {id(weight) for model in models for weight in model.parameters() if not self.baseline.node_of(weight)}
-        try:
-            state = TrackedState(self.objects, position, added)
-            problem = unsavable(state.packed())
-        except TypeError as error:
-            problem = str(error)
-        if problem:
-            raise Unsupported(f"a part of its state can't be saved ({problem})")
-        is_known = self.baseline.node_of(optimizer) or any(optimizer is found for _, found in state.state.optimizers())
-        if id(optimizer) in self._earlier and not is_known:
-            raise Unsupported(f"no variable of the script leads to its {type(optimizer).__name__}")
-        # Those of now may be of the middle of the first step.
-        state.state.settings = self._settings or state.state.settings
-        state.gradients.updates_in_each_step = True
-        state.unchanged = UnchangedTensors(state.state, self.frozen)
-        state.keep_variables(Variables(self.baseline, iterators))
-        return state
-
-    def _named(self, kind: type) -> dict[str, Any]:
-        found: dict[str, Any] = {}
-        for node, thing in self.baseline.things(kind):
-            name = shown(node.path)
-            name += f" in {node.path[0]}" * (name in found)
-            while name in found:
-                name += "'"
-            found[name] = thing
-        return found
-
-    def _models(self) -> dict[str, Any]:
-        modules, known, models = self._named(nn.Module), set[int](), {}
-        layers = {id(layer) for module in modules.values() for layer in module.children()}
-        whole = {name: module for name, module in modules.items() if id(module) not in layers}
-        tensors = {name: set(map(id, (*module.parameters(), *all_buffers(module)))) for name, module in whole.items()}
-        # Of several wrappers around one model, the first is enough.
-        for name in sorted(whole, key=lambda name: -len(tensors[name])):
-            if not tensors[name] <= known:
-                models[name], known = whole[name], known | tensors[name]
-        # Each method has its own "self", so one model may have the name of another one's layer.
-        paths = {path for name, model in models.items() for path, _ in model.named_modules(prefix=name) if path != name}
-        return {name + "'" * (name in paths): model for name, model in models.items()}
-
-    def _optimizers(self) -> dict[str, Any]:
-        """A wrapper such as Lookahead counts among the variables, unless it is torch's own."""
-
-        def is_wrapper(optimizer: Any) -> bool:
-            inner = (value for value in attributes_of(optimizer).values() if isinstance(value, torch.optim.Optimizer))
-            return any(map(self.baseline.node_of, inner))
-
-        return {name: found for name, found in self._named(torch.optim.Optimizer).items() if not is_wrapper(found)}
 
 
 class OwnTraining:

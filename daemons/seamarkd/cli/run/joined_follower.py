@@ -6,6 +6,7 @@ import contextlib
 import os
 import signal
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING
@@ -47,7 +48,7 @@ class JoinedFollower(Follower):
             UnreachableError: the master is lost, and was not replaced in time.
         """
         self._host, self._find_master, self._notice_source = host, find_master, settings.preemption_notice
-        self._make_agent = lambda: JoinedAgent(home, spec, settings, host)
+        self._make_agent = partial(JoinedAgent, home, spec, settings, host)
         self._farewell = ("its command has got SIGTERM", self._signals.grace or PREEMPTION_GRACE)
         self._is_leaving = False
         return self.run(spec, "", "", "", host.node)

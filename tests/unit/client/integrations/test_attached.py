@@ -13,8 +13,8 @@ import pytest
 import torch
 
 from seamark._storage.disk.directory import Directory
-from seamark.integrations import attached
-from seamark.integrations.attributes import Holder
+from seamark.integrations._core import attached
+from seamark.integrations._core.attributes import Holder
 from support.one_rank import end_job, new_process
 
 

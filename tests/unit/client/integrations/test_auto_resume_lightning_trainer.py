@@ -32,7 +32,9 @@ import seamark
 from seamark._engine.bad_steps.verdicts import BadStep
 from seamark._worker import preemption
 from seamark._worker.notices import tell_user
-from seamark.integrations import attached, auto_resume, lightning_loop
+from seamark.integrations import auto_resume
+from seamark.integrations._core import attached
+from seamark.integrations._lightning import loop as lightning_loop
 from seamark.integrations.lightning import AutoResume, fit
 from support import one_rank
 from support.one_rank import Unsaved

@@ -19,7 +19,7 @@ from transformers import EarlyStoppingCallback, PretrainedConfig, Trainer, Train
 from seamark._base.environment import MEMORY_FD
 from seamark._engine.bad_steps.verdicts import BadStep
 from seamark.inprocess.exceptions import RestartAbort
-from seamark.integrations import attached
+from seamark.integrations._core import attached
 from seamark.integrations.transformers import AutoResume
 from support.one_rank import Unsaved, end_job, new_process
 

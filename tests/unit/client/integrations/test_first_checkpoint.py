@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from seamark.integrations.first_checkpoint import NOTE, check_first_checkpoint
+from seamark.integrations._trainer_checkpoints.first_checkpoint import NOTE, check_first_checkpoint
 
 
 def test_a_training_continues_with_the_script_that_began_it(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from seamark._base.exceptions import RestartAbort
-from seamark.integrations.frozen import FrozenWeights
+from seamark.integrations._core.frozen import FrozenWeights
 
 quantization = pytest.importorskip("torchao.quantization")
 

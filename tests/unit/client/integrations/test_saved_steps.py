@@ -8,7 +8,7 @@ from pathlib import Path
 
 import torch
 
-from seamark.integrations.framework_checkpoints import (
+from seamark.integrations._trainer_checkpoints.framework_checkpoints import (
     is_torn,
     newest_of_trainer,
     of_lightning,

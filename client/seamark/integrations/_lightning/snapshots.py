@@ -27,13 +27,14 @@ from seamark._state.random_numbers import get_random_numbers, put_back_random_nu
 from seamark._state.stateful import Value
 from seamark._torch.group import own_rank, world_size
 from seamark._worker.notices import some, tell_user
-from seamark.integrations import auto_resume, found_trainings
-from seamark.integrations import lightning_loop as inside
-from seamark.integrations.attached import AttachedTraining, refused_together
-from seamark.integrations.attaching import Unsupported, attaching, refuse, release_in, with_limits
-from seamark.integrations.attributes import SCALARS, Holder
-from seamark.integrations.lightning_data import Loaders
-from seamark.integrations.lightning_files import Files
+from seamark.integrations import auto_resume
+from seamark.integrations._core import found_trainings
+from seamark.integrations._core.attached import AttachedTraining, refused_together
+from seamark.integrations._core.attaching import Unsupported, attaching, refuse, release_in, with_limits
+from seamark.integrations._core.attributes import SCALARS, Holder
+from seamark.integrations._lightning import loop as inside
+from seamark.integrations._lightning.data import Loaders
+from seamark.integrations._lightning.files import Files
 from seamark.integrations.runs.directory import saved_at
 from seamark.integrations.runs.names import DIRECTORY
 

@@ -22,8 +22,8 @@ from lightning_utilities.core.apply_func import apply_to_collection
 from torchmetrics import Metric
 
 from seamark._base.patching import patch, replaced, wrapped
-from seamark.integrations import attaching
-from seamark.integrations.attributes import Holder
+from seamark.integrations._core import attaching
+from seamark.integrations._core.attributes import Holder
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 VALUES = (

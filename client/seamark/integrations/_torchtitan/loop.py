@@ -23,11 +23,11 @@ from seamark._torch.group import own_rank
 from seamark._torch.hooks import replayed_update
 from seamark._torch.tensors import locals_of, tensors_in
 from seamark._worker.notices import tell_user
-from seamark.integrations import found_trainings
-from seamark.integrations.attached import AttachedTraining, refused_together
-from seamark.integrations.attaching import Unsupported, attaching, refuse, with_limits
-from seamark.integrations.attributes import Holder
-from seamark.integrations.torchtitan_parts import OF_ONE_PROCESS, TESTED, VERSION, Checkpoints, Method, Parts
+from seamark.integrations._core import found_trainings
+from seamark.integrations._core.attached import AttachedTraining, refused_together
+from seamark.integrations._core.attaching import Unsupported, attaching, refuse, with_limits
+from seamark.integrations._core.attributes import Holder
+from seamark.integrations._torchtitan.parts import OF_ONE_PROCESS, TESTED, VERSION, Checkpoints, Method, Parts
 
 OF_LOADERS = ("torchtitan.", "torch.utils.data.", "grain.", "datasets.iterable_dataset")
 """The modules whose objects lead from a loader to the stages of a stream."""

@@ -15,7 +15,7 @@ from seamark.checkpointing.files import make_directory
 from seamark.checkpointing.job_lock import lock_directory, new_job_label, unlock_all
 from seamark.checkpointing.places import place_for_saving
 from seamark.inprocess.call_wrapper import CallWrapper
-from seamark.integrations.first_checkpoint import has_restarted
+from seamark.integrations._trainer_checkpoints.first_checkpoint import has_restarted
 
 LIST = "trainings.txt"
 """The job's name, then its trainings in this directory. A replacement leaves out calls, so it can't count them."""

@@ -26,11 +26,13 @@ from seamark._base.patching import patch, replaced, wrapped
 from seamark._base.urls import is_url
 from seamark._torch.group import gather
 from seamark._worker.notices import tell_user
-from seamark.integrations import auto_resume, deepspeed_engine, found_trainings
-from seamark.integrations.attached import AttachedTraining, refused_together
-from seamark.integrations.attaching import Unsupported, attaching, missing_name, refuse, release_in, with_limits
-from seamark.integrations.attributes import Holder
-from seamark.integrations.framework_checkpoints import is_torn, newest_of_trainer
+from seamark.integrations import auto_resume
+from seamark.integrations._core import found_trainings
+from seamark.integrations._core.attached import AttachedTraining, refused_together
+from seamark.integrations._core.attaching import Unsupported, attaching, missing_name, refuse, release_in, with_limits
+from seamark.integrations._core.attributes import Holder
+from seamark.integrations._trainer_checkpoints.framework_checkpoints import is_torn, newest_of_trainer
+from seamark.integrations._transformers import deepspeed_engine
 
 OLDEST, NEWEST = (5, 3), (5, 27)
 """The releases between which this module is tested."""

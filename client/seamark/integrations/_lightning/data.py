@@ -18,7 +18,7 @@ import torch
 from seamark._base.patching import replaced, wrapped
 from seamark._state.random_numbers import get_random_numbers, mixed_seed, put_back_random_numbers
 from seamark._torch.data_loader import persistent_iterator
-from seamark.integrations.lightning_loop import (
+from seamark.integrations._lightning.loop import (
     combined_loader_of,
     fetcher_of,
     loops_with_loaders,

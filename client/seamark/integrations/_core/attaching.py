@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from seamark._base.shortening import shortened
 from seamark._worker.hook_errors import LONGEST_ERROR
-from seamark.integrations.found_trainings import leave_alone
+from seamark.integrations._core.found_trainings import leave_alone
 
 
 class Unsupported(Exception):

@@ -17,8 +17,8 @@ from seamark._base.environment import CHOSEN_THREADS
 from seamark._base.patching import before_call, replaced
 from seamark._worker import launched
 from seamark.integrations import auto_resume
+from seamark.integrations._core.seeding import seed_as_at_first
 from seamark.integrations.own_loops import hooks
-from seamark.integrations.seeding import seed_as_at_first
 
 RUN_AS_MAIN = "_run_module_as_main"
 """Python itself calls this function of ``runpy``, for ``-m`` and for a script that is a directory or an archive."""

@@ -19,8 +19,8 @@ from torch.optim import Optimizer
 from seamark._base.patching import patch
 from seamark._state.stateful import Value
 from seamark._torch.tensors import on_gpu, to_gpu
-from seamark.integrations.attaching import Unsupported, missing_name, refuse, release_in
-from seamark.integrations.attributes import AttributeState, Holder
+from seamark.integrations._core.attaching import Unsupported, missing_name, refuse, release_in
+from seamark.integrations._core.attributes import AttributeState, Holder
 
 OLDEST, NEWEST = (0, 20), (0, 20)
 """The releases between which this module is tested."""

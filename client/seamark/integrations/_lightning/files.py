@@ -18,8 +18,8 @@ from seamark._base.patching import replaced, wrapped
 from seamark._torch.group import gather, own_rank
 from seamark._worker.notices import tell_user
 from seamark.integrations import auto_resume
-from seamark.integrations.attached import AttachedTraining
-from seamark.integrations.lightning_loop import open_without_deleting, package_of, set_version, trained_batches
+from seamark.integrations._core.attached import AttachedTraining
+from seamark.integrations._lightning.loop import open_without_deleting, package_of, set_version, trained_batches
 
 OLD_NOTE = "lightning.json"
 """Up to release 0.4.0, this file had what the record has now."""

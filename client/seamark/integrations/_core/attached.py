@@ -64,10 +64,10 @@ from seamark._worker.notices import tell_user
 from seamark._worker.running_calls import current_call, why_no_rank
 from seamark._worker.state_settings import StateSettings
 from seamark._worker.step_hooks import timed
-from seamark.integrations import found_trainings
-from seamark.integrations.attaching import Unsupported, reason_of, refuse
-from seamark.integrations.attributes import AttributeState, Holder
-from seamark.integrations.frozen import FrozenWeights
+from seamark.integrations._core import found_trainings
+from seamark.integrations._core.attaching import Unsupported, reason_of, refuse
+from seamark.integrations._core.attributes import AttributeState, Holder
+from seamark.integrations._core.frozen import FrozenWeights
 from seamark.integrations.runs.names import DIRECTORY
 from seamark.integrations.runs.run import RUN
 from seamark.integrations.runs.trainings import RecordedTraining, describe, packed_files
