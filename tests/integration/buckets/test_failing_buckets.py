@@ -64,3 +64,10 @@ def test_a_newer_job_takes_over_and_a_later_one_goes_back(s3, bucket, result):
         assert machine.wait(machine.steps)[0] == first + 1
         assert [saved.step for saved in saved_steps(bucket)] == [first]
         assert machine.finish() == result
+
+
+def test_a_mistyped_bucket_is_refused_although_a_write_would_create_it(s3, bucket, result):
+    with Machine("s3://mistyped/run", ranks=1) as machine:
+        assert machine.job.wait(120) == 3
+        assert "NoSuchBucket" in machine.text
+    assert "PUT" not in {method for method, _ in s3.requests}

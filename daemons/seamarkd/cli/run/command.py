@@ -20,6 +20,7 @@ from click.core import ParameterSource
 
 from seamark._base.environment import (
     AUTO_RESUME,
+    CHECKPOINT_DIR,
     COMMAND,
     FROM_SCRATCH,
     JOB_SECRET,
@@ -68,6 +69,10 @@ T = TypeVar("T")
 PROGRAM = "seamark.program"
 """The module that a worker runs for ``--no-python`` or a command. It starts the user's program."""
 ONE_STREAM = "seamark: with {}, what the ranks write to stderr counts as their stdout"
+NO_CHECKPOINT_DIR = (
+    "seamark: without --checkpoint-dir, checkpoints go to the master's working or output directory. Unless all hosts "
+    "share it and it outlives them, a replaced master starts from step 0: name a bucket or a shared directory"
+)
 ONLY_THIS_HOST = "seamark: this command prints the ranks whose logs are on this host; seamark logs -f {} prints all"
 
 
@@ -506,6 +511,9 @@ def run(
         if not isinstance(found := cluster.meet(), JobHost):
             return cluster.join(found, spec, agent, log_dir, output_of, given.shutdown_timeout)
         host = found
+        has_directory = checkpoint_dir or variables.get(CHECKPOINT_DIR)
+        if AUTO_RESUME in variables and not has_directory and not host.rendezvous.under_srun:
+            click.echo(NO_CHECKPOINT_DIR, err=True)
     with Standalone(home, spec, agent, host) as embedded, DaemonClient(embedded.coordinator) as coordinator:
         follow_here = partial(follow, coordinator, partial(DaemonClient, embedded.coordinator))
         if not (source := agent.preemption_notice):

@@ -341,6 +341,8 @@ class Follower:
             self._print(status.unsaved)
         command = command_line([word for word in sys.argv if word != "--from-scratch"]) if self._continue_hint else ""
         for text in saved_lines(status, command, terminated=self._signals.terminated):
+            if text.startswith(GOES_ON) and status.state == "ABORTED" and "--resume-step" in status.result:
+                continue  # The same command would be refused again.
             self._print(text)
             if text.startswith(GOES_ON):
                 self._print("leave out --from-scratch, which would delete that state" * ("--from-scratch" in sys.argv))

@@ -103,8 +103,10 @@ class JobRecorder:
         job_history.write(here := job_history.on_this_host(), job)
         if not self._location:
             return
-        job_history.write(store := job_history.beside_checkpoints(self._location), job)
+        store = job_history.beside_checkpoints(self._location)
+        # The listing comes first: some servers create a mistyped bucket at the first write, and hide the mistake.
         if not self._has_earlier_jobs:
             for earlier in job_history.read(store, job.run):
                 job_history.write(here, earlier)
             self._has_earlier_jobs = True
+        job_history.write(store, job)

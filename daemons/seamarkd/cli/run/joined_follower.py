@@ -87,7 +87,8 @@ class JoinedFollower(Follower):
         if is_silent and silence > (limit := self._host.rendezvous.rejoin_timeout):
             raise UnreachableError(
                 f"the master {self._host.rendezvous.master} has not answered for {limit:g} s, so this host has "
-                "stopped its ranks. Start the same command on every host to resume"
+                "stopped its ranks and tried to save their newest snapshot (seamark checkpoints list shows the saved "
+                "steps). Start the same command on every host to resume"
             )
 
     def _on_signal(self, signum: int, frame: FrameType | None) -> None:
