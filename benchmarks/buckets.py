@@ -91,6 +91,8 @@ def main(url: str, megabytes: int, rounds: int, json_path: Path | None, work_dir
         for system in ["Seamark", "DCP"] * rounds:
             with multiprocessing.get_context("fork").Pool(1) as pool:
                 figures = pool.apply(one_turn, (system, f"{url}/{secrets.token_hex(8)}", megabytes, home))
+                pool.close()
+                pool.join()
             samples.setdefault(system, []).append(figures)
             run.note(f"{system}: " + "; ".join(f"{name} {value:.1f}" for name, value in figures.items()))
     table = Table("", *samples["Seamark"][0])
