@@ -419,7 +419,9 @@ class CoordinatorStatus(Message, frozen=True):
             for node in sorted(nodes, key=lambda node: node.node)
         ]
         jobs = [job.for_first_release() for job in self.jobs]
-        return replace(self, nodes=old, jobs=jobs, users={}, absent_nodes=[], heads=[], details={}, gpus=[])
+        return replace(
+            self, nodes=old, jobs=jobs, users={}, absent_nodes=[], heads=[], details={}, gpus=[], incarnation=""
+        )
 
 
 class NodeHealth(Part, frozen=True):

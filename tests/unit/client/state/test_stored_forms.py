@@ -16,7 +16,7 @@ from support.released import released_wheel
 TENSORS = [torch.arange(-6000.0, 3000).view(3, -1).T, torch.arange(7).bfloat16()[1:], torch.empty(0), torch.tensor(3)]
 WRITER = """
 import torch
-from seamark.integrations._core.frozen import FrozenWeights
+from seamark.integrations.frozen import FrozenWeights
 from seamark.live.own_state import from_bytes, to_bytes
 from seamark.replicas.state_format import pack
 from seamark.training.batch_digest import digest_of_batch
