@@ -20,7 +20,7 @@ from seamarkd.config.text_files import EncodingError, read_text
 
 SECRET, SECRET_FILE, INSECURE = "SEAMARK_SECRET", "SEAMARK_SECRET_FILE", "SEAMARK_INSECURE"
 SHORTEST, FEWEST_DIFFERENT = 32, 6
-"""Whoever records a handshake can test guesses offline, so a password is not enough."""
+"""The secret must be long and random, because an attacker can test guesses offline against a recorded handshake."""
 PUBLIC_SECRET = "insecure"
 """The insecure mode derives its keys from this word. They stop no attacker, but still keep two jobs apart."""
 HOW_TO_MAKE = (
@@ -79,7 +79,7 @@ def _checked(text: str, source: str) -> str:
 
 
 class JobKeys:
-    """The keys of one job. Whoever has the secret has all of them, so the daemons do not tell their roles apart.
+    """The CURVE keys of one job. Every host can derive all of them, so the daemons do not enforce key roles.
 
     Attributes:
         daemon: the key with which the head proves that it has the secret.

@@ -1,4 +1,4 @@
-"""The same suite on a mounted bucket, and in Azure's emulator."""
+"""Runs the checkpoint storage tests on a mounted bucket, and in Azure's emulator."""
 
 import secrets
 

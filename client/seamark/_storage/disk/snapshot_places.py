@@ -77,7 +77,7 @@ class InStore:
         )
         if not any(_is_of(each, version) and each.part == part for each in archive.published()):
             upload = archive.new_upload("snapshot", version.step, version.attempt, part, version.ranks)
-            # The save before stays in any case, because nobody has verified this snapshot's checksums yet.
+            # Always keep the previous checkpoint: no reader has verified this snapshot's checksums yet.
             archive.publish(
                 upload, description.encode(), [data[: description.size]], max(StateSettings.read().kept_saves, 2)
             )
