@@ -1,4 +1,4 @@
-"""Sends a packed state from one rank to another: in large messages with a checksum, or by memory on the same host.
+"""Sends a packed state from one rank to another over Gloo, in large messages with a checksum.
 
 Tensors may be on any device, and arrive in the host's memory.
 """
@@ -6,18 +6,15 @@ Tensors may be on any device, and arrive in the host's memory.
 from __future__ import annotations
 
 import itertools
-import os
-import secrets
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any
 
 import msgpack
 import torch
 import torch.distributed as dist
 
-from seamark._state import process_memory
 from seamark._state.checksums import content_of
-from seamark._state.encoding import bytes_of, dense, pack, unpack
+from seamark._state.encoding import bytes_of, pack, unpack
 from seamark._torch.group import host_group, own_rank
 
 MESSAGE_BYTES = 32 << 20
@@ -46,23 +43,12 @@ def exchange(routes: Iterable[tuple[int, int]], state_for: Callable[[int], objec
     return received
 
 
-def send_state(state: object, to: int, *, reader: int = 0) -> None:
-    """Sends a packed state to a rank, which makes a `Receiver`.
-
-    Args:
-        state: the packed state.
-        to: the rank.
-        reader: its process id, if it is on this host: then it reads the state in the memory of this process.
-    """
+def send_state(state: object, to: int) -> None:
+    """Sends a packed state to rank ``to``, which receives it with a `Receiver`."""
     skeleton, tensors = pack(state)
-    # Only the memory of the host can be read.
-    offer = _ReadableTensors.of(tensors) if reader and all(tensor.device.type == "cpu" for tensor in tensors) else None
-    header = torch.frombuffer(bytearray(msgpack.packb((skeleton, offer and offer.place))), dtype=torch.uint8)
-    with process_memory.readable_by(reader):
-        _send_number(len(header), to)
-        _send(header, to)
-        if offer and _receive_number(to):
-            return
+    header = torch.frombuffer(bytearray(msgpack.packb(skeleton)), dtype=torch.uint8)
+    _send_number(len(header), to)
+    _send(header, to)
     total = 0
     for group in _together(_messages(tensors)):
         messages = [_joined(pieces) for pieces in group]
@@ -77,8 +63,6 @@ def send_state(state: object, to: int, *, reader: int = 0) -> None:
 class Receiver:
     """A packed state that another rank sends. It arrives in the background, while this rank builds its objects.
 
-    On the same host, it is read at once from the memory of the other rank, if the kernel allows it.
-
     Args:
         source: the rank that sends it.
         parameters: memory for some of the tensors, by their two keys in the state. It is used where it fits.
@@ -87,15 +71,12 @@ class Receiver:
     def __init__(self, source: int, parameters: Mapping[str, Mapping[str, torch.Tensor]] | None = None) -> None:
         self._source = source
         header = _receive(torch.empty(_receive_number(source), dtype=torch.uint8, device="cpu"), source)
-        skeleton, place = msgpack.unpackb(header.numpy().tobytes())
+        skeleton = msgpack.unpackb(header.numpy().tobytes())
         # The system adds memory to these tensors where it is written to.
         tensors: list[torch.Tensor] = []
         self._state: Any = unpack(skeleton, tensors.append)
         tensors = self._with_own(tensors, parameters or {})
-        self._is_read = place is not None and _read(tensors, place)
-        if place is not None:
-            _send_number(int(self._is_read), source)
-        self._groups = _together(_messages([] if self._is_read else tensors))
+        self._groups = _together(_messages(tensors))
         self._under_way = self._expect_next()
 
     def _with_own(
@@ -117,8 +98,6 @@ class Receiver:
         Raises:
             TransferError: it arrived with other bytes than were sent.
         """
-        if self._is_read:
-            return self._state
         total = 0
         while self._under_way:
             for pieces, message, work in self._under_way:
@@ -136,36 +115,6 @@ class Receiver:
         """The next messages: their pieces, their memory, and the transfers."""
         group = [(pieces, _arriving(pieces)) for pieces in next(self._groups, [])]
         return [(pieces, message, dist.irecv(message, self._source, group=host_group())) for pieces, message in group]
-
-
-class _ReadableTensors(NamedTuple):
-    """Tensors that another process of this host may read."""
-
-    place: tuple[int, ...]
-    """The process, a secret, and the address of the secret and of each tensor."""
-    contents: list[torch.Tensor]
-
-    @classmethod
-    def of(cls, tensors: list[torch.Tensor]) -> _ReadableTensors:
-        # A process of this number may be another one, if the ranks are in different containers: it has no such secret.
-        secret = torch.tensor([secrets.randbits(62)], device="cpu")
-        contents = [secret, *(dense(tensor) for tensor in tensors if tensor.numel())]
-        return cls((os.getpid(), int(secret), *(tensor.data_ptr() for tensor in contents)), contents)
-
-
-def _read(tensors: list[torch.Tensor], place: Sequence[int]) -> bool:
-    """Fills the tensors from the memory of another process, if that is possible."""
-    pid, expected, *addresses = place
-    secret = torch.zeros(1, dtype=torch.int64, device="cpu")
-    contents = [secret, *(tensor for tensor in tensors if tensor.numel())]
-    try:
-        for address, content in zip(addresses, contents, strict=True):
-            process_memory.read(pid, address, content)
-            if int(secret) != expected:
-                return False
-    except OSError:
-        return False
-    return True
 
 
 def broadcast(tensors: list[torch.Tensor], source: int) -> None:

@@ -30,8 +30,6 @@ class Introduction(NamedTuple):
     memory: InMemory
     committed: int
     """The committed steps as its host has noted them."""
-    host: str
-    pid: int
     random_id: str
 
 
@@ -41,8 +39,6 @@ class Agreement(NamedTuple):
     plan: PeerPlan
     parts: list[Shard]
     """The part that each rank needs; empty if the ranks have to find it out from their new objects."""
-    hosts: list[str]
-    pids: list[int]
     committed: int
     """The most steps that were committed before the fault."""
     attempt: str
@@ -77,8 +73,6 @@ def agree(ranks: Sequence[Introduction]) -> Agreement:
     return Agreement(
         plan=plan,
         parts=wanted or [],
-        hosts=[rank.host for rank in ranks],
-        pids=[rank.pid for rank in ranks],
         committed=max(max(rank.memory.step, rank.committed) for rank in ranks),
         attempt=ranks[0].random_id,
         differing=differing,

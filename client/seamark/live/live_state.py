@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import logging
-import os
 import secrets
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -13,7 +12,6 @@ from typing import Any
 
 import torch.distributed as dist
 
-from seamark._base.environment import NODE
 from seamark._checks.accelerate_rules import AccelerateRules
 from seamark._checks.between_loops import IdleParameters
 from seamark._checks.commits import Updates
@@ -80,7 +78,7 @@ class LiveState(CommittedState):
         restarted = self._kept is not None
         agreed = self._agree()
         plan, receiver = agreed.plan, None
-        if self._gets_whole_model(agreed) and agreed.hosts[plan.sources[self._rank]] != agreed.hosts[self._rank]:
+        if self._gets_whole_model(agreed):
             # To build a sharded model, all ranks have to communicate. A whole one can travel before it is built here.
             receiver = Receiver(plan.sources[self._rank])
         self._make_objects(agreed, build, seed)
@@ -88,7 +86,7 @@ class LiveState(CommittedState):
         if restarted and self.state.is_sharded and gpu.is_used():
             # The old objects refer to each other, and the GPU may have no room for them in a step.
             gc.collect()
-        peers = Peers(self._shards, agreed.committed, lambda: self._read_from_peers(plan, agreed, receiver))
+        peers = Peers(self._shards, agreed.committed, lambda: self._read_from_peers(plan, receiver))
         found = run.restore(self, max_overhead=max_overhead, bad_steps=bad_steps, peers=peers)
         why = plan.why if plan.step is not None else f"{plan.why}: {self._start_from(found, agreed.committed)}"
         self._training.mark(self.step, has_ended=self._training.has_ended)
@@ -115,8 +113,6 @@ class LiveState(CommittedState):
         own = Introduction(
             memory=kept.report() if kept else InMemory(),
             committed=self._training.noted_steps(of_host=True),
-            host=os.environ.get(NODE, ""),
-            pid=os.getpid(),
             random_id=secrets.token_hex(8),
         )
         agreed = agree(self._run.meet(own))
@@ -182,14 +178,13 @@ class LiveState(CommittedState):
         shapes = [[local(parameter).shape for parameter in state.all_parameters()] for state in states]
         return self.state.shard == part and shapes[0] == shapes[1]
 
-    def _read_from_peers(self, plan: PeerPlan, agreed: Agreement, receiver: Receiver | None) -> Found | None:
+    def _read_from_peers(self, plan: PeerPlan, receiver: Receiver | None) -> Found | None:
         """Sends and receives the states, as the plan says. They are loaded at once, for another fault to find them."""
         if plan.step is None:
             return None
         for to, source in plan.sources.items():
             if self._rank == source:
-                is_near = agreed.hosts[to] == agreed.hosts[source]
-                send_state(self.packed(), to, reader=agreed.pids[to] if is_near else 0)
+                send_state(self.packed(), to)
             elif self._rank == to:
                 self._load((receiver or Receiver(source, self.state.memory())).state())
                 self._is_savable = True

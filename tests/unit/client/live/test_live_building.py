@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import copy
-import os
-from collections.abc import Callable, Iterator
-from queue import Queue
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from threading import Thread
 from typing import Any
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch import nn
 
-from seamark._state import process_memory, transfer
+from seamark._state import transfer
 from seamark._state.training_state import TrainingState
 from seamark.live.building import build_to_load
 
@@ -130,37 +130,21 @@ def test_an_error_of_the_build_function_is_raised_unchanged() -> None:
 
 
 @pytest.fixture
-def ranks(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Messages between rank 0, a thread, and rank 1, the test."""
-    queues: dict[int, Queue[torch.Tensor]] = {0: Queue(), 1: Queue()}
-    monkeypatch.setattr(transfer, "_send", lambda tensor, to: queues[to].put(tensor.clone()))
-    monkeypatch.setattr(transfer, "_receive", lambda into, source: into.copy_(queues[1 - source].get(timeout=30.0)))
-    return
-
-
-def refuse(pid: int, address: int, into: torch.Tensor) -> None:
-    raise PermissionError
-
-
-def read_another(pid: int, address: int, into: torch.Tensor) -> None:
-    into.fill_(3)
-
-
-@pytest.mark.parametrize(("read", "expected"), [(process_memory.read, True), (refuse, False), (read_another, False)])
-def test_a_rank_reads_the_memory_of_another_one(
-    read: Callable[..., None], expected: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(process_memory, "read", read)
-    source = [torch.randn(5, 3).T, torch.empty(0), torch.arange(1 << 20)]
-    into = [torch.zeros(3, 5), torch.empty(0), torch.zeros(1 << 20, dtype=torch.int64)]
-    offer = transfer._ReadableTensors.of(source)
-    assert transfer._read(into, offer.place) is expected
-    assert all(map(torch.equal, source, into)) is expected
+def ranks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two ranks of a Gloo group in this process: rank 0 is a thread, and rank 1 is the test."""
+    store = dist.HashStore()
+    with ThreadPoolExecutor() as pool:
+        groups = list(pool.map(lambda rank: dist.ProcessGroupGloo(store, rank, 2), range(2)))
+    monkeypatch.setattr(transfer, "host_group", lambda: None)
+    monkeypatch.setattr(dist, "isend", lambda tensor, to, group: groups[0].send([tensor], to, 0))
+    monkeypatch.setattr(dist, "irecv", lambda tensor, source, group: groups[1].recv([tensor], source, 0))
+    monkeypatch.setattr(dist, "send", lambda *arguments, group: dist.isend(*arguments, group).wait())
+    monkeypatch.setattr(dist, "recv", lambda *arguments, group: dist.irecv(*arguments, group).wait())
 
 
 def test_parameters_are_read_into_their_own_memory(ranks: None) -> None:
     trained, new = TrainingState(usual()), TrainingState(usual())
-    sender = Thread(target=lambda: transfer.send_state(trained.packed(), 1, reader=os.getpid()))
+    sender = Thread(target=lambda: transfer.send_state(trained.packed(), 1))
     sender.start()
     memory = new.memory()
     memory["model"]["place"] = memory["model"]["place"].T  # not contiguous: read elsewhere, and copied
@@ -171,8 +155,3 @@ def test_parameters_are_read_into_their_own_memory(ranks: None) -> None:
     new.load(state)
     for (name, _, parameter), (_, _, other) in zip(new._all_parameters(), trained._all_parameters(), strict=True):
         assert torch.equal(parameter, other), name
-
-
-def test_a_process_that_has_ended_is_an_error() -> None:
-    with pytest.raises(OSError, match=r"."):
-        process_memory.read(2**22 + 1, 4096, torch.zeros(1))
