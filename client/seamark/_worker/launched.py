@@ -25,20 +25,23 @@ from seamark._base.proc import stat_fields
 from seamark._worker import progress
 from seamark._worker.canaries import forget_worker_page
 from seamark._worker.host_memory import MEMFD_NAME, HostMemory, host_memory
-from seamark._worker.launcher_advice import advice
 from seamark._worker.notices import hand_over, tell_user
 from seamark._worker.progress import PROGRESS_FD, ListedRank, ProgressPage
 from seamark._worker.rank_sets import SIDE_PROCESS, RankSets
 from seamark.protocol import legacy
 
 RLIMIT_LOCKS = 10
-"""This limit has the mark that all processes below a worker inherit (``keeper/base/marks.py``)."""
+"""This limit has the mark that all processes below a worker inherit (``_base/marks.py``)."""
 SETS = "launched ranks"
 RECORD = "record "
 """With the number of a set and a space, it begins the name of the area that has the record of its run."""
 TOKEN_KEY = "seamark/launched ranks"
 TEMPORARY_SCRIPT = re.compile(r"_?te?mp(_|(?=\w{8}\.))\w{8,}\.py")
 TOO_MANY = f"more than {progress.MOST_LAUNCHED} ranks were started below one worker"
+FASTER_RESTART = (
+    "a failure restarts the launcher, with all its imports. Restarts are faster if Seamark starts the ranks itself: "
+    "see docs/start/launchers.md"
+)
 IN_TURN = "a fault starts the whole command again, with its earlier trainings: start a job for each training"
 
 
@@ -196,9 +199,17 @@ def _join(worker: Worker) -> str:
     # The agent reads the list before it answers.
     hand_over(legacy.receipt_request)
     os.register_at_fork(after_in_child=_forget)
-    if rank == 0 and (note := IN_TURN if number > 1 else advice(worker.pid, ranks)):
-        tell_user(note)
+    if rank == 0 and number > 1:
+        tell_user(IN_TURN)
+    elif rank == 0 and ranks > 1 and _has_external_launcher(ranks):
+        tell_user(FASTER_RESTART)
     return ""
+
+
+def _has_external_launcher(ranks: int) -> bool:
+    """Whether the ranks get their place from torchrun's environment variables, so that Seamark could start them."""
+    multiprocessing = sys.modules.get("multiprocessing")
+    return os.environ.get("WORLD_SIZE") == str(ranks) and not (multiprocessing and multiprocessing.parent_process())
 
 
 def _forget() -> None:

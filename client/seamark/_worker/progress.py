@@ -174,7 +174,7 @@ class Identity(NamedTuple):
     start_time: int
     """In clock ticks since boot. Together with the process id it identifies a process."""
     mark: int
-    """The mark by which all processes are found that the worker has started (``keeper/base/marks.py``)."""
+    """The mark by which all processes are found that the worker has started (``_base/marks.py``)."""
 
 
 class ListedRank(NamedTuple):

@@ -22,11 +22,11 @@ from types import FrameType
 from typing import Any, NamedTuple, NoReturn
 
 from seamark._base import environment as names
+from seamark._base import marks
 from seamark._base.own_descriptor import keep_in_this_process
 from seamark._base.system_calls import memfd_create, pidfd_open, pidfd_wait
 from seamark._worker import progress
 from seamark._worker.host_memory import MEMFD_NAME
-from seamark.monitor import marks
 from seamark.monitor.backoff import MAX_RESTART_DELAY, MAX_SHORT_LIVES, Lives
 from seamark.monitor.launch import LaunchedRank
 from seamark.monitor.own_code import OwnCode
@@ -332,7 +332,7 @@ class Monitor:
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
         with contextlib.suppress(OSError, ValueError):
             # Without the mark, because an administrator has set that limit, the process group is what can be found.
-            marks.mark_this_process(self._mark)
+            marks.put_mark(os.getpid(), self._mark)
         if os.getppid() != parent:
             os._exit(1)
         signal.set_wakeup_fd(self._wakeup_fd)

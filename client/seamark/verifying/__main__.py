@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 from types import ModuleType
 
+from seamark._base import main_script
 from seamark._base.environment import STARTUP_DIRECTORY, VERIFY_RUN
 from seamark._base.user_code import SEAMARK
 from seamark.integrations import auto_resume
@@ -37,10 +38,9 @@ def main(directory: str, script: str, *arguments: str) -> None:
             runpy._run_module_as_main(script)  # type: ignore[attr-defined]
         else:
             if not sys.flags.safe_path:
-                sys.path[0] = os.path.dirname(os.path.realpath(script))
-            module.__file__ = script
-            code = compile(source := Path(script).read_bytes(), script, "exec", dont_inherit=True)
-            exec(hooks.with_hooks(code, source, "__main__") if auto_resume.is_on() else code, vars(module))
+                del sys.path[0]  # ``-m`` has put the working directory there.
+            path, rewrite = Path(script).absolute(), hooks.with_hooks if auto_resume.is_on() else None
+            exec(main_script.load(str(path), path.read_bytes(), rewrite), vars(module))
     except SystemExit as end:
         if end.code:
             raise

@@ -41,7 +41,7 @@ def test_a_nested_torchrun_in_a_pipe(tmp_path: Path) -> None:
     # The pipe hides each failure of torchrun from the shell.
     command = [*TORCHRUN, "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", "2", *map(str, CUSTOM_LOOP)]
     terminal = check_kills_and_sigterm(tmp_path, ["sh", "-c", f"{shlex.join(command)} 2>&1 | cat"])
-    assert f"Seamark starts the ranks: seamark run --nproc-per-node 2 --auto-resume {CUSTOM_LOOP[0]} ... " in terminal
+    assert "faster if Seamark starts the ranks" in terminal
 
 
 def test_the_ranks_of_another_launcher_can_destroy_their_group_right_after_a_collective(tmp_path: Path) -> None:
@@ -59,7 +59,7 @@ def test_accelerate_launch(tmp_path: Path) -> None:
     # This is the way in which it starts several processes itself. The script then chooses the processor.
     options = ["--multi_gpu", "--num_processes", "2", "--main_process_port", str(free_ports(1)[0])]
     terminal = check_kills_and_sigterm(tmp_path, ["accelerate", "launch", *options, WITH_TRANSFORMERS])
-    assert "with the launcher's values of ACCELERATE_" in terminal
+    assert "faster if Seamark starts the ranks" in terminal
 
 
 def test_lightning_starts_its_own_processes(tmp_path: Path) -> None:

@@ -10,8 +10,10 @@ import contextlib
 import os
 import runpy
 import sys
+from pathlib import Path
 from typing import Any
 
+from seamark._base import main_script
 from seamark._base.after_import import AfterImport
 from seamark._base.environment import CHOSEN_THREADS
 from seamark._base.patching import before_call, replaced
@@ -79,10 +81,8 @@ def _around_main(script: str | None) -> None:
             return
         path = sys.path.pop(0)
         sys.path_importer_cache[path] = None
-        if not sys.flags.safe_path:
-            sys.path.insert(0, os.path.dirname(os.path.realpath(path)))
         with hooks.running_script(sys.argv):
-            hooks.run_as_main(path)
+            exec(main_script.load(path, Path(path).read_bytes(), hooks.with_hooks), vars(sys.modules["__main__"]))
 
     undo.enter_context(replaced(runpy, **{RUN_AS_MAIN: run_as_main}))
     sys.path_hooks.append(find_importer)

@@ -154,14 +154,6 @@ def begin_script(command: Sequence[str]) -> None:
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (startup, paths)))
 
 
-def run_as_main(path: str) -> None:
-    """Runs a script in ``__main__``, with hooks in its loops."""
-    main, loader = vars(sys.modules["__main__"]), importlib.machinery.SourceFileLoader("__main__", path)
-    main.update(__file__=path, __loader__=loader, **({"__cached__": None} if sys.version_info < (3, 15) else {}))
-    code = compile(source := loader.get_data(path), path, "exec", dont_inherit=True)
-    exec(with_hooks(code, source, "__main__"), main)
-
-
 @contextlib.contextmanager
 def running_script(command: Sequence[str]) -> Iterator[None]:
     """Around the script."""

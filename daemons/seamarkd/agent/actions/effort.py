@@ -13,9 +13,9 @@ import contextlib
 from collections.abc import Collection
 from typing import NamedTuple
 
+from seamark._base import marks
 from seamark._worker.hangs.thread_times import autograd_threads, spent, thread_times
 from seamark._worker.progress import ProgressPage
-from seamarkd.agent.keeper.base import marks
 from seamarkd.agent.keeper.base.processes import stat_fields
 
 # Each use counts as work from a rate (for each second) and a least amount on.

@@ -14,13 +14,13 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from seamark._base.environment import STARTUP_DIRECTORY, WORKER
+from seamark._base.marks import mark_on, marked
 from seamark._base.shortening import shortened
 from seamark._base.system_calls import pidfd_open, pidfd_send_signal
 from seamark._worker.progress import ListedRank, ProgressPage
 from seamarkd.agent.actions.worker_watch import Hang, WorkerWatch
 from seamarkd.agent.host.open_checkpoints import being_written
 from seamarkd.agent.host.processes import exit_status
-from seamarkd.agent.keeper.base.marks import mark_on, marked
 from seamarkd.agent.rules.hang import Verdict, of_all_ranks
 from seamarkd.common.worker_exits import UNKNOWN_STATUS
 

@@ -21,9 +21,10 @@ from pathlib import Path
 import psutil
 from msgspec import Struct
 
+from seamark._base import marks
 from seamark._worker.progress import MEMFD_NAME, Identity, ProgressPage
 from seamarkd.agent.host.processes import end_processes, lives
-from seamarkd.agent.keeper.base import marks
+from seamarkd.agent.keeper.base import processes
 from seamarkd.agent.keeper.base.processes import descendants, start_time, stat_fields
 from seamarkd.agent.rules.state import ProcessId
 from seamarkd.common.worker_exits import longest_stop
@@ -240,7 +241,7 @@ def _identity(path: str) -> Identity | None:
 
 def _runs(process: ProcessId) -> bool:
     """Whether the process lives; a zombie does not."""
-    return lives(process) and marks.lives(process.pid)
+    return lives(process) and processes.lives(process.pid)
 
 
 def _process_id(pid: int) -> list[ProcessId]:

@@ -10,9 +10,8 @@ from collections.abc import Mapping, Set
 
 import pytest
 
-import seamark.monitor.marks
-from seamarkd.agent.keeper.base import marks
-from seamarkd.agent.keeper.base.marks import BIT, mark_of, slot_of
+from seamark._base import marks
+from seamark._base.marks import BIT, mark_of, slot_of
 from seamarkd.agent.keeper.base.processes import Signal, kill_group, send_signals
 from seamarkd.agent.keeper.base.records import Record
 from seamarkd.agent.keeper.server.cleanup import (
@@ -127,10 +126,9 @@ def test_a_worker_waits_for_one_that_frees_much_memory_but_not_until_its_peers_g
     assert waiting.unblock(spec().join_timeout - 5.0, [10])
 
 
-def test_the_client_and_the_keeper_use_the_same_marks() -> None:
-    assert (seamark.monitor.marks.RLIMIT_LOCKS, seamark.monitor.marks.BIT) == (marks.RLIMIT_LOCKS, marks.BIT)
-    mark = seamark.monitor.marks.new_mark()
-    mark_itself = f"from seamark.monitor.marks import *; mark_this_process({mark}); print(1, flush=True); input()"
+def test_a_marked_process_is_found_and_killed() -> None:
+    mark = marks.new_mark()
+    mark_itself = f"from seamark._base.marks import *; put_mark(0, {mark}); print(1, flush=True); input()"
     with subprocess.Popen(
         [sys.executable, "-c", mark_itself], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:
@@ -138,8 +136,8 @@ def test_the_client_and_the_keeper_use_the_same_marks() -> None:
         process.stdout.readline()
         assert marks.mark_on(process.pid) == mark
         assert marks.marked()[process.pid] == mark
-        assert seamark.monitor.marks.kill_marked(mark + 1) == []
-        seamark.monitor.marks.kill_marked(mark)
+        assert marks.kill_marked(mark + 1) == []
+        marks.kill_marked(mark)
         assert process.wait(10.0) == -signal.SIGKILL
     assert marks.mark_on(process.pid) == 0
 

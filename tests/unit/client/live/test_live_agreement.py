@@ -11,7 +11,7 @@ PARTS = [(0,), (1,), (0,), (1,)]
 
 
 def ranks(*memories: InMemory, committed: int = 0) -> list[Introduction]:
-    return [Introduction(memory, committed, "host", 100 + rank, f"id-{rank}") for rank, memory in enumerate(memories)]
+    return [Introduction(memory, committed, f"id-{rank}") for rank, memory in enumerate(memories)]
 
 
 def kept(rank: int, phase: StatePhase = StatePhase.WHOLE) -> InMemory:

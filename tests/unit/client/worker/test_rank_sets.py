@@ -6,7 +6,6 @@ import pytest
 
 from seamark._base.environment import WorkerEnvironment
 from seamark._base.exceptions import MissingEnvironmentError
-from seamark._worker.launcher_advice import faster_command
 from seamark._worker.rank_sets import SIDE_BY_SIDE, SIDE_PROCESS, RankSets
 
 
@@ -40,14 +39,6 @@ def test_a_later_set_keeps_its_snapshots_only_with_the_same_arguments() -> None:
     assert restarted.outdated(1, command=9) == []
     assert restarted.outdated(2, command=8) == [1]
     assert restarted.outdated(2, command=9) == [1, 2]
-
-
-def test_the_faster_command_has_the_ranks_and_the_variables_that_only_the_launcher_sets() -> None:
-    env = {"WORLD_SIZE": "16", "LOCAL_WORLD_SIZE": "8", "LOCAL_RANK": "0", "SEAMARK_AUTO_RESUME": "1"}
-    assert faster_command(env, 16, "train.py", {*env, "SHLVL", "FSDP_VERSION"}).endswith(
-        ": seamark run --nnodes 2 --nproc-per-node 8 --auto-resume train.py, with the launcher's values of FSDP_VERSION"
-    )
-    assert faster_command(env | {"WORLD_SIZE": "1"}, 16, "train.py", ()) == ""
 
 
 def test_what_needs_a_member_of_the_job_is_refused_below_a_command() -> None:

@@ -3,7 +3,6 @@
 requests    reading the values in a request
 records     the processes that were started, and their progress pages
 memory      the job's memory on this node, which outlives workers, keepers and agents
-marks       finding all processes that a worker has started
 processes   /proc and signals
 huge_pages  pages of 2 MiB for what a worker allocates
 log         writing to `keeper.log`

@@ -12,9 +12,8 @@ import hashlib
 import os
 from collections.abc import Iterable
 
-from ..shared import system_calls
+from ..shared import marks, system_calls
 from .log import log_line
-from .marks import marked
 
 # As in seamark._base.environment and seamark._worker.host_memory.
 MEMORY_FD = "SEAMARK_MEMORY_FD"
@@ -30,7 +29,7 @@ AFTER_EXEC = 5
 def keepers_memory(socket_path: str) -> int | None:
     """For a new keeper: the memory that its agent or a worker has, or else an empty one. None if the system refuses."""
     try:
-        fd = find_memory(socket_path, [os.getppid(), *marked()])
+        fd = find_memory(socket_path, [os.getppid(), *marks.marked()])
         if fd is None:
             fd = system_calls.memfd_create(_name(socket_path))
         try:

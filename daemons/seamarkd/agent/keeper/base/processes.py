@@ -136,3 +136,12 @@ def kill_group(leader: int, number: int) -> bool:
     except ProcessLookupError:
         return kill(leader, number)
     return True
+
+
+def lives(pid: int) -> bool:
+    """Whether any thread of the process still runs."""
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+        fields = stat_fields(pid)
+        # If only the main thread has ended, the state is that of a zombie, but the process has other threads.
+        return fields[0] not in (b"Z", b"X") or int(fields[17]) > 1
+    return False

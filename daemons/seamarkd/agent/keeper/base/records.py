@@ -8,8 +8,8 @@ import struct
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from ..shared import system_calls
-from .marks import lives, mark_on
+from ..shared import marks, system_calls
+from .processes import lives
 from .requests import Message, Refused, process_key
 
 # The layout of the page, as in seamark._worker.progress. The positions are in bytes.
@@ -64,7 +64,7 @@ class Record:
         """The process ids of the living ranks that a launcher below this worker has started."""
         words = struct.unpack(f"={MOST_LAUNCHED}Q", os.pread(self.page, 8 * MOST_LAUNCHED, PROGRESS_LAUNCHED))
         pids = (word >> PID_SHIFT for word in words if word)
-        return [pid for pid in pids if self.mark and mark_on(pid) == self.mark and lives(pid)]
+        return [pid for pid in pids if self.mark and marks.mark_on(pid) == self.mark and lives(pid)]
 
     def open_gate(self) -> None:
         """Let a worker run that waits at its gate."""

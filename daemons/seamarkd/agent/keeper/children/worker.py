@@ -7,7 +7,6 @@ import builtins
 import contextlib
 import gc
 import importlib
-import importlib.machinery
 import os
 import runpy
 import signal
@@ -15,14 +14,14 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from types import ModuleType, TracebackType
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from ..base.memory import MEMORY_FD
 from ..base.records import PROGRESS_FD, write_status
 from ..imports.first_import import hide_torch, use_threads
 from ..imports.import_log import ImportLog
 from ..imports.import_recorder import Recorder
-from ..shared import init_again, own_descriptor, source_files, torch_threads
+from ..shared import init_again, main_script, own_descriptor, source_files, torch_threads
 from .stderr_copy import copy_stderr
 
 # As in seamark._base.environment.
@@ -124,7 +123,7 @@ class Worker:
         if not sys.flags.safe_path:
             sys.path.insert(0, os.getcwd())
         source_files.SOURCE_FILES.begin(os.getcwd())
-        prepare_main(main, {})
+        prepare_main(main)
         # `python -m` calls this too. runpy.run_module would not use the process's one `__main__`.
         runpy._run_module_as_main(name)  # type: ignore[attr-defined]
 
@@ -137,16 +136,11 @@ class Worker:
             complaint = f"can't open file {path!r}: [Errno {error.errno}] {error.strerror}"
             print(f"{sys.executable}: {complaint}", file=sys.stderr)
             sys.exit(2)
-        directory = os.path.dirname(os.path.realpath(path))
-        if not sys.flags.safe_path:
-            sys.path.insert(0, directory)
-        source_files.SOURCE_FILES.begin(directory)
+        source_files.SOURCE_FILES.begin(os.path.dirname(os.path.realpath(path)))
         source_files.SOURCE_FILES.add(os.path.basename(path), source)
-        loader = importlib.machinery.SourceFileLoader("__main__", path)
-        cached = {"__cached__": None} if sys.version_info < (3, 15) else {}
-        prepare_main(main, {"__file__": path, "__loader__": loader, **cached})
-        code, hooks = compile(source, path, "exec", dont_inherit=True), sys.modules.get(OWN_LOOPS)
-        exec(hooks.with_hooks(code, source, "__main__") if hooks else code, main.__dict__)
+        prepare_main(main)
+        hooks = sys.modules.get(OWN_LOOPS)
+        exec(main_script.load(path, source, hooks.with_hooks if hooks else None), vars(main))
 
 
 def bind_to(cpus: Sequence[int]) -> None:
@@ -185,19 +179,19 @@ def prepare_auto_resume() -> None:
             print(f"seamark: the script runs as without --auto-resume: {error}", file=sys.stderr, flush=True)
 
 
-def prepare_main(main: ModuleType, names: dict[str, Any]) -> None:
+def prepare_main(main: ModuleType) -> None:
     """Give the module what the interpreter gives a fresh `__main__`."""
-    main.__dict__.update(__builtins__=builtins, **names)
+    main.__dict__.update(__builtins__=builtins)
     if sys.version_info < (3, 14):
         main.__annotations__ = {}
 
 
 def hide_keeper_frames() -> None:
     """Begin the traceback of the present exception at the script's first frame."""
-    report = sys.excepthook
+    report, hidden = sys.excepthook, (KEEPER_DIRECTORY + os.sep, main_script.__file__)
 
     def excepthook(kind: type[BaseException], error: BaseException, frames: TracebackType | None) -> None:
-        while frames is not None and frames.tb_frame.f_code.co_filename.startswith(KEEPER_DIRECTORY + os.sep):
+        while frames is not None and frames.tb_frame.f_code.co_filename.startswith(hidden):
             frames = frames.tb_next
         report(kind, error.with_traceback(frames), frames)
 

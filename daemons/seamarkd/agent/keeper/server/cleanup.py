@@ -18,9 +18,9 @@ from signal import SIGCONT, SIGKILL, SIGTERM
 from types import MappingProxyType
 from typing import NamedTuple
 
-from ..base.marks import slot_of
 from ..base.processes import Signal
 from ..base.records import Record
+from ..shared import marks
 
 # Before a worker runs. The time between SIGTERM and SIGKILL is for processes that clean up, such as multiprocessing's
 # resource tracker.
@@ -75,21 +75,21 @@ class WaitingWorkers:
 
     def replaces(self, record: Record) -> bool:
         """Whether another worker waits for the slot of this one."""
-        return record.mark not in self._waiting and slot_of(record.mark) in map(slot_of, self._waiting)
+        return record.mark not in self._waiting and marks.slot_of(record.mark) in map(marks.slot_of, self._waiting)
 
-    def leftovers(self, marks: Mapping[int, int], healthy: Set[int]) -> list[int]:
+    def leftovers(self, marked: Mapping[int, int], healthy: Set[int]) -> list[int]:
         """The processes that have to be gone before the waiting workers run.
 
         Args:
-            marks: all marked processes: pid → mark.
+            marked: all marked processes: pid → mark.
             healthy: the marks of replaced workers that live and were not killed. They keep their processes.
         """
-        slots = set(map(slot_of, self._waiting))
+        slots = set(map(marks.slot_of, self._waiting))
         spared = healthy | self._waiting.keys()
         return [
             pid
-            for pid, mark in marks.items()
-            if mark in self._failed or (slot_of(mark) in slots and mark not in spared)
+            for pid, mark in marked.items()
+            if mark in self._failed or (marks.slot_of(mark) in slots and mark not in spared)
         ]
 
     def signals(self, now: float, leftovers: Collection[int]) -> list[Signal]:

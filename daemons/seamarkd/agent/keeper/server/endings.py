@@ -13,10 +13,10 @@ import stat
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from ..base.marks import marked
 from ..base.processes import is_dying, stat_fields
 from ..base.records import Record
 from ..imports.preload import has_gpu
+from ..shared import marks
 
 EXIT_TIMEOUT = "SEAMARK_EXIT_TIMEOUT"
 DEFAULT_SECONDS = 20.0
@@ -84,7 +84,7 @@ class Ending:
         """Whether its destructors may still have to complete a file, or to end a child."""
         pid = self.record.pid
         try:
-            has_children = any(mark == self.record.mark and other != pid for other, mark in marked().items())
+            has_children = any(mark == self.record.mark and other != pid for other, mark in marks.marked().items())
         except OSError:
             return True
         return has_children or bool(_written_files(pid))

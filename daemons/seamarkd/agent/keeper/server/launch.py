@@ -10,7 +10,6 @@ import time
 from collections.abc import Mapping
 
 from ..base.log import log_line
-from ..base.marks import mark_of, put_mark
 from ..base.memory import MEMORY_FD
 from ..base.processes import start_time
 from ..base.records import Record, Records, blank_page, write_identity
@@ -19,7 +18,7 @@ from ..children.child_process import ChildSpec, ForkedChild, Task, fork, spawn
 from ..children.store import Store, listen
 from ..children.worker import Worker
 from ..imports.preload import Preloaded, why_environment_needs_exec, why_unsafe_to_fork
-from ..shared import system_calls
+from ..shared import marks, system_calls
 from ..standby.foreign_imports import pack, unpack
 from ..standby.pool import StandbyPool
 from .endings import exit_timeout
@@ -139,9 +138,9 @@ class Launcher:
             door = env.get(ADDRESS, "")
             if isinstance(task, Worker):
                 # The worker still waits at its gate, so everything that it starts inherits the mark.
-                mark = mark_of(door, slot, incarnation)
+                mark = marks.mark_of(door, slot, incarnation)
                 try:
-                    put_mark(pid, mark)
+                    marks.put_mark(pid, mark)
                 except (OSError, ValueError) as error:
                     log_line(f"can't mark {slot}: processes that it leaves behind won't be found (ulimit -Hx): {error}")
             names = (door, env.get(JOB, ""), env.get(MEMBER, slot), incarnation)

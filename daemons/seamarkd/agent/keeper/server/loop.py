@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable
 
 from ..base.log import log_line
-from ..base.marks import lives, marked
 from ..base.processes import (
     ReservedDescriptor,
     Signal,
@@ -20,6 +19,7 @@ from ..base.processes import (
     is_resource_tracker,
     kill,
     kill_group,
+    lives,
     send_signals,
     start_time,
 )
@@ -38,7 +38,7 @@ from ..base.requests import (
 )
 from ..children.child_process import ForkedChild
 from ..imports.preload import Preloaded, has_gpu
-from ..shared import system_calls
+from ..shared import marks, system_calls
 from .cleanup import LEFTOVER_CHECK_SECONDS, STOP_CHECK_SECONDS, Alive, Stop, WaitingWorkers
 from .connection import Connection, Listener
 from .endings import Ending
@@ -315,7 +315,7 @@ class Keeper:
         try:
             replaced = [record for record in self._records.living.values() if self._waiting.replaces(record)]
             healthy = {record.mark for record in replaced if not is_dying(record.pid)}
-            return [pid for pid in self._waiting.leftovers(marked(), healthy) if lives(pid)]
+            return [pid for pid in self._waiting.leftovers(marks.marked(), healthy) if lives(pid)]
         except OSError as error:
             log_line(f"can't look for processes that earlier workers left behind: {error}")
             return []

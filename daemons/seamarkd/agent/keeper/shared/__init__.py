@@ -5,6 +5,8 @@ was installed with this keeper. They may import only the standard library and, b
 
     code_copy       makes the job's copy of Seamark
     init_again      lets a script call `init_process_group` a second time
+    main_script     loads a script into `__main__`
+    marks           tags the processes that a worker starts
     own_descriptor  keeps the job's memory from programs that a worker starts
     source_files    logs the user's files that a worker runs
     system_calls    pidfds and files in memory
@@ -15,10 +17,20 @@ import os
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from seamark._base import code_copy, own_descriptor, source_files, system_calls
+    from seamark._base import code_copy, main_script, marks, own_descriptor, source_files, system_calls
     from seamark._torch import init_again, torch_threads
 
-__all__ = ["DIRECTORIES", "code_copy", "init_again", "own_descriptor", "source_files", "system_calls", "torch_threads"]
+__all__ = [
+    "DIRECTORIES",
+    "code_copy",
+    "init_again",
+    "main_script",
+    "marks",
+    "own_descriptor",
+    "source_files",
+    "system_calls",
+    "torch_threads",
+]
 
 # An installation has both packages in one directory. A checkout has them in daemons/ and client/.
 _root = os.path.abspath(os.path.join(__file__, *[os.pardir] * 5))

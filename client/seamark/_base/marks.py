@@ -1,8 +1,8 @@
-"""The mark of a worker: a number that every process it starts inherits.
+"""Tags a process with a number, its mark, that all descendants inherit, so that they can be found and killed.
 
 The mark is the soft limit of file locks (RLIMIT_LOCKS), which Linux keeps for each process and has not enforced since
 2.4.25. It survives fork, exec, setsid, an empty environment and closed descriptors, and every process of the same user
-can read it. `ulimit -x` shows it.
+can read it. `ulimit -x` shows it. The fork server and ``seamark.autorestart`` share this module.
 """
 
 from __future__ import annotations
@@ -11,8 +11,10 @@ import contextlib
 import hashlib
 import os
 import resource
+import select
+import signal
 
-from .processes import stat_fields
+from .system_calls import pidfd_open, pidfd_send_signal
 
 RLIMIT_LOCKS = 10
 """include/uapi/asm-generic/resource.h; Python's `resource` has no name for it."""
@@ -32,6 +34,11 @@ def mark_of(door: str, slot: str, incarnation: str) -> int:
         incarnation: the id of this start.
     """
     return BIT | _bits(f"{door}\0{slot}", 62 - LIFE_BITS) << LIFE_BITS | _bits(incarnation, LIFE_BITS)
+
+
+def new_mark() -> int:
+    """Returns a random mark, for a process that no agent has started."""
+    return BIT | int.from_bytes(os.urandom(8), "big") >> 2
 
 
 def slot_of(mark: int) -> int:
@@ -73,13 +80,28 @@ def marked() -> dict[int, int]:
     return found
 
 
-def lives(pid: int) -> bool:
-    """Whether any thread of the process still runs."""
-    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-        fields = stat_fields(pid)
-        # If only the main thread has ended, the state is that of a zombie, but the process has other threads.
-        return fields[0] not in (b"Z", b"X") or int(fields[17]) > 1
-    return False
+def kill_marked(mark: int) -> list[int]:
+    """Kills all processes with this mark, and returns the pids of the ones that were still running."""
+    running = []
+    for pid in (pid for pid, found in marked().items() if found == mark):
+        with contextlib.suppress(OSError):
+            if _kill(pid):
+                running.append(pid)
+    return running
+
+
+def _kill(pid: int) -> bool:
+    """Kill a process; True if it had not ended yet, also if it can't be killed because it changed its user."""
+    pidfd = pidfd_open(pid)
+    try:
+        with contextlib.suppress(PermissionError):
+            pidfd_send_signal(pidfd, signal.SIGKILL)
+        # The descriptor is readable once all threads have ended. A process can be signalled until it is reaped.
+        end = select.poll()
+        end.register(pidfd, select.POLLIN)
+        return not end.poll(0)
+    finally:
+        os.close(pidfd)
 
 
 def _bits(text: str, count: int) -> int:
