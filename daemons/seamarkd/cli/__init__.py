@@ -7,7 +7,7 @@
     checks     seamark doctor, and the checks that seamark up shares with it
 
 A package may import those below it, but ``run`` and ``show`` never import each other. ``control`` has cancel, fail,
-drain, undrain and forget, and ``keys`` has seamark keys. Several commands share ``options``, ``log_tail``,
-``remote_logs``, which gets the logs of other hosts, and ``records``, which reads the database if no coordinator
+drain, undrain and forget, and ``keys`` has seamark keys. Several commands share ``options``,
+``rank_logs``, which follows the logs of all hosts, and ``records``, which reads the database if no coordinator
 answers.
 """

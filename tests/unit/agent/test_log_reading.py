@@ -16,7 +16,8 @@ from seamarkd.agent.actions.answer_logs import answer_to
 from seamarkd.agent.host.log_limits import shorten
 from seamarkd.agent.host.log_reading import OTHERS_LISTED
 from seamarkd.agent.host.own_logs import create_log
-from seamarkd.cli.log_tail import RemoteTail
+from seamarkd.cli.rank_logs import Log, piece_of
+from seamarkd.cli.show.logs import LogLines
 
 
 @pytest.fixture
@@ -134,13 +135,13 @@ def test_all_bytes_arrive_over_the_network_as_the_same_lines(
     directory = tmp_path_factory.mktemp("l")
     (directory / "rank_0.log").write_bytes(b"".join(blocks))
 
-    def read(offset: int, wanted: int) -> LogPiece:
+    def read(offset: int, wanted: int):
         answer = decode(encode(piece(directory, offset=offset, lines=wanted, most=most)))
         assert isinstance(answer, LogPiece)
-        return answer
+        return piece_of(answer)
 
-    tail = RemoteTail(read, len(b"".join(blocks)))
-    shown = [*tail.begin(lines), *tail.rest()]
+    tail = LogLines(Log(0, 0, read, listed=len(b"".join(blocks))))
+    shown = [*tail.read(lines), *tail.rest()]
     expected = b"".join(blocks).split(b"\n")
     expected = expected[:-1] if expected[-1] == b"" else expected
     assert shown == (expected if lines is None else expected[len(expected) - min(lines, len(expected)) :])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import tempfile
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +18,13 @@ from seamarkd.agent.host import log_reading
 from seamarkd.agent.host.log_limits import shorten
 from seamarkd.agent.host.log_reading import LogFile, by_rank, log_files, start_of_last
 from seamarkd.agent.host.own_logs import create_log
-from seamarkd.cli import log_tail
-from seamarkd.cli.log_tail import Tail
-from seamarkd.cli.show.logs import Selection, find, no_match, ranks_at_fault, show
+from seamarkd.cli.rank_logs import Log
+from seamarkd.cli.show import logs
+from seamarkd.cli.show.logs import LogLines, Selection, find, no_match, ranks_at_fault, show
+
+
+def lines_of(path: Path) -> LogLines:
+    return LogLines(Log(0, 0, partial(log_reading.read_from, path)))
 
 
 def file_of(text: bytes) -> Any:
@@ -150,8 +155,8 @@ def test_the_last_lines_do_not_depend_on_the_block_size(lines: list[bytes], want
 def test_a_followed_file_gives_whole_lines_once_and_starts_again_when_it_is_cut(tmp_path: Path) -> None:
     path = tmp_path / "rank_3.log"
     path.write_bytes(b"one\ntw")
-    tail = Tail(path)
-    assert list(tail.begin(None)) == [b"one"]
+    tail = lines_of(path)
+    assert list(tail.read(None)) == [b"one"]
     assert list(tail.read()) == []
     with path.open("ab") as file:
         file.write(b"o\nthree\n")
@@ -169,7 +174,7 @@ def test_the_rest_of_a_log_is_shown_if_its_beginning_was_deleted(tmp_path: Path,
     path = create_log(tmp_path / "rank_0.log")
     path.write_bytes(numbered(range(10_000)))
     shorten(path, 65_536)
-    shown = list(Tail(path).begin(lines))
+    shown = list(lines_of(path).read(lines))
     first = 10_000 - len(shown)
     assert shown == numbered(range(first, 10_000)).splitlines()
     assert len(shown) == lines if lines == 3 else 32_768 // 13 <= len(shown) <= (32_768 + 4_096) // 13
@@ -178,17 +183,18 @@ def test_the_rest_of_a_log_is_shown_if_its_beginning_was_deleted(tmp_path: Path,
 def test_lines_written_while_the_last_lines_are_read_come_with_the_next_read(tmp_path: Path) -> None:
     path = tmp_path / "rank_0.log"
     path.write_bytes(numbered(range(10)))
-    tail = Tail(path)
-    last = tail.begin(3)
+    tail = lines_of(path)
+    last = tail.read(3)
+    first = next(last)
     with path.open("ab") as file:
         file.write(numbered(range(10, 15)))
-    assert list(last) == numbered(range(7, 10)).splitlines()
+    assert [first, *last] == numbered(range(7, 10)).splitlines()
     assert list(tail.read()) == numbered(range(10, 15)).splitlines()
 
 
 def test_following_a_log_whose_beginning_is_deleted_gives_whole_lines_once(tmp_path: Path) -> None:
     path = create_log(tmp_path / "rank_0.log")
-    tail = Tail(path)
+    tail = lines_of(path)
     shown: list[bytes] = []
     for turn in range(20):
         with path.open("ab") as file:
@@ -209,7 +215,7 @@ def test_a_part_that_is_deleted_during_a_read_gives_no_false_lines(
     path = create_log(tmp_path / "rank_0.log")
     path.write_bytes(numbered(range(100_000)))
     monkeypatch.setattr(log_reading, "BLOCK", 5_000)
-    reading = Tail(path).begin(None)
+    reading = lines_of(path).read(None)
     shown = [next(reading)]
     shorten(path, 65_536)
     shown += reading
@@ -220,24 +226,24 @@ def test_a_part_that_is_deleted_during_a_read_gives_no_false_lines(
 def test_reading_ends_if_the_log_is_removed_or_truncated(tmp_path: Path) -> None:
     path = tmp_path / "rank_0.log"
     path.write_bytes(numbered(range(100_000)))
-    tail = Tail(path)
+    tail = lines_of(path)
     reading = tail.read()
     shown = [next(reading)]
     os.truncate(path, 0)
     shown += reading
     assert len(shown) < 100_000
     path.unlink()
-    assert list(tail.read()) == list(tail.begin(3)) == []
+    assert list(tail.read()) == list(tail.read(3)) == []
 
 
 def test_a_line_without_an_end_is_shown_when_it_is_too_long_or_nothing_follows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(log_tail, "LONGEST_LINE", 10)
+    monkeypatch.setattr(logs, "LONGEST_LINE", 10)
     path = tmp_path / "rank_0.log"
     path.write_bytes(b"short")
-    tail = Tail(path)
-    assert list(tail.begin(None)) == []
+    tail = lines_of(path)
+    assert list(tail.read(None)) == []
     assert list(tail.rest()) == [b"short"]
     path.write_bytes(b"short" + b"bar" * 9)
     assert list(tail.read()) == [b"bar" * 9]

@@ -16,8 +16,8 @@ from seamarkd.agent.host.log_files import stderr_copy
 from seamarkd.agent.host.log_limits import BLOCK, punch_hole
 from seamarkd.agent.host.log_reading import read_piece
 from seamarkd.agent.host.log_streams import stream_changes
+from seamarkd.cli.rank_logs import RankLogs
 from seamarkd.cli.run import rank_output
-from seamarkd.cli.run.rank_logs import RankLogs
 from seamarkd.cli.run.rank_output import Lines, RankOutput, Tracebacks
 from seamarkd.cli.run.shown_ranks import ShownRanks, Streams
 from support.job_status import job_status

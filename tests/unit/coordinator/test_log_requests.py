@@ -23,7 +23,7 @@ from seamark.protocol.messages import (
     Refused,
     Slot,
 )
-from seamarkd.cli import remote_logs
+from seamarkd.cli import rank_logs
 from seamarkd.common.effects import Send
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.handlers.log_requests import BURST, BYTES_PER_SECOND, FIRST_RELEASE, PATIENCE
@@ -92,7 +92,7 @@ def test_a_silent_agent_does_not_block_the_answer() -> None:
     assert sent(there.handle(1.0 + PATIENCE / 2, b"person", LIST)) == {}, "a repeated question asks nobody again"
     found = sent(there.handle(1.0 + REPEAT_INTERVAL, b"person", LIST))[b"person"]
     assert (found.files, found.missing) == ([file(0, "n0")], {"n1": "its agent does not answer"})
-    assert REPEAT_INTERVAL < remote_logs.FOLLOW_TIMEOUT, "who follows the logs hears it in time"
+    assert REPEAT_INTERVAL < rank_logs.FOLLOW_TIMEOUT, "who follows the logs hears it in time"
 
 
 def test_a_former_node_of_the_job_is_asked_too_except_for_the_newest_logs() -> None:

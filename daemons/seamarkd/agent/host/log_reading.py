@@ -124,7 +124,7 @@ def read_piece(directory: Path, order: ReadLog, node: str) -> LogPiece:
     return LogPiece(order.request, order.job, node, order.rank, generation, offset, size, text, stream_changes=changes)
 
 
-def read_from(path: Path, offset: int) -> Piece:
+def read_from(path: Path, offset: int, lines: int = 0) -> Piece:
     """The next block of a log of this host. If the file has become shorter than the offset, it begins at 0.
 
     Raises:
@@ -132,6 +132,8 @@ def read_from(path: Path, offset: int) -> Piece:
     """
     with closing(_open(path)) as file:
         size = os.fstat(file.fileno()).st_size
+        # As in ``ReadLog``, a negative offset asks for the last lines.
+        offset = start_of_last(file, lines, size) if offset < 0 else offset
         offset, block = (offset, b"") if offset == size else read_block(file, offset if offset < size else 0, size)
     return Piece(offset, size, block, _stream_changes(path, offset, block) if block else [])
 

@@ -34,11 +34,11 @@ from seamark.protocol.messages import CpuBinding, FailurePattern, GpuBinding, Jo
 from seamark.runtime_config import RuntimeConfig
 from seamarkd.agent.keeper.imports.preload import PRELOAD
 from seamarkd.cli.options import LocalPath, PathOrBucket, config_option
+from seamarkd.cli.rank_logs import RankLogs
 from seamarkd.cli.run.follower import Follower
 from seamarkd.cli.run.job_recorder import JobRecorder
 from seamarkd.cli.run.launchers import is_program, named_after, refuse_options_for_ranks
 from seamarkd.cli.run.nonblocking_output import make_stderr_nonblocking
-from seamarkd.cli.run.rank_logs import RankLogs
 from seamarkd.cli.run.rank_output import RankOutput, streams_are_joined
 from seamarkd.cli.run.torchrun_options import (
     common_name,

@@ -18,8 +18,8 @@ from contextlib import closing, suppress
 from seamark._base.shortening import NOTE_IN_LOG
 from seamark.protocol.messages import JobStatus
 from seamarkd.agent.host.log_reading import Piece
+from seamarkd.cli.rank_logs import Log, RankLogs
 from seamarkd.cli.run.nonblocking_output import drain_stderr, write_all
-from seamarkd.cli.run.rank_logs import Log, RankLogs
 from seamarkd.cli.run.shown_ranks import STDERR, STDOUT, ShownRanks
 from seamarkd.common.detectors import BAD_STEP
 from seamarkd.common.jobs import ENDED, LATE

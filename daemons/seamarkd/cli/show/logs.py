@@ -10,29 +10,34 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass
+from functools import cache, partial
 from pathlib import Path
 
 import click
 
 from seamark._base.shortening import listed
-from seamark.protocol.messages import Incident, RankLog
+from seamark.protocol.messages import Incident
 from seamarkd.agent.host.log_directories import find_log_directory, jobs_with_logs
-from seamarkd.agent.host.log_reading import LogFile, by_rank, log_files
-from seamarkd.agent.host.own_logs import identity_of
-from seamarkd.cli.log_tail import RemoteTail, Tail
+from seamarkd.agent.host.log_reading import by_rank
 from seamarkd.cli.options import config_option
-from seamarkd.cli.remote_logs import RemoteLogs
+from seamarkd.cli.rank_logs import NO_ANSWER, Log, RankLogs
 from seamarkd.cli.show.history import Target, history_of
 from seamarkd.common.detectors import is_planned
+from seamarkd.config.addresses import connectable
 from seamarkd.config.directories import job_directory
 from seamarkd.config.loading import load
+from seamarkd.config.settings import Settings, SettingsError
+from seamarkd.remote.addresses import accepts_connections
+from seamarkd.remote.client import DaemonClient
 from seamarkd.remote.errors import RefusedError, UnreachableError
-from seamarkd.views.text import printable_log_line
+from seamarkd.views.text import printable, printable_log_line
 
 POLL = 0.1
+LONGEST_LINE = 1 << 20
+"""Bytes after which a line is printed before its end, because it may be a progress bar."""
 FAILED_INTERVAL = 2.0
 """Seconds between two requests for the failed ranks."""
 
@@ -79,15 +84,17 @@ def logs(
     homes = [settings.state_directory / "jobs", job_directory(job).parent]
     directory = find_log_directory(homes, job)
     is_standalone = directory is not None and find_log_directory(homes[:1], job) != directory
-    remote = None if is_standalone else RemoteLogs.of(settings, job)
-    with remote or nullcontext():
-        printer = _Printer(remote, lines, follow=follow)
-        files = _files(directory, remote)
-        if directory is None and (remote is None or remote.refusal):
-            find(job, homes, remote.refusal if remote is not None else "")
+    connect = None if is_standalone else _connector(settings)
+    with closing(RankLogs(job, directory, connect)) as found:
+        printer = _Printer(found)
+        files = sorted(found.find_all(), key=lambda log: log.rank)
+        printer.name_missing()
+        has_all_hosts = connect is not None and not found.refusal
+        if directory is None and not has_all_hosts:
+            find(job, homes, found.refusal)
         selection = Selection(rank, generation)
         if not any(map(selection.includes, files)) and not (follow and not files):
-            where = "in this suite" if remote is not None and not remote.refusal else "on this host"
+            where = "in this suite" if has_all_hosts else "on this host"
             raise click.UsageError(
                 no_match(job, selection, files, where) + (f"; its logs are in {directory}" if directory else "")
             )
@@ -95,7 +102,7 @@ def logs(
             selection.failed = failed_ranks(job, config)
             if not any(map(selection.includes, files)) and not follow:
                 click.echo(f"seamark: no rank of job {job} with logs has failed", err=True)
-        printer.begin(list(filter(selection.includes, files)))
+        printer.begin(list(filter(selection.includes, files)), lines, follow=follow)
         ask_at = time.monotonic() + FAILED_INTERVAL
         while follow:
             time.sleep(POLL)
@@ -105,78 +112,86 @@ def logs(
                     selection.failed = failed_ranks(job, config)
                 ask_at = time.monotonic() + FAILED_INTERVAL
             # A new job of the same name may have another directory.
-            directory = find_log_directory(homes, job) or directory
-            printer.print_new(list(filter(selection.includes, _files(directory, remote, again=True))))
+            found.directory = find_log_directory(homes, job) or found.directory
+            printer.print_new(list(filter(selection.includes, found.refresh())))
     return 0
 
 
-def _files(directory: Path | None, remote: RemoteLogs | None, *, again: bool = False) -> list[LogFile | RankLog]:
-    """The log files of this host, and those of other hosts; if ``again``, only those that may have grown."""
-    if remote is None or (again and not remote.due):
-        return [*log_files(directory)] if directory is not None else []
-    found = remote.refresh() if again else remote.find()
-    here = log_files(directory) if directory is not None else []
-    # Hosts may share a log directory.
-    known = {identity_of(file.path) for file in here} if found else set()
-    return sorted([*here, *(log for log in found if log.identity not in known)], key=_order)
+def _connector(settings: Settings) -> Callable[[], DaemonClient] | None:
+    """Returns a function that connects to the coordinator; None if none listens, or this user has no key for it."""
+    address = connectable(settings.coordinator.address)
+    try:
+        return partial(DaemonClient, address, settings.key_for_questions()) if accepts_connections(address) else None
+    except SettingsError as error:
+        click.echo(f"seamark: showing only the logs on this host: {error}", err=True)
+        return None
 
 
-def _order(file: LogFile | RankLog) -> tuple[int, int, float]:
-    """If a rank has moved to another node, it has two files of one generation."""
-    if isinstance(file, RankLog):
-        return file.rank, file.generation, file.written_at
-    with suppress(FileNotFoundError):
-        return file.rank, file.generation, file.path.stat().st_mtime
-    return file.rank, file.generation, 0.0
+class LogLines:
+    """Splits a growing log into whole lines."""
+
+    def __init__(self, log: Log) -> None:
+        self._log, self._unfinished, self._end = log, b"", 0
+
+    def read(self, last: int | None = None) -> Iterator[bytes]:
+        """Yields the new lines, or only the ``last`` ones."""
+        if last == 0:
+            self._log.skip()
+            return
+        with suppress(FileNotFoundError):
+            for _, piece in self._log.new_pieces(last_lines=last or 0):
+                # After a gap or a truncation, the piece does not continue the unfinished line.
+                start = self._unfinished if piece.offset == self._end else b""
+                *whole, self._unfinished = (start + piece.data).split(b"\n")
+                self._end = piece.offset + len(piece.data)
+                yield from whole
+                if len(self._unfinished) > LONGEST_LINE:
+                    yield from self.rest()
+
+    def rest(self) -> Iterator[bytes]:
+        """Yields the unfinished last line, if there is one."""
+        line, self._unfinished = self._unfinished, b""
+        if line:
+            yield line
 
 
 class _Printer:
-    """Prints logs, and remembers how far."""
+    """Prints the lines of logs to stdout, and each reason for missing logs once to stderr."""
 
-    def __init__(self, remote: RemoteLogs | None, lines: int | None, *, follow: bool) -> None:
-        self._remote = remote
-        self._lines = lines
-        self._follow = follow
-        self._tails: dict[tuple[object, int, int], Tail | RemoteTail] = {}
+    def __init__(self, found: RankLogs) -> None:
+        self._found = found
+        self._lines = cache(LogLines)
+        self._warn = cache(lambda text: click.echo(f"seamark: {printable(text)}", err=True))
 
-    def begin(self, files: list[LogFile | RankLog]) -> None:
-        """Prints the present content, one rank after the other."""
-        for number, group in by_rank(files).items():
-            for file in group[-1:] if self._lines is not None else group:
-                tail = self._tail(file)
-                self._show(file, tail.begin(self._lines))
-                if not self._follow:
-                    show(number, tail.rest())
-            for file in group[:-1] if self._lines is not None else ():
-                # Older files are complete.
-                self._tail(file).skipped = True
+    def begin(self, files: list[Log], lines: int | None, *, follow: bool) -> None:
+        """Prints the present content rank by rank, or only the last ``lines`` of each rank's newest file."""
+        for group in by_rank(files).values():
+            for log in group:
+                self._show(log, lines if lines is None or log is group[-1] else 0)
+                if not follow:
+                    show(log.rank, self._lines(log).rest())
 
-    def print_new(self, files: list[LogFile | RankLog]) -> None:
-        """Prints what is new."""
-        for file in files:
-            try:
-                self._show(file, self._tail(file).read())
-            except UnreachableError:
-                assert self._remote is not None
-                self._remote.retry_later()
-                return
+    def print_new(self, files: list[Log]) -> None:
+        """Prints the lines that were added since the last call."""
+        self.name_missing()
+        # The next listing reports a silent coordinator, and its logs wait until it answers again.
+        with suppress(UnreachableError):
+            for log in files:
+                if log.listed is None or not self._found.refusal:
+                    self._show(log, None)
 
-    def _tail(self, file: LogFile | RankLog) -> Tail | RemoteTail:
-        if isinstance(file, LogFile):
-            return self._tails.setdefault((file.path, file.rank, file.generation), Tail(file.path))
-        assert self._remote is not None
-        # Any of the nodes that share a directory may have listed the file.
-        fresh = self._remote.tail(file)
-        tail = self._tails.setdefault((file.identity or file.node, file.rank, file.generation), fresh)
-        if isinstance(tail, RemoteTail):
-            tail.piece, tail.size = fresh.piece, fresh.size
-        return tail
+    def name_missing(self) -> None:
+        if self._found.refusal == NO_ANSWER:
+            self._warn(f"{NO_ANSWER}: until it does, only the logs on this host are shown")
+        for reason in () if self._found.refusal else self._found.missing:
+            self._warn(f"no logs of {reason}")
 
-    def _show(self, file: LogFile | RankLog, lines: Iterator[bytes]) -> None:
+    def _show(self, log: Log, last: int | None) -> None:
         try:
-            show(file.rank, lines)
+            show(log.rank, self._lines(log).read(last))
         except RefusedError as error:
-            click.echo(f"seamark: rank {file.rank}: {error}", err=True)
+            log.listed = log.offset
+            self._warn(f"rank {log.rank}: {error}")
 
 
 @dataclass(slots=True)
@@ -187,7 +202,7 @@ class Selection:
     generation: int | None = None
     failed: frozenset[int] | None = None
 
-    def includes(self, file: LogFile | RankLog) -> bool:
+    def includes(self, file: Log) -> bool:
         return (
             self.rank in (None, file.rank)
             and self.generation in (None, file.generation)
@@ -195,7 +210,7 @@ class Selection:
         )
 
 
-def no_match(job: str, selection: Selection, files: Sequence[LogFile | RankLog], where: str = "on this host") -> str:
+def no_match(job: str, selection: Selection, files: Sequence[Log], where: str = "on this host") -> str:
     """The message if no file is selected; it lists the ranks or generations that have logs."""
     ranks = ", ".join(map(str, by_rank(files))) or "none"
     if selection.generation is None or not any(selection.rank in (None, file.rank) for file in files):
