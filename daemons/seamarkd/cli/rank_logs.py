@@ -69,8 +69,9 @@ class Log:
             length = max(0, min(len(piece.data), end - piece.offset))
             if piece.offset + length < end:
                 length = piece.data.rfind(b"\n") + 1 or length
-            elif hold_unfinished and (unfinished := piece.data.rfind(b"\n", 0, length) + 1) < length:
-                if piece.offset + unfinished != self.held_at:
+            elif hold_unfinished:
+                unfinished = piece.data.rfind(b"\n", 0, length) + 1
+                if unfinished < length and piece.offset + unfinished != self.held_at:
                     length, self.held_at = unfinished, piece.offset + unfinished
                     end = self.held_at
             deleted, self.offset = max(0, piece.offset - self.offset), piece.offset + length

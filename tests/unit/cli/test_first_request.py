@@ -75,7 +75,7 @@ def test_a_command_says_that_the_coordinator_is_silent(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(follower, "ANSWER_TIMEOUT", 0.0)
-    assert Follower(Lost(), "job").attach() == 0  # type: ignore[arg-type]
+    assert Follower(Lost(), "job", verbose=True).attach() == 0
     said = " ".join(capsys.readouterr().err.split())
     assert said.count("2/2 ranks · iteration 0 · 0 restarts · step 7 · 1 s · the coordinator does not answer; the") == 1
     assert "job succeeded: done" in said

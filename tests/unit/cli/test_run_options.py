@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from seamark.protocol.messages import FailurePattern
 from seamark.runtime_config import RuntimeConfig
 from seamarkd.cli.main import cli
-from seamarkd.cli.run.command import _runtime
+from seamarkd.cli.run.runtime_file import read_runtime
 from seamarkd.cli.verify.command import verify
 from seamarkd.config.settings import SettingsError
 from seamarkd.errors import StateError
@@ -29,12 +29,12 @@ kind = "transient"
 def test_a_runtime_config_gives_parameters_and_failure_patterns(tmp_path: Path) -> None:
     file = tmp_path / "retries.toml"
     file.write_text(TOML)
-    runtime, patterns = _runtime(file)
+    runtime, patterns = read_runtime(file)
     assert RuntimeConfig.from_dict(json.loads(runtime)) == RuntimeConfig(oom_retries=4)
     assert patterns == [FailurePattern(r"disk \d+ is full$", "transient")]
     file = tmp_path / "retries.json"
     file.write_text(json.dumps(RuntimeConfig(max_delay=5).to_dict()))
-    assert json.loads(_runtime(file)[0])["max_delay"] == 5.0
+    assert json.loads(read_runtime(file)[0])["max_delay"] == 5.0
 
 
 @pytest.mark.parametrize(
@@ -54,7 +54,7 @@ def test_a_mistake_in_a_runtime_config_is_reported_with_the_file(tmp_path: Path,
     file = tmp_path / "retries.toml"
     file.write_text(text)
     with pytest.raises(SettingsError) as caught:
-        _runtime(file)
+        read_runtime(file)
     assert why in str(caught.value)
     assert str(file) in str(caught.value)
 
@@ -83,7 +83,7 @@ def test_of_several_mistakes_each_is_named_with_its_key_and_number(tmp_path: Pat
     file = tmp_path / "retries.toml"
     file.write_text(MISTAKES)
     with pytest.raises(SettingsError) as caught:
-        _runtime(file)
+        read_runtime(file)
     named = [line.removeprefix(f"--runtime-config {file}: ").split(": ")[0] for line in caught.value.problems]
     assert sorted(named) == [
         "'oom_retrys'",
@@ -101,12 +101,12 @@ def test_a_runtime_config_that_was_saved_on_windows_is_read(
 ) -> None:
     file = tmp_path / name
     file.write_bytes(text.encode(encoding))
-    assert RuntimeConfig.from_dict(json.loads(_runtime(file)[0])).oom_retries == 7
+    assert RuntimeConfig.from_dict(json.loads(read_runtime(file)[0])).oom_retries == 7
 
 
 def test_a_missing_runtime_config_is_reported_by_name(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match=r"retries.toml: No such file"):
-        _runtime(tmp_path / "retries.toml")
+        read_runtime(tmp_path / "retries.toml")
 
 
 @pytest.mark.parametrize("name", ["a" * 181, "é" * 91, "a" * 300])

@@ -1,7 +1,8 @@
 """``seamark run``: ``command`` makes a job of the command line, and ``follower`` submits it and follows it to its end.
 
-The command line: ``torchrun_options``, ``workers`` (their number and environment), ``unfinished_run`` (the run to
-continue). While the job runs: ``job_signals``, ``shard_progress``, ``restart_warning``, and ``nonblocking_output``, so
-that a failing terminal never ends training. What the ranks write: ``rank_logs`` reads it, ``shown_ranks`` selects it,
-and ``rank_output`` prints it. ``preemption`` ends a standalone job at a notice.
+The command line is read by ``options``, ``torchrun_options``, ``runtime_file``, ``launchers``, ``workers`` (their
+number and environment) and ``unfinished_run`` (the run to resume). ``job_cluster`` and ``joined_follower`` join the
+commands of several hosts. While the job runs, ``progress``, ``shard_progress`` and ``restart_warning`` choose what to
+print, ``job_signals`` and ``preemption`` stop it, and ``job_recorder`` keeps its history. ``shown_ranks`` selects the
+ranks' output and ``rank_output`` prints it. ``nonblocking_output`` keeps a failing terminal from ending the job.
 """

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import secrets
 import shutil
@@ -12,10 +11,9 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar, get_args
+from typing import TYPE_CHECKING
 
 import click
-import msgspec
 from click.core import ParameterSource
 
 from seamark._base.environment import (
@@ -30,42 +28,37 @@ from seamark._base.environment import (
     SEPARATE_STDERR,
     VERIFY_SEED,
 )
-from seamark.protocol.messages import CpuBinding, FailurePattern, GpuBinding, JobSpec, Policy, Resume
-from seamark.runtime_config import RuntimeConfig
-from seamarkd.agent.keeper.imports.preload import PRELOAD
-from seamarkd.cli.options import LocalPath, PathOrBucket, config_option
+from seamark.protocol.messages import CpuBinding, GpuBinding, JobSpec, Policy, Resume
+from seamarkd.cli.options import config_option
 from seamarkd.cli.rank_logs import RankLogs
 from seamarkd.cli.run.follower import Follower
 from seamarkd.cli.run.job_recorder import JobRecorder
 from seamarkd.cli.run.launchers import is_program, named_after, refuse_options_for_ranks
 from seamarkd.cli.run.nonblocking_output import make_stderr_nonblocking
+from seamarkd.cli.run.options import run_options
 from seamarkd.cli.run.rank_output import RankOutput, streams_are_joined
+from seamarkd.cli.run.runtime_file import read_runtime
 from seamarkd.cli.run.torchrun_options import (
     common_name,
     full_name,
     given_options,
     notes,
-    pet,
     print_completion_option,
     torchrun_options,
 )
-from seamarkd.cli.run.workers import MAX_WORKERS, Counted, WorkerCount, count_workers, worker_environment
-from seamarkd.common.failure_patterns import job_patterns
+from seamarkd.cli.run.workers import MAX_WORKERS, Counted, count_workers, worker_environment
 from seamarkd.config.addresses import connectable
 from seamarkd.config.default_suite import has_no_suite, never_had_suite
 from seamarkd.config.directories import MAX_JOB_NAME, job_directory, standalone_directory
 from seamarkd.config.loading import host_watch_settings, load
 from seamarkd.config.rendezvous import RendezvousOptions, find_rendezvous, nodes_of_srun
-from seamarkd.config.settings import Settings, SettingsError
+from seamarkd.config.settings import Settings
 from seamarkd.config.shared_secret import SECRET, find_secret
-from seamarkd.config.text_files import read_text
-from seamarkd.config.toml_files import read_toml
 from seamarkd.remote.client import DaemonClient, first_request
 
 if TYPE_CHECKING:
     from seamarkd.cli.run.job_cluster import JobCluster
 
-T = TypeVar("T")
 PROGRAM = "seamark.program"
 """The module that a worker runs for ``--no-python`` or a command. It starts the user's program."""
 ONE_STREAM = "seamark: with {}, what the ranks write to stderr counts as their stdout"
@@ -76,204 +69,8 @@ NO_CHECKPOINT_DIR = (
 ONLY_THIS_HOST = "seamark: this command prints the ranks whose logs are on this host; seamark logs -f {} prints all"
 
 
-class NodeRange(click.ParamType[tuple[int, int]]):
-    """``MIN:MAX`` or one number, as torchrun writes it."""
-
-    name = "MIN:MAX"
-
-    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> tuple[int, int]:
-        """Both numbers; raises click.BadParameter for anything else."""
-        if isinstance(value, tuple):
-            return value
-        low, _, high = str(value).partition(":")
-        try:
-            pair = int(low), int(high or low)
-        except ValueError:
-            self.fail(f"{value!r} is not a number of nodes: write 2, or 2:4 for two to four", param, ctx)
-        if not 1 <= pair[0] <= pair[1]:
-            self.fail(f"{value!r}: write MIN:MAX with 1 <= MIN <= MAX", param, ctx)
-        return pair
-
-
 @click.command(context_settings={"allow_interspersed_args": False, "token_normalize_func": full_name})
-@click.option(
-    "--standalone",
-    is_flag=True,
-    envvar=pet("--standalone"),
-    help="Run one job on this host, with the daemons inside this command (no seamark up).",
-)
-@click.option(
-    "--nnodes",
-    type=NodeRange(),
-    default="1",
-    show_default=True,
-    envvar=pet("--nnodes"),
-    help="Number of nodes, or MIN:MAX.",
-)
-@click.option(
-    "--nproc-per-node",
-    type=WorkerCount(),
-    metavar="N|gpu|cpu|auto|xpu",
-    default=1,
-    show_default=True,
-    envvar=pet("--nproc-per-node"),
-    help="Workers per node. gpu, cpu, auto: one for each GPU or processor that the nodes have (docs/start/porting.md).",
-)
-@click.option(
-    "--restart-policy",
-    "policy",
-    type=click.Choice(get_args(Policy)),
-    default="replace",
-    show_default=True,
-    help="replace: a new process replaces the failed worker; the others restart their function in process (needs "
-    "seamark.Wrapper). any-failed: every failure restarts all workers, as in torchrun; so does a new node if the job "
-    "has fewer than MAX. min-healthy: the job continues without the failed workers; all workers are restarted only if "
-    "fewer than MIN worker groups are healthy.",
-)
-@click.option(
-    "--worker-group",
-    type=click.Choice(["node", "rank"]),
-    default="node",
-    show_default=True,
-    help="What min-healthy counts: nodes on which all workers are healthy, or single ranks (at least MIN times "
-    "--nproc-per-node).",
-)
-@click.option(
-    "--max-restarts",
-    type=click.IntRange(0, 1_000_000),
-    default=10,
-    show_default=True,
-    envvar=pet("--max-restarts"),
-    help="The job fails if it needs more restarts of processes without getting further.",
-)
-@click.option(
-    "--auto-resume",
-    is_flag=True,
-    help="An unchanged script resumes from memory after a fault, and saves at SIGTERM: with a loop of its own "
-    "(docs/train/own-loops.md) or of an installed package, or with the trainer of transformers, TRL, Lightning or "
-    "torchtitan.",
-)
-@click.option(
-    "--require-resume",
-    is_flag=True,
-    help="Like --auto-resume, but a training that can't be protected ends the job with exit code 3, instead of "
-    "running on after a warning.",
-)
-@click.option(
-    "--from-scratch",
-    is_flag=True,
-    help="With --auto-resume: delete the state that an earlier job of this command has left, and start from step 0. "
-    "The script's own files stay. A job that Slurm has requeued resumes nevertheless.",
-)
-@click.option(
-    "--leave-slow-hosts",
-    type=click.FloatRange(min=1, max=1e9),
-    metavar="SECONDS",
-    help="Move the job off a host, and put that in quarantine, if a rank there has become much slower than the others "
-    "and stays so for this time, for example 300. Default: seamark status only names the rank.",
-)
-@click.option("--name", help="The job's name. Default: the script's name and four random digits.")
-@click.option(
-    "--resume/--no-resume",
-    default=None,
-    help="Continue with the shards that the last run of this name left, or begin again with all shards. Default: "
-    "continue if --independent is given and the last run did not succeed (docs/data/resuming.md).",
-)
-@click.option(
-    "--books",
-    "copies",
-    type=LocalPath(path_type=Path),
-    metavar="DIR",
-    help="Copy the records of the job's shards to DIR. On shared storage, the next run of this name can then continue "
-    "on any host. Without --name, the job has the script's name.",
-)
-@click.option(
-    "--checkpoint-dir",
-    type=PathOrBucket(),
-    help="Where --auto-resume saves: a directory, or s3://, gs:// or az:// with a bucket and a folder "
-    "(docs/train/buckets.md). The script gets it as SEAMARK_CHECKPOINT_DIR.",
-)
-@click.option(
-    "--resume-step",
-    type=click.IntRange(min=1),
-    metavar="N",
-    help="Go back to the checkpoint of this step, as after a loss spike, and delete the later ones. That happens once, "
-    "also if the command runs again. seamark checkpoints list shows the steps.",
-)
-@click.option(
-    "--log-dir",
-    type=LocalPath(path_type=Path),
-    envvar=pet("--log-dir"),
-    help="The directory for the log files of the ranks.",
-)
-@click.option(
-    "--env",
-    multiple=True,
-    metavar="NAME=VALUE",
-    help="An environment variable for the workers; can be repeated. For a secret use export: other users can read the "
-    "command line.",
-)
-@click.option(
-    "--master-port",
-    type=click.IntRange(1_024, 65_533),
-    envvar=pet("--master-port"),
-    help="MASTER_PORT; the job's TCPStore uses this port + 2.",
-)
-@click.option(
-    "--join-timeout",
-    type=click.FloatRange(min=0.1),
-    default=30.0,
-    show_default=True,
-    help="Seconds that the other ranks wait for a replacement.",
-)
-@click.option(
-    "--preload",
-    default=",".join(PRELOAD),
-    metavar="MODULE,...",
-    show_default=True,
-    help="Modules that each node imports once, before it forks the workers, so that they start in milliseconds. A "
-    "spare process of each rank imports the script's other packages in advance. none: neither of the two.",
-)
-@click.option(
-    "--cpu-binding",
-    "--numa-binding",
-    "cpu_binding",
-    type=click.Choice(get_args(CpuBinding)),
-    default="none",
-    show_default=True,
-    help="The processors for each rank, as in torchrun --numa-binding. node: all of its GPU's NUMA node. socket: all "
-    "of that node's socket. exclusive: its own share of the node's cores. core-complex: the cores of one last-level "
-    "cache. Ranks without a GPU are distributed over the NUMA nodes.",
-)
-@click.option(
-    "--gpu-binding",
-    type=click.Choice(get_args(GpuBinding)),
-    default="none",
-    show_default=True,
-    help="single: each rank sees only its own GPU, as cuda:0 (CUDA_VISIBLE_DEVICES). none: each rank sees all GPUs "
-    "of its node, those of its job first, and chooses one by LOCAL_RANK.",
-)
-@click.option(
-    "--independent",
-    is_flag=True,
-    help="For ranks that don't communicate but share shards of data (docs/data/shards.md): only the failed rank is "
-    "restarted.",
-)
-@click.option(
-    "--runtime-config",
-    type=click.Path(path_type=Path, dir_okay=False),
-    help="A TOML or JSON file with fields of seamark.RuntimeConfig, for instance how often shards are retried.",
-)
-@click.option(
-    "--python",
-    default=sys.executable,
-    envvar="PYTHON_EXEC",
-    callback=lambda _, __, name: os.path.abspath(found) if (found := shutil.which(name)) else name,
-    help="The workers' Python. Default: PYTHON_EXEC, or the one that runs seamark.",
-)
-@click.option("-m", "--module", is_flag=True, envvar=pet("--module"), help="SCRIPT is a module, as in python -m.")
-@click.option("--attach", metavar="JOB", help="Follow this running job of the suite instead of starting one.")
-@click.option("-q", "--quiet", is_flag=True, help="Print only Seamark's own lines, not what the ranks write.")
+@run_options
 @config_option
 @torchrun_options
 @print_completion_option
@@ -308,6 +105,7 @@ def run(
     module: bool,
     attach: str | None,
     quiet: bool,
+    verbose: bool,
     config: Path | None,
     script: str | None,
     arguments: tuple[str, ...],
@@ -366,7 +164,7 @@ def run(
         # The size of the job's nodes is not known here, so the options name ranks instead of local ranks.
         output = None if quiet else RankOutput(RankLogs(attach, None, connect), given.shown_ranks(MAX_WORKERS))
         with connect() as coordinator:
-            return Follower(coordinator, attach, output).attach()
+            return Follower(coordinator, attach, output, verbose=verbose).attach()
     if independent and policy != "replace":
         raise click.UsageError("--independent works only with --restart-policy replace")
     if script is None:
@@ -417,7 +215,7 @@ def run(
         raise click.UsageError(f"--name {job[:40]}...: a name can have at most {MAX_JOB_NAME} bytes")
     with first_request(nnodes[1]):
         workers = count_workers(nproc_per_node, nnodes[0], config, python, standalone=standalone)
-    runtime, patterns = _runtime(runtime_config) if runtime_config else ("", [])
+    runtime, patterns = read_runtime(runtime_config) if runtime_config else ("", [])
     home = job_directory(job) if settings is None else settings.state_directory / "jobs" / job
     make_stderr_nonblocking()
     shown = given.shown_ranks(workers)
@@ -489,7 +287,7 @@ def run(
         return None if quiet else RankOutput(logs, shown)
 
     def follow(coordinator: DaemonClient, connect: Callable[[], DaemonClient], host: str = "") -> int:
-        follower = Follower(coordinator, job, output_of(spec), grace=given.shutdown_timeout)
+        follower = Follower(coordinator, job, output_of(spec), grace=given.shutdown_timeout, verbose=verbose)
         with JobRecorder(spec, connect, follower):
             return follower.run(spec, resume_mode, str(copies.resolve()) if copies else "", continue_options, host)
 
@@ -509,7 +307,7 @@ def run(
     host = None
     if cluster is not None:
         if not isinstance(found := cluster.meet(), JobHost):
-            return cluster.join(found, spec, agent, log_dir, output_of, given.shutdown_timeout)
+            return cluster.join(found, spec, agent, log_dir, output_of, given.shutdown_timeout, verbose=verbose)
         host = found
         has_directory = checkpoint_dir or variables.get(CHECKPOINT_DIR)
         if AUTO_RESUME in variables and not has_directory and not host.rendezvous.under_srun:
@@ -568,52 +366,3 @@ def _modules(names: str) -> list[str]:
         if not all(part.isidentifier() for part in name.split(".")):
             raise click.UsageError(f"--preload {names}: {name!r} is not a module name; write MODULE,MODULE or none")
     return modules
-
-
-def _runtime(file: Path) -> tuple[str, list[FailurePattern]]:
-    """The RuntimeConfig in a file, as JSON, and its failure patterns.
-
-    Raises:
-        SettingsError: with all mistakes.
-    """
-    problems: list[str] = []
-    try:
-        values = json.loads(read_text(file)) if file.suffix.lower() == ".json" else read_toml(file)
-        # RuntimeConfig reports values that are not a mapping.
-        patterns = _patterns(values.pop("failure_patterns", []) if isinstance(values, dict) else [], problems)
-        config = _collected(problems, lambda: json.dumps(RuntimeConfig.from_dict(values).to_dict()))
-    except OSError as error:
-        problems = [str(error.strerror)]
-    except ValueError as error:
-        problems = str(error).splitlines()
-    if problems:
-        raise SettingsError([f"--runtime-config {file}: {problem}" for problem in problems])
-    return config or "", patterns
-
-
-def _patterns(given: object, problems: list[str]) -> list[FailurePattern]:
-    if not isinstance(given, list) or not all(isinstance(table, dict) for table in given):
-        problems.append("failure_patterns: must be a list of tables with regex and kind")
-        return []
-    found: dict[int, FailurePattern] = {}
-    for number, table in enumerate(given):
-        if unknown := sorted(map(str, table.keys() - set(FailurePattern.__struct_fields__))):
-            problems.append(f"failure_patterns[{number}]: unknown key {', '.join(unknown)}: it has regex and kind")
-            continue
-        try:
-            found[number] = msgspec.convert(table, FailurePattern)
-        except msgspec.ValidationError as error:
-            problems.append(f"failure_patterns[{number}]: {error}")
-    # A valid placeholder replaces each invalid pattern, so that messages have the right numbers.
-    known = [found.get(number, FailurePattern("x", "oom")) for number in range(len(given))]
-    _collected(problems, lambda: job_patterns((pattern.regex, pattern.kind) for pattern in known))
-    return list(found.values())
-
-
-def _collected(problems: list[str], make: Callable[[], T]) -> T | None:
-    """The result of ``make``; None if it raised a ValueError, whose lines are added to the problems."""
-    try:
-        return make()
-    except ValueError as error:
-        problems += str(error).splitlines()
-        return None

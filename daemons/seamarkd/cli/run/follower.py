@@ -23,10 +23,13 @@ from seamark._base.environment import TRAINER_DIR, save_timeout
 from seamark._base.passwords import without_passwords
 from seamark._base.shortening import listed, without_whole_list
 from seamark._base.timers import next_beat
+from seamark.protocol.codec import ProtocolError
 from seamark.protocol.legacy import takes_new_fields
 from seamark.protocol.messages import (
     CoordinatorStatus,
     FollowJob,
+    Incidents,
+    IncidentsRequest,
     JobSignalled,
     JobSpec,
     JobStatus,
@@ -37,12 +40,13 @@ from seamark.protocol.messages import (
 )
 from seamarkd.cli.run.job_signals import CTRL_C, JobSignals
 from seamarkd.cli.run.nonblocking_output import in_background
+from seamarkd.cli.run.progress import SECONDS, Events, Recoveries, is_saving, of_job, progress_line
 from seamarkd.cli.run.rank_output import Lines, RankOutput
 from seamarkd.cli.run.restart_warning import RestartWarning
 from seamarkd.cli.run.shard_progress import ShardProgress
 from seamarkd.common.counts import counted
-from seamarkd.common.jobs import ENDED, FAILED_STATES, HOSTS_MISSING, restarts_of, workers_called
-from seamarkd.common.last_lines import GOES_ON, NOTHING_KNOWN, SAVES
+from seamarkd.common.jobs import ENDED, FAILED_STATES, HOSTS_MISSING
+from seamarkd.common.last_lines import GOES_ON, NOTHING_KEPT, NOTHING_KNOWN, ROUTINE
 from seamarkd.common.worker_exits import exception_in
 from seamarkd.exit_codes import ABORTED, CONFIGURATION, FAILED, INTERRUPTED, SUCCEEDED, TERMINATED, UNREACHABLE
 from seamarkd.remote.client import DaemonClient, first_request
@@ -55,10 +59,9 @@ if TYPE_CHECKING:
 
 FOLLOW_INTERVAL = 3.0
 PRINT_INTERVAL = 10.0
-"""Seconds between two lines without a terminal if the job's state does not change."""
-SECONDS = re.compile(r"(?<=waited for )\d+ s")
-"""These count up in the sentence of a job that waits, while its state stays the same."""
+"""Seconds between two progress lines, with ``--verbose`` or shards, if the job's state does not change."""
 ANSWER_TIMEOUT = 10.0
+LAST_REQUEST_TIMEOUT = 0.5
 SUBMIT_TIMEOUT = 60.0
 """Seconds for the coordinator to read the shards of the last run: it needs half of that for 10 million."""
 LOG_TAIL = "last lines of the failed rank's log:"
@@ -72,15 +75,17 @@ RESULT_CODES = {"SUCCEEDED": SUCCEEDED, "FAILED": FAILED, "ABORTED": ABORTED, "C
 
 
 class Follower:
-    """Follows one job to its end: with a live line on a terminal, else with a line for each change.
+    """Follows one job to its end, and prints its warnings, failures, recoveries and result.
 
-    The live line ends when a rank prints to the same terminal, because each would overwrite the other.
+    A terminal also has a live line with the progress. It ends when a rank prints there, because each would
+    overwrite the other.
 
     Args:
         coordinator: the connection to it.
         job: the job's name.
         output: prints what the ranks write; None if that is not wanted.
         grace: seconds that the ranks have to end after a signal; None for the defaults.
+        verbose: also print each routine phase, and the progress at intervals.
     """
 
     def __init__(
@@ -90,7 +95,12 @@ class Follower:
         output: RankOutput | None = None,
         *,
         grace: float | None = None,
+        verbose: bool = False,
     ) -> None:
+        self._verbose = verbose
+        self._events, self._recoveries = Events(), Recoveries()
+        self._optional_requests: set[int] = set()
+        """The numbers of the requests whose refusal must not end this command."""
         self._coordinator = coordinator
         self._job = job
         self.submission = secrets.token_hex(8)
@@ -230,11 +240,15 @@ class Follower:
                 status = message
             if isinstance(message, JobSignalled):
                 self._print(self._signals.answered(message))
-            if isinstance(message, Refused):
+            if isinstance(message, Incidents):
+                self._show_recoveries(status, message)
+            if isinstance(message, Refused) and message.request not in self._optional_requests:
                 raise RefusedError(message.reason)
             if time.monotonic() >= ask_at:
                 ask_at = next_beat(time.monotonic(), FOLLOW_INTERVAL)
                 self._coordinator.send(lambda n: FollowJob(n, self._job))
+                if self._recoveries.should_ask():
+                    self._optional_requests.add(self._coordinator.send(partial(IncidentsRequest, job=self._job)))
             older = not takes_new_fields(self._coordinator.release)
             requests, notes = self._signals.due(time.monotonic(), heard_at, older=older)
             for request in requests:
@@ -249,7 +263,9 @@ class Follower:
     def _show(self, status: JobStatus) -> None:
         self.on_status(status)
         self._show_restart(status)
-        if status.state == "RUNNING" and status.pids != self._pids and len(status.pids) == status.world_size:
+        has_new_pids = status.pids != self._pids and len(status.pids) == status.world_size
+        # Programs read the pids from a file or a pipe.
+        if status.state == "RUNNING" and has_new_pids and (self._verbose or not self._console.is_terminal):
             new, self._pids = status.pids.items() - self._pids.items(), status.pids
             ranks = sorted((int(member.rpartition("/")[2]), pid) for member, pid in new)
             self._print(listed((f"rank {rank} pid {pid}" for rank, pid in ranks), PIDS_SHOWN) if ranks else "")
@@ -257,25 +273,38 @@ class Follower:
             self._show_warnings(status)
         self._show_notes(status)
         self._signals.is_saving = is_saving(status)
-        now = time.monotonic()
-        shards = self._shards.text(status.running_for, status.datasets)
-        # Repeating the line would break up a rank's progress bar, or what a person types at its prompt.
-        is_due = now - self._printed_at >= PRINT_INTERVAL and not (
-            self._console.is_terminal and self._screen.unfinished
-        )
-        if self._live is not None and self._live.is_started:
-            self._live.update(progress_line(status, shards), refresh=True)
-        elif (state := SECONDS.sub("", status.sentence)) != self._printed or is_due:
-            self._printed, self._printed_at = state, now
+        self._recoveries.observe(status)
+        if line := self._progress(status, time.monotonic()):
             if status.state == "RESTARTING":
                 self._restart_line = status.sentence
-            self._print(progress_line(status, shards))
+            self._print(line)
+
+    def _progress(self, status: JobStatus, now: float) -> Text | None:
+        """Updates the live line, and returns a line that stays on the screen if one is due."""
+        shards = self._shards.text(status.running_for, status.datasets)
+        if self._live is not None and self._live.is_started:
+            is_starting = status.state in ("PENDING", "STARTING") and status.sentence.startswith(ROUTINE)
+            brief = is_starting and not self._verbose
+            self._live.update(of_job(status, "is starting") if brief else progress_line(status, shards), refresh=True)
+        elif self._verbose or shards:
+            # Repeating the line would break up a rank's progress bar, or the input at its prompt.
+            is_busy = self._console.is_terminal and self._screen.unfinished
+            state = SECONDS.sub("", status.sentence)
+            if state == self._printed and (is_busy or now - self._printed_at < PRINT_INTERVAL):
+                return None
+            self._printed, self._printed_at = state, now
+            return progress_line(status, shards)
+        return of_job(status, event) if (event := self._events.take(status, now)) else None
+
+    def _show_recoveries(self, status: JobStatus, answer: Incidents) -> None:
+        for line in self._recoveries.lines(answer.incidents):
+            self._print(of_job(status, line))
 
     def _show_restart(self, status: JobStatus) -> None:
         """Says why all workers were restarted, unless a line that stays on the screen has said it."""
         before, self._generation = self._generation, status.generation
         if before is not None and status.generation > before and status.restarted_because not in self._restart_line:
-            self._print(styled((f"{status.job}  ", "bold"), status.restarted_because))
+            self._print(of_job(status, status.restarted_because))
         if status.generation != before:
             self._restart_line = ""
 
@@ -317,6 +346,12 @@ class Follower:
     def _conclude(self, status: JobStatus) -> int:
         self._show_notes(status)
         good = status.state == "SUCCEEDED"
+        self._recoveries.observe(status)
+        if good and self._recoveries.is_pending:
+            # The coordinator of another host may have ended already.
+            with suppress(ProtocolError, RefusedError, UnreachableError):
+                request = partial(IncidentsRequest, job=self._job)
+                self._show_recoveries(status, self._coordinator.ask(request, Incidents, LAST_REQUEST_TIMEOUT))
         colour = "green" if good else "red"
         # A restart with new processes may have replaced one rank, or all.
         with_new = max(status.process_restarts, status.generation)
@@ -343,7 +378,7 @@ class Follower:
         for text in saved_lines(status, command, terminated=self._signals.terminated):
             if text.startswith(GOES_ON) and status.state == "ABORTED" and "--resume-step" in status.result:
                 continue  # The same command would be refused again.
-            self._print(text)
+            self._print(text if self._verbose or text != NOTHING_KEPT else "")
             if text.startswith(GOES_ON):
                 self._print("leave out --from-scratch, which would delete that state" * ("--from-scratch" in sys.argv))
                 # The same command is not enough for a script that names its directory by the time.
@@ -355,11 +390,6 @@ class Follower:
             return TERMINATED
         # SIGTERM may have come after all ranks had completed.
         return TERMINATED if self._signals.terminated and not good else RESULT_CODES[status.state]
-
-
-def is_saving(status: JobStatus) -> bool:
-    """Whether the end of the job waits for its last save. A job that runs may have one on a host that drains."""
-    return status.state == "STOPPING" and status.sentence.startswith(SAVES)
 
 
 def saved_lines(status: JobStatus, command: str, *, terminated: bool) -> list[str]:
@@ -391,19 +421,3 @@ def without_coordinator(status: JobStatus) -> JobStatus:
     """The last known status, and that there is no newer one."""
     ranks = "; the ranks that live go on without it" if status.alive else ""
     return replace(status, sentence=f"the coordinator does not answer{ranks}")
-
-
-def progress_line(status: JobStatus, shards: str) -> Text:
-    """A job's state on one line; ``shards`` is the progress of its shards, empty if it has none."""
-    # Ranks that share shards without a wrapped function have no iterations and steps.
-    steps = status.step > 0 or not shards
-    parts = [
-        f"{status.alive}/{status.world_size} {workers_called(status)}",
-        shards,
-        f"iteration {status.iteration}" if steps and not status.tracked and status.iteration >= 0 else "",
-        counted(restarts_of(status), "restart") if steps else "",
-        f"step {status.step}" if steps else "",
-        f"{status.running_for:.0f} s",
-        f"{status.sentence}; Ctrl-C skips the wait" if is_saving(status) else status.sentence,
-    ]
-    return styled((f"{status.job}  ", "bold"), " · ".join(part for part in parts if part))

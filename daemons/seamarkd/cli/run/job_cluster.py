@@ -97,6 +97,8 @@ class JobCluster:
         log_dir: Path | None,
         output: Callable[[JobSpec], RankOutput | None],
         grace: float | None,
+        *,
+        verbose: bool,
     ) -> int:
         """Runs this host's ranks under the master and its successors, and returns the command's exit code."""
         while not self._is_terminated:
@@ -106,7 +108,7 @@ class JobCluster:
             host = JobHost(self._rendezvous, self._keys, self._node, self._own_address(), master.incarnation)
             try:
                 with DaemonClient(self._coordinator, self._keys.member(master.incarnation)) as coordinator:
-                    follower = JoinedFollower(coordinator, master.job, output(own), grace=grace)
+                    follower = JoinedFollower(coordinator, master.job, output(own), grace=grace, verbose=verbose)
                     return follower.take_part(own, home, settings, host, self._incarnation)
             except LeftJob:
                 break

@@ -1,0 +1,134 @@
+"""Decides which lines ``seamark run`` prints about a job's progress and its recoveries. It does no I/O."""
+
+from __future__ import annotations
+
+import re
+
+from rich.text import Text
+
+from seamark.protocol.messages import Incident, JobStatus
+from seamarkd.common.counts import counted
+from seamarkd.common.jobs import restarts_of, workers_called
+from seamarkd.common.last_lines import ROUTINE, RUNS, SAVES
+from seamarkd.common.timeline import in_words, pause, repeated_steps, restored_step
+from seamarkd.views.text import styled
+
+SECONDS = re.compile(r"(?<=waited for )\d+ s")
+"""The seconds that count up in the status of a waiting job, whose state stays the same."""
+SLOW = 30.0
+"""Seconds after which a routine phase, such as the imports, is printed although nothing has failed."""
+MAX_REQUESTS = 5
+"""Requests for the cost of one restart. Some scripts never report it, and the answer can be large."""
+
+
+class Events:
+    """Picks the statuses that are printed without ``--verbose``: failures, waits and saves, each once."""
+
+    def __init__(self) -> None:
+        self._state, self._since, self._is_printed = "", 0.0, False
+        self._is_interrupted = False
+        self._incidents = 0
+
+    def take(self, status: JobStatus, now: float) -> str:
+        """Returns the text to print for this status, or an empty one."""
+        if (state := SECONDS.sub("", status.sentence)) != self._state:
+            self._state, self._since, self._is_printed = state, now, False
+        if state == RUNS:
+            # After a restart, the line of `Recoveries` says that the job runs again.
+            has_waited = self._is_interrupted and status.incidents == self._incidents
+            self._is_interrupted, self._incidents = False, status.incidents
+            return "is running" if has_waited else ""
+        if self._is_printed or (state.startswith(ROUTINE) and now - self._since < SLOW):
+            return ""
+        self._is_printed = self._is_interrupted = True
+        return activity(status)
+
+
+class Recoveries:
+    """Reports the resumed step and the lost time of each restart, once the first step after it is done."""
+
+    def __init__(self) -> None:
+        self._reported: int | None = None
+        self._last: JobStatus | None = None
+        self._requests, self._asked_at_step = 0, -1
+        self._first_step: JobStatus | None = None
+        self._step_seconds = 0.0
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether a restart has not been reported yet."""
+        return self._last is not None and self._last.incidents > (self._reported or 0)
+
+    def observe(self, status: JobStatus) -> None:
+        """Takes note of new restarts, and measures the time of a step between them."""
+        last, self._last = self._last, status
+        if last is None:
+            self._reported = status.incidents
+        elif status.incidents != last.incidents or status.step < last.step:
+            self._requests, self._first_step = 0, None
+        elif status.step > last.step and status.sentence == RUNS and not self.is_pending:
+            first = self._first_step = self._first_step or status
+            if status.step > first.step:
+                self._step_seconds = (status.running_for - first.running_for) / (status.step - first.step)
+
+    def should_ask(self) -> bool:
+        """Returns whether to request the job's incidents now, and counts the request."""
+        last = self._last
+        if last is None or not self.is_pending or last.state != "RUNNING":
+            return False
+        if last.step == self._asked_at_step or self._requests >= MAX_REQUESTS:
+            return False
+        self._requests, self._asked_at_step = self._requests + 1, last.step
+        return True
+
+    def lines(self, incidents: list[Incident]) -> list[str]:
+        """Returns a line for each incident whose cost has become known."""
+        new = [one for one in incidents if one.number > (self._reported or 0) and has_recovered(one)]
+        self._reported = max((one.number for one in new), default=self._reported)
+        return [recovery_line(incident, self._step_seconds) for incident in new]
+
+
+def has_recovered(incident: Incident) -> bool:
+    """Whether a rank has completed a step since the incident, so that its cost is known."""
+    return any(stamps.first_step >= 0 for stamps in incident.stamps.values()) and pause(incident) > 0
+
+
+def recovery_line(incident: Incident, step_seconds: float) -> str:
+    """Describes the step from which a job resumed and the time that it lost. ``step_seconds`` is 0 if unknown."""
+    step, steps, paused = restored_step(incident), repeated_steps(incident), pause(incident)
+    resumed = f"resumed from step {step}" if step >= 0 else "restarted"
+    if steps <= 0:
+        return f"{resumed}; lost {in_words(paused)}" + ", plus any steps that it repeats" * (steps < 0)
+    parts = f"a pause of {in_words(paused)} and {counted(steps, 'repeated step')}"
+    return f"{resumed}; lost " + f"about {in_words(paused + steps * step_seconds)}: " * (step_seconds > 0) + parts
+
+
+def activity(status: JobStatus) -> str:
+    """Describes what the job is doing now."""
+    return f"{status.sentence}; Ctrl-C skips the wait" if is_saving(status) else status.sentence
+
+
+def of_job(status: JobStatus, text: str) -> Text:
+    """Puts the job's name before a text."""
+    return styled((f"{status.job}  ", "bold"), text)
+
+
+def is_saving(status: JobStatus) -> bool:
+    """Whether the job is ending and waits for its emergency checkpoint. A draining host also writes one."""
+    return status.state == "STOPPING" and status.sentence.startswith(SAVES)
+
+
+def progress_line(status: JobStatus, shards: str) -> Text:
+    """A job's state on one line; ``shards`` is the progress of its shards, empty if it has none."""
+    # Ranks that share shards without a wrapped function have no iterations and steps.
+    steps = status.step > 0 or not shards
+    parts = [
+        f"{status.alive}/{status.world_size} {workers_called(status)}" if status.world_size else "",
+        shards,
+        f"iteration {status.iteration}" if steps and not status.tracked and status.iteration >= 0 else "",
+        counted(restarts_of(status), "restart") if steps else "",
+        f"step {status.step}" if steps else "",
+        f"{status.running_for:.0f} s",
+        activity(status),
+    ]
+    return of_job(status, " · ".join(part for part in parts if part))
