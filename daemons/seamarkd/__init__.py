@@ -1,12 +1,12 @@
 """Seamark's daemons and commands. Only ``seamarkd.lighthouse.serve`` is meant for other programs.
 
-Each line may import the lines below it, and the client library. ``lint-imports`` checks this (``pyproject.toml``).
+Each layer may import the layers below it, and the client library. ``lint-imports`` checks this (``pyproject.toml``).
 
-    cli, web, torchrun_handler        what users run
+    cli, web, torchrun_handler        user-facing entry points
     standalone, remote, cluster       all daemons in one process; requests to daemons; commands for a HOSTFILE
-    agent, lighthouse, coordinator    the three daemons, which know each other only by their messages
-    views                             what the terminal and the web page show, as records
-    runtime                           what runs a daemon: sockets, keys, logs, leadership
+    agent, lighthouse, coordinator    the three daemons, which interact only through messages
+    views                             view models shared by the CLI and the web UI
+    runtime                           daemon infrastructure: sockets, keys, logs, leader election
     common, config, metrics           shared terms and pure rules; settings; Prometheus
-    errors, exit_codes, software      what all of them name
+    errors, exit_codes, software      exceptions and constants used by all layers
 """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class StateError(Exception):
-    """A file or directory of the state can't be used; the message says what to do."""
+    """A state file or directory is unusable. The message explains how to fix it."""
 
 
 class DatabaseFileError(StateError):

@@ -9,12 +9,12 @@ from pathlib import Path
 
 HERE = Path(__file__).parent
 BUILT = "revision.txt"
-"""A file beside this one, in a wheel."""
+"""The name of the file in the package directory that records a wheel's commit."""
 DIGITS = 10
 
 
 def revision(here: Path = HERE) -> str:
-    """The first digits of the commit; empty if it is unknown. ``here`` is the directory of the package ``seamarkd``."""
+    """Returns the short commit hash, or ``""`` if unknown. ``here`` is the ``seamarkd`` package directory."""
     try:
         return _checked_out(here.parents[1])[:DIGITS] or (here / BUILT).read_text().strip()
     except (OSError, UnicodeDecodeError):

@@ -7,4 +7,4 @@ from seamarkd.revision import revision
 
 _commit = revision()
 SOFTWARE = f"seamark {VERSION} ({_commit})" if _commit else f"seamark {VERSION}"
-"""Read once at the start: an upgrade replaces the files of running daemons."""
+"""The version and commit string. It is read once at import, since an upgrade replaces a running daemon's files."""

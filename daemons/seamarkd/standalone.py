@@ -1,10 +1,10 @@
-"""Runs the daemons of a single job in the process of ``seamark run``.
+"""Runs the daemons of a single job inside the ``seamark run`` process.
 
-They are the same as under supervisord, but share an event loop in one thread, and listen on unix sockets in a private
-directory. Only the database and the logs remain afterwards. If the process is killed, the keepers end the workers at
-once. The next run of the same name waits for that, and marks the killed job as failed.
+The daemons are the same as under supervisord, but share an event loop in one thread and listen on unix sockets in a
+private directory. Only the database and the logs remain afterwards. If the process is killed, the fork servers stop the
+workers immediately. The next run with the same name waits for that, and marks the killed job as failed.
 
-If the job has several hosts, the master's daemons also listen on TCP, and each other host runs only an agent.
+In a multi-host job, the master's daemons also listen on TCP, and every other host runs only an agent.
 """
 
 from __future__ import annotations
@@ -55,25 +55,28 @@ from seamarkd.runtime.unexpected import report_unexpected
 from seamarkd.standalone_jobs import ADDRESS_FILE, lighthouse_address_of, run_directory_of
 
 EPOCH = 1
-"""The daemons are never restarted, so that their epoch does not change."""
+"""The epoch of standalone daemons. It is constant because they are never restarted."""
 STOP_TIMEOUT = 30.0
 LAST_GRACE = 15.0
 """Seconds between SIGTERM and SIGKILL for workers that remain at the end, for instance because a full disk prevented
 the coordinator from stopping their job."""
 BEAT_INTERVAL = 1.0
-"""Longer than in a suite: lighthouse and workers share the only node, and heartbeats take processor time from
-training."""
+"""The heartbeat interval of a single-host job, in seconds.
+
+It is longer than in a cluster, because the lighthouse shares the only node with the workers and heartbeats take CPU
+time from training.
+"""
 LONGEST_SOCKET = "12345678/keeper-123456"
 """The longest path of a socket in the run directory."""
 KEEPERS_TIMEOUT = 5.0
-"""Seconds to wait for the keepers of a killed run, beyond the time that they need after SIGTERM."""
+"""Seconds to wait for the fork servers of a killed run, beyond the time that they need after SIGTERM."""
 POLL = 0.1
 FAREWELL_TIMEOUT = 8.0
 """Seconds that the master waits for the other hosts to learn the job's result."""
 
 
 class JobHost(Struct, frozen=True):
-    """This host's part in a job on several hosts.
+    """This host's rendezvous settings, keys and identity in a multi-host standalone job.
 
     Attributes:
         node: the name of its node.
@@ -96,8 +99,8 @@ class EmbeddedDaemons(ABC):
     Args:
         state: the job's directory, created if missing.
         spec: the job.
-        agent: has the health checks.
-        host: None if the job has only this host.
+        agent: the agent settings, which configure the health checks.
+        host: this host's settings in a multi-host job, or None for a single-host job.
 
     Raises:
         DatabaseFileError: another run uses the directory.
@@ -192,11 +195,11 @@ class EmbeddedDaemons(ABC):
 
 
 class JoinedAgent(EmbeddedDaemons):
-    """The agent on a host other than the master. Its end saves the newest snapshot, unless the job has succeeded.
+    """Runs the agent on a non-master host. On exit it saves the latest snapshot, unless the job has succeeded.
 
     Attributes:
         refusal: why the coordinator does not accept this node's name; empty if it does.
-        farewell: the reason and the ranks' time to save with which the agent signs off. None if the master is gone.
+        farewell: the agent's reason for leaving and the seconds that ranks get to save. None if the master is gone.
     """
 
     refusal = ""
@@ -219,7 +222,7 @@ class JoinedAgent(EmbeddedDaemons):
 
 
 class Standalone(EmbeddedDaemons):
-    """All three daemons, for a job on this host alone or on the master of several hosts."""
+    """Runs the lighthouse, coordinator and agent for a single-host job, or on the master of a multi-host job."""
 
     @property
     def coordinator(self) -> str:
@@ -256,7 +259,7 @@ class Standalone(EmbeddedDaemons):
     ) -> None:
         cluster, key = coordinator.core.cluster, host.keys.daemon
         cluster.expected, cluster.incarnation = ExpectedHosts(host.rendezvous, host.node), host.incarnation
-        # The job can't go on without the master anyway, so there is no point in suspecting the master's own network.
+        # The job can't continue without the master anyway, so there is no point in suspecting the master's own network.
         lighthouse.core.nodes.mass_suspicion = 1.0
         # Without an authenticator ZeroMQ would admit every key, so it has to exist before the ports are open.
         Authenticator(context, key, self._store_keys(host.keys.visitor, host.keys.member(host.incarnation)))
@@ -296,15 +299,15 @@ class Standalone(EmbeddedDaemons):
             if time.monotonic() > deadline:
                 raise StateError(
                     f"the last seamark run with the name {self._state.name} was killed, and its workers have not ended "
-                    f"yet (keeper {running[0].process.pid}): try again in a minute, or choose another --name"
+                    f"yet (fork server {running[0].process.pid}): try again in a minute, or choose another --name"
                 )
             await asyncio.sleep(POLL)
-        # Workers whose keeper was killed, too.
+        # Workers whose fork server was killed, too.
         await asyncio.to_thread(leftovers.stop, 0.0)
 
 
 async def _wait_for_farewells(cluster: Cluster, own: str) -> None:
-    """Waits until the other hosts have signed off. One that missed the result would wait for a new master."""
+    """Waits for the other hosts to leave. A host that missed the job's result would wait for a new master."""
     deadline = time.monotonic() + FAREWELL_TIMEOUT
     while len(cluster.nodes) > 1 and (now := time.monotonic()) < deadline:
         staying = [name for name, node in cluster.nodes.items() if not node.draining and cluster.beats(now, name)]

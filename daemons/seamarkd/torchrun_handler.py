@@ -1,7 +1,7 @@
 """The rendezvous backend ``seamark``, for users who have to keep torchrun: ``torchrun --rdzv-backend seamark``.
 
-The launchers meet as with the backend ``c10d``. In addition, scripts with ``fork_and_monitor()`` get the lighthouse of
-this host's suite. So ``seamark events`` shows their failures at once, and they outlive the host of rank 0.
+Rendezvous works as with the backend ``c10d``. In addition, scripts with ``fork_and_monitor()`` get the lighthouse of
+this host's cluster. So ``seamark events`` shows their failures at once, and they outlive the host of rank 0.
 
 torch imports this module in each process that uses torchrun's packages, so it imports nothing large at its top.
 """
@@ -24,7 +24,7 @@ def get_handler() -> Callable[[Any], Any]:
 
 
 def create(params: Any) -> Any:
-    """The rendezvous of one launcher.
+    """Creates the rendezvous handler for one torchrun launcher.
 
     Raises:
         RuntimeError: this host's lighthouse does not answer.
@@ -35,7 +35,7 @@ def create(params: Any) -> Any:
     from seamarkd.runtime.job_ports import candidates
 
     class Backend(C10dRendezvousBackend):  # type: ignore[misc]
-        """The backend ``c10d``, under the name by which the user has chosen it."""
+        """The ``c10d`` rendezvous backend, reporting its name as ``seamark``."""
 
         @property
         def name(self) -> str:
@@ -47,14 +47,17 @@ def create(params: Any) -> Any:
     meet = handler.next_rendezvous
 
     def next_rendezvous() -> Any:
-        """After a restart of all ranks, the lighthouse needs another name for the job."""
+        """Runs the rendezvous and sets a new ``SEAMARK_JOB``, which the lighthouse needs after a full restart."""
         info = meet()
         name = info.store.compare_set(JOB_KEY, "", f"{params.run_id}-{secrets.token_hex(4)}")
         os.environ["SEAMARK_JOB"] = name.decode()
         return info
 
     def serve_master_port(address: str, port: int) -> Any:
-        """torchrun would take any port, although the monitor of rank 0 also needs MASTER_PORT+2."""
+        """Creates the TCPStore server, preferring a MASTER_PORT for which MASTER_PORT+2 is free too.
+
+        torchrun would pick any free port, but the monitor of rank 0 needs both.
+        """
         return type(handler)._create_tcp_store_server(handler, address, port or next(candidates(ALL_ADDRESSES, 0), 0))
 
     handler.next_rendezvous = next_rendezvous
@@ -63,10 +66,10 @@ def create(params: Any) -> Any:
 
 
 def lighthouse_variables() -> dict[str, str]:
-    """The variables by which monitors find the lighthouse of this host's suite.
+    """Returns the environment variables that point monitors to the lighthouse of this host's cluster.
 
     Raises:
-        RuntimeError: it does not answer.
+        RuntimeError: the lighthouse does not answer.
     """
     from seamark._base.environment import LIGHTHOUSE_ADDRESS, LIGHTHOUSE_EVENTS, SECURITY_KEYS
     from seamark.protocol.messages import LighthouseStatus
@@ -77,7 +80,9 @@ def lighthouse_variables() -> dict[str, str]:
     settings = load(None, os.environ, {})
     answer = ask_one(settings.lighthouse.address, LighthouseStatus, key=settings.key_for_questions())
     if isinstance(answer, str):
-        raise RuntimeError(f"--rdzv-backend {BACKEND} needs a suite: {answer}. --rdzv-backend c10d needs none")
+        raise RuntimeError(
+            f"--rdzv-backend {BACKEND} needs a running Seamark cluster: {answer}. --rdzv-backend c10d works without one"
+        )
     keys = {SECURITY_KEYS: str(settings.keys_directory)} if settings.keys_directory else {}
     return keys | {
         LIGHTHOUSE_ADDRESS: connectable(settings.lighthouse.address),

@@ -26,24 +26,25 @@ WITHOUT_KEYS = (
 )
 
 NO_WORKERS = (
-    "agents=0 or slots=0 is for a head, beside other hosts that run workers. Without slots, their number is automatic"
+    "agents=0 or slots=0 is for a head node only, and another host must run workers. "
+    "Omit slots to choose the number of workers automatically"
 )
 
 
 @dataclass(frozen=True)
 class Step:
-    """What to do on one host."""
+    """The shell commands and key files needed to start or stop Seamark on one host."""
 
     destination: str
-    """For ssh."""
+    """The ssh destination, ``[USER@]HOST``."""
     leave: str
-    """Ends daemons that run for another head."""
+    """The command that stops any daemons on the host that belong to a different head node."""
     up: str
     down: str
     nodes: str
-    """The node names of its agents, separated by blanks."""
+    """The space-separated node names of the host's agents."""
     key_files: str
-    """The key files to copy there; ``all`` for the head."""
+    """The key files to copy to the host, or ``all`` for a head node."""
     key_directory: str
 
 
@@ -56,13 +57,13 @@ def steps(
     heads: int = 1,
     database: str = "",
 ) -> list[Step]:
-    """The steps for all hosts, the head first. With ``boot``, the daemons also start at each boot.
+    """Builds one ``Step`` per host, starting with the head node.
 
     Args:
         hostfile: the hosts.
         keys, insecure: how the daemons are protected.
         boot: whether the daemons start at each boot.
-        heads: how many hosts are heads: the first ones.
+        heads: the number of head nodes, taken from the top of the hostfile.
         database: the PostgreSQL database that several heads need.
 
     Raises:
@@ -92,7 +93,7 @@ def steps(
 
 
 def _peer(host: Host, hostfile: Hostfile) -> str:
-    """Another host, if this one is known by a name that may be a loopback address for itself."""
+    """Returns another host's address if ``host`` has a name that may resolve to loopback locally, else ``""``."""
     others = [other.address for other in hostfile.hosts if other is not host]
     return others[0] if others and parse_ip(host.address) is None and not is_loopback(host.address) else ""
 
@@ -146,7 +147,7 @@ def _config(host: Host) -> str:
 
 
 def main(arguments: list[str]) -> int:
-    """Prints the steps. Mistakes in HOSTFILE, and notes about ignored words, go to stderr."""
+    """Prints the per-host commands for the HOSTFILE on stdin. Errors and warnings go to stderr."""
     action, name, *options = arguments
     program = f"cluster-{action}.sh"
     try:

@@ -15,7 +15,7 @@ from seamarkd.config.text_files import HASH_COMMENTS, EncodingError, decode
 
 KEYS = ("address", "node", "slots", "agents", "config", "keys", "seamark")
 MAX_SLOTS = ("max_slots", "slots_max")
-"""Open MPI's two names for the most processes that a host may get."""
+"""Open MPI's two keys for the maximum number of processes on a host."""
 USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._@-]*")
 VALUE = re.compile(r"[A-Za-z0-9_./:~+-]+")
 """Matches values that need no quoting in a shell."""
@@ -23,7 +23,7 @@ COUNTS = {"slots": (0, 65_535), "agents": (0, 64)}
 
 
 class HostfileError(ValueError):
-    """All mistakes in a HOSTFILE, one sentence each, with the file and the line."""
+    """Raised for an invalid HOSTFILE. ``problems`` has one message per error, with the file and line."""
 
     def __init__(self, problems: list[str]) -> None:
         super().__init__("\n".join(problems))
@@ -34,7 +34,7 @@ class HostfileError(ValueError):
 class Host:
     line: int
     name: str
-    """For ssh: an IPv6 address has no brackets."""
+    """The host name or IP address as ssh expects it, so an IPv6 address has no brackets."""
     user: str = ""
     values: dict[str, str] = field(default_factory=dict)
     """The line's ``key=value`` pairs; the keys are in ``KEYS``."""
@@ -69,15 +69,15 @@ class Hostfile:
     notes: list[str]
 
     def at(self, host: Host, text: str) -> str:
-        """The text, with the file and the host's line before it."""
+        """Prefixes ``text`` with the file name and the line number of ``host``."""
         return _at(self.name, host.line, text)
 
 
 def parse(name: str, data: bytes) -> Hostfile:
-    """Reads a HOSTFILE; ``name`` is for messages.
+    """Parses the contents of a HOSTFILE. ``name`` is the file name to use in messages.
 
     Raises:
-        HostfileError: with all mistakes.
+        HostfileError: the file is invalid. The exception lists every invalid line.
     """
     try:
         text = decode(data, HASH_COMMENTS)
@@ -177,9 +177,9 @@ def _pair(word: str) -> tuple[str, str]:
 
 
 def _limit(values: dict[str, str], most: str) -> str:
-    """Uses Open MPI's limit as the slots where the line has none, and returns the note about it.
+    """Uses Open MPI's ``max_slots`` as ``slots`` if the line sets none, and returns a warning for the user.
 
-    A node of Seamark never gets more workers than it has slots, so beside ``slots`` the limit has no effect.
+    A node never gets more workers than it has slots, so ``max_slots`` has no effect if ``slots`` is set.
     """
     slots = int(values.get("slots", "0"))
     if slots > int(most):
@@ -191,7 +191,7 @@ def _limit(values: dict[str, str], most: str) -> str:
 
 
 def _check_repeated(host: Host, hosts: dict[str, list[Host]], nodes: dict[str, int]) -> None:
-    """Adds a host to those of earlier lines, and its nodes.
+    """Checks ``host`` for duplicates, and records it in ``hosts`` and its node names in ``nodes``.
 
     Raises:
         ValueError: an earlier line has the same host or node.

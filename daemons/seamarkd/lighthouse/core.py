@@ -1,7 +1,7 @@
-"""The rules of the lighthouse: takes messages and the time, returns effects.
+"""The lighthouse's state machine, which takes messages and the current time and returns effects.
 
-The lighthouse knows which members of each job live, and answers quorums. It knows nothing of exit
-codes, and of a restart policy only whether lost members are replaced. A report that is repeated is acknowledged again.
+The lighthouse tracks which members of each job are alive, and forms quorums. It does not interpret exit codes, and all
+it knows about a restart policy is whether lost members are replaced. Duplicate reports are acknowledged again.
 """
 
 from __future__ import annotations
@@ -71,10 +71,10 @@ class Lighthouse:
     """The state of a lighthouse.
 
     Args:
-        epoch: rises with every start of the daemon; the upper half of its quorum ids.
+        epoch: increases with every start of the daemon, and forms the upper bits of its quorum ids.
         started: when the lighthouse began to serve, seconds.
         options: the limits for replica groups.
-        nodes: the watch over the nodes' heartbeats.
+        nodes: the monitor of node heartbeats.
     """
 
     def __init__(
@@ -93,10 +93,13 @@ class Lighthouse:
         self._settles_at = started + (self._options.heartbeat_timeout if epoch > 1 else 0.0)
         self._events: dict[str, EventLog] = {}
         self._ended: dict[str, None] = {}
-        """The jobs that their coordinator has ended, in that order."""
+        """The jobs that the coordinator has ended, oldest first."""
         self._quorum_floor = epoch << EPOCH_SHIFT
         self._event_floor = 0
-        """Numbers of forgotten jobs are below this: a name may come back, and no number is used twice in an epoch."""
+        """The highest event number of any evicted job.
+
+        New event logs start above it, so that a reused job name never repeats an event number within an epoch.
+        """
         self._handlers: dict[type[Message], Callable[[float, bytes, Any], list[Effect]]] = {
             NodeHello: self._hello,
             NodeLost: self._node_lost,
@@ -122,7 +125,7 @@ class Lighthouse:
         }
 
     def handle(self, now: float, route: bytes, message: Message) -> list[Effect]:
-        """Takes a message from the peer with this route."""
+        """Dispatches a message from the peer with the ZeroMQ routing id ``route``, and returns the effects."""
         handler = self._handlers.get(type(message))
         if handler is None:
             sentence = f"{type(message).__name__} is not for a lighthouse"
@@ -130,7 +133,7 @@ class Lighthouse:
         return handler(now, route, message)
 
     def foreign(self, node: str, message: Message) -> bool:
-        """Whether a message is about a worker, store or job in which its sender has no part.
+        """Returns whether a message concerns a worker, store or job that its sender is not involved in.
 
         Args:
             node: the node whose key the sender has; empty for a client, which has no part in jobs of a coordinator.
@@ -167,11 +170,11 @@ class Lighthouse:
 
     @property
     def waits(self) -> bool:
-        """True while time alone may change something for a member."""
+        """Whether a timeout may be pending for some member, so that ``tick`` must be called frequently."""
         return bool(self.replicas) or any(group.waits for group in self.groups.values())
 
     def tick(self, now: float) -> list[Effect]:
-        """Does what is due: lost nodes, join timeouts, silent replica groups."""
+        """Processes expired deadlines: lost nodes, join timeouts and silent replica groups."""
         for name in self.nodes.silent_draining(now):
             if not any(group.needs(name) for group in self.groups.values()):
                 self.nodes.forget(name)
@@ -193,18 +196,18 @@ class Lighthouse:
         return effects
 
     def late(self, now: float, seconds: float) -> None:
-        """The lighthouse's own loop ran late: all deadlines move by as much."""
+        """Extends all heartbeat deadlines by ``seconds``, because the lighthouse's own event loop was delayed."""
         self.nodes.late(seconds)
         for replicas in self.replicas.values():
             replicas.members.excuse(now, seconds)
 
     def member_probed(self, now: float, job: str, member: str, incarnation: str, result: ProbeResult) -> list[Effect]:
-        """The result of connecting to a replica group's manager."""
+        """Handles the result of a connection probe to a replica group's manager."""
         replicas = self.replicas.get(job)
         return replicas.probed(now, member, incarnation, result) if replicas else []
 
     def probed(self, node: str, incarnation: str, result: ProbeResult) -> None:
-        """The result of connecting to a node's agent."""
+        """Records the result of a connection probe to a node's agent."""
         self.nodes.probed(node, incarnation, result)
 
     def event_beat(self) -> EventBeat:
@@ -216,7 +219,7 @@ class Lighthouse:
         return {job: group.quorum.reason for job, group in self.groups.items() if group.waits}
 
     def status(self, now: float, request: int) -> LighthouseStatus:
-        """The lighthouse's state, for people; the shell adds the figures of its process."""
+        """Builds the reply to a status request. ``LighthouseShell`` fills in process details such as the pid."""
         return LighthouseStatus(
             request=request,
             epoch=self.epoch,
@@ -272,7 +275,7 @@ class Lighthouse:
     def _roster(self, now: float, route: bytes, roster: Roster) -> list[Effect]:
         group = self.groups.get(roster.job)
         if group is not None and group.session.done and not roster.submission and not roster.running:
-            sentence = f"job {roster.job} has ended on this lighthouse: give another one another name (SEAMARK_JOB)"
+            sentence = f"job {roster.job} has ended on this lighthouse: set SEAMARK_JOB to a new name for a new job"
             return [Send(route, Refused(roster.request, "NAME_TAKEN", sentence, roster.job))]
         if group is None or group.quorum.submission != roster.submission:
             # Above the ids of an earlier job of this name: an id never stands for two lists of members.
@@ -345,7 +348,10 @@ class Lighthouse:
         return group.complete(now, route, request)
 
     def _abort(self, now: float, route: bytes, request: AbortJob) -> list[Effect]:
-        """A worker ends a job without a coordinator: tells all its nodes, and those that ask later."""
+        """Handles a worker's request to abort a job that has no coordinator.
+
+        All of the job's nodes are notified, and later requests get the same notification.
+        """
         group = self.groups.get(request.job)
         if group is None or group.aborted:
             return []
@@ -394,7 +400,10 @@ class Lighthouse:
         return group.withdraw(route, request) if group else [Send(route, Acknowledged(request.request))]
 
     def _forget_node(self, now: float, route: bytes, request: ForgetNode) -> list[Effect]:
-        """An operator knows that a silent node is lost, also if too many are silent at once to decide that here."""
+        """Declares a silent node lost at an operator's request.
+
+        This also works while too many nodes are silent for the lighthouse to decide on its own.
+        """
         if self.nodes.beats(now, request.node):
             sentence = f"node {request.node} still sends heartbeats to the lighthouse"
             return [Send(route, Refused(request.request, "BAD_REQUEST", sentence))]
@@ -412,7 +421,7 @@ class Lighthouse:
             return [Send(route, _unknown_job(request.request, request.job))]
         effects = group.inject(now, request.member)
         if effects is None:
-            sentence = f"{request.member} is no living member of group {request.group} of job {request.job}"
+            sentence = f"{request.member} is not a live member of group {request.group} of job {request.job}"
             return [Send(route, Refused(request.request, "UNKNOWN_MEMBER", sentence, request.job, request.member))]
         return [*effects, Send(route, Acknowledged(request.request))]
 

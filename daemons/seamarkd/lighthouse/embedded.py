@@ -1,4 +1,4 @@
-"""A lighthouse inside another process: for tests and small set-ups, without supervisord and without a state directory.
+"""Runs a lighthouse in this process, without supervisord or a state directory, for tests and small setups.
 
 with seamarkd.lighthouse.serve() as lighthouse:
     manager = seamark.Manager(lighthouse_addr=lighthouse.address, ...)
@@ -23,7 +23,7 @@ from seamarkd.runtime.key_authentication import Authenticator
 
 
 class Served(Struct, frozen=True):
-    """Where a lighthouse answers and publishes its events; both ``tcp://HOST:PORT``."""
+    """The request address and event address of a running lighthouse, both as ``tcp://HOST:PORT``."""
 
     address: str
     events: str
@@ -41,17 +41,19 @@ def serve(
     epoch: int = 1,
     keys: Path | None = None,
 ) -> Iterator[Served]:
-    """Serves on a separate thread until the block ends.
+    """Context manager that runs a lighthouse on a background thread.
+
+    It yields a ``Served`` with the bound addresses, and stops the lighthouse when the ``with`` block exits.
 
     Args:
-        address: where requests arrive; port 0: any.
-        events: where events are published; port 0: any.
-        min_replicas: fewer replica groups form no quorum.
-        join_timeout: seconds that a quorum waits for members that beat and do not join, unless a request sets it.
-        heartbeat_timeout: seconds of silence after which a replica group is lost.
-        failure_tick: seconds between two looks for such silence.
-        epoch: higher than that of an earlier lighthouse of the same managers.
-        keys: the directory of ``seamark keys init``; None: no encryption, and any peer may connect.
+        address: the address to listen on for requests. Port 0 selects a free port.
+        events: the address to publish events on. Port 0 selects a free port.
+        min_replicas: the minimum number of replica groups in a quorum.
+        join_timeout: seconds that a quorum waits for live members that have not joined. A request can override it.
+        heartbeat_timeout: seconds without a heartbeat after which a replica group is declared lost.
+        failure_tick: seconds between checks for heartbeat timeouts.
+        epoch: the start count. It must exceed the epoch of any earlier lighthouse that the same managers used.
+        keys: the directory created by ``seamark keys init``. If None, traffic is unencrypted and any peer may connect.
 
     Raises:
         zmq.ZMQError: an address is in use.

@@ -27,21 +27,23 @@ from seamark.protocol.messages import (
 RING = 4_096
 QUORUMS_KEPT = 64
 MEMBERS_TOLD = 10_000
-"""Most members of all quorums in a snapshot, except that the last quorum is always there: 64 quorums of a large job
-would not fit into one message."""
+"""Maximum total number of members across the quorums in an event snapshot.
+
+The latest quorum is always included. Without this limit, 64 quorums of a large job would not fit into one message.
+"""
 WHOLE_TEXTS = 64
-"""Number of the last failures in a snapshot that keep their whole text."""
+"""Number of most recent failures whose text is not truncated in an event snapshot."""
 TEXT_TOLD = 200
-"""Characters that remain of the other failures' texts."""
+"""Length, in characters, to which the texts of older failures are truncated in an event snapshot."""
 
 
 class EventLog:
     """Numbers a job's events within one epoch of the lighthouse, without gaps.
 
     Args:
-        job: its name.
-        epoch: the lighthouse's.
-        sequence: the numbers begin above it.
+        job: the job's name.
+        epoch: the lighthouse's epoch.
+        sequence: the first event gets the number ``sequence + 1``.
     """
 
     def __init__(self, job: str, epoch: int, sequence: int = 0) -> None:
@@ -117,7 +119,7 @@ class EventLog:
         return ReplicaQuorumEvent(self.job, group, self.epoch, self.sequence, quorum_id, participants, reason)
 
     def snapshot(self, request: int, *, completed: bool, reason: str, groups: list[GroupStatus]) -> Snapshot:
-        """The job as of now: all failures that the log holds, and as many quorums as fit."""
+        """Builds a snapshot of the job's events, with all retained failures and as many recent quorums as fit."""
         return Snapshot(
             request,
             self.job,

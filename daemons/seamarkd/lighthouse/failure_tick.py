@@ -1,4 +1,4 @@
-"""Which replica groups have been silent for too long, and which have come back.
+"""Detects replica groups whose heartbeats have timed out or resumed.
 
 A pure function with the rules of torchft's fork with failure notification. A silent member is notified once and removed
 from the heartbeats. A member that beats again is removed from the failures. If any member was notified, all
@@ -22,7 +22,7 @@ TIMEOUT_TEXT = "heartbeat timeout"
 
 
 class FailureTick(Struct, frozen=True):
-    """What was found, and the state after it. Lists are sorted by member id."""
+    """The result of ``failure_tick``: failed and recovered members, sorted by id, and the updated state."""
 
     notifications: list[str]
     recovered: list[str]
@@ -45,11 +45,11 @@ def failure_tick(
         now: the current time, seconds.
         heartbeats: last heartbeat by member id, seconds.
         participants: members that wait for a quorum.
-        failures: members that were notified and have not beaten since.
+        failures: members that were reported as failed and have sent no heartbeat since.
         heartbeat_timeout: seconds; at exactly this age a member is unhealthy for a quorum and not yet failed.
 
     Returns:
-        The members to notify, those that recovered, and the state after it.
+        The newly failed members, the recovered members, and the updated state.
     """
     stale = {member for member, at in heartbeats.items() if now - at > heartbeat_timeout}
     notifications = sorted(stale - failures)

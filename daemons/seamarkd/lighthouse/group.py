@@ -1,8 +1,8 @@
-"""The group of a job's ranks: takes its rosters and its members' requests.
+"""Handles the rosters and member requests for the group formed by a job's ranks.
 
-``group_failures.py`` takes losses and faults, and ``group_quorum.py`` answers the quorum. ``membership.py`` knows who
-is a member, ``session.py`` how far the members are, ``requests.py`` which of them wait, ``incidents.py`` which failures
-are one incident, and ``recovery.py`` what a restarted lighthouse has to hear first.
+``group_failures.py`` handles losses and faults, and ``group_quorum.py`` forms quorums. ``membership.py`` tracks the
+members, ``session.py`` their current iteration, and ``requests.py`` their pending requests. ``incidents.py`` merges
+related failures into one incident, and ``recovery.py`` rebuilds the state after a lighthouse restart.
 """
 
 from __future__ import annotations
@@ -30,10 +30,12 @@ from seamarkd.lighthouse.recovery import follow_replacements
 from seamarkd.lighthouse.requests import Waiter, refused
 
 HEARTBEAT_TIMEOUT = 5.0
-"""Seconds; torchft's default, for a member's health in the quorum decision."""
+"""Seconds without a heartbeat after which a quorum treats a member as unhealthy (torchft's default)."""
 INTRODUCTION_TIME = 15.0
-"""Seconds that the nodes of a running job have to introduce themselves to a restarted lighthouse. An agent that is down
-has ten to come back (``AGENT_GRACE``)."""
+"""Seconds that the nodes of a running job have to register with a restarted lighthouse.
+
+This exceeds the ten seconds that a crashed agent has to come back (``AGENT_GRACE``).
+"""
 
 
 class Group:
@@ -43,7 +45,7 @@ class Group:
         job: the job's name.
         name: the group's name.
         events: the job's numbered events.
-        floor: quorum ids stay above it (the daemon's epoch in the upper bits).
+        floor: exclusive lower bound for quorum ids (the daemon's epoch in the upper bits).
         beat_of: last heartbeat of a node, in seconds of the same clock as ``now``.
     """
 
@@ -53,9 +55,9 @@ class Group:
         self.job = job
         self.name = name
         self.aborted = ""
-        """Why a worker ended the whole job, where there is no coordinator."""
+        """The reason a worker gave for aborting a job that has no coordinator. Empty if not aborted."""
         self.saw_all_rosters = True
-        """This lighthouse has seen all rosters of the job, and so knows all nodes that had a part in it."""
+        """Whether this lighthouse has seen every roster of the job, and so knows every node it has used."""
         self.quorum = GroupQuorum(job, name, events, floor, beat_of)
         self.failures = GroupFailures(self.quorum)
         self.session = self.quorum.session
@@ -63,11 +65,11 @@ class Group:
         self._requests = self.quorum.requests
         self._recovery = self.quorum.recovery
         self._introductions_until: float | None = None
-        """When a node of the roster is lost that has not introduced itself."""
+        """The deadline after which roster nodes that have not registered count as missing."""
 
     @property
     def roster(self) -> tuple[int, int]:
-        """Generation and placement of the roster in force."""
+        """The generation and placement number of the current roster."""
         return self.membership.generation, self.membership.placement
 
     @property
@@ -76,11 +78,11 @@ class Group:
         return self.session.done or bool(self.aborted)
 
     def has_part(self, node: str) -> bool:
-        """Whether a member has or had its place on this node, or the TCPStore is there."""
+        """Returns whether ``node`` hosts the job's TCPStore or was ever assigned one of its members."""
         return node in self.membership.places or node == self.quorum.store_node
 
     def needs(self, node: str) -> bool:
-        """Whether members live on this node, or use the TCPStore there."""
+        """Returns whether live members run on ``node`` or depend on a TCPStore hosted there."""
         living = self.membership.living
         on_node = any(state.slot.member in living for state in self.membership.on_node(node))
         return on_node or (bool(living) and node == self.quorum.store_node)
@@ -91,7 +93,7 @@ class Group:
         return any(state.incarnation == incarnation and state.is_elsewhere(node) for state in states)
 
     def is_elsewhere(self, member: str, incarnation: str, node: str) -> bool:
-        """Whether this very process of the member is known to be on another node."""
+        """Returns whether this incarnation of ``member`` is known to be on a node other than ``node``."""
         state = self.membership.members.get(member)
         return state is not None and state.incarnation == incarnation != "" and state.is_elsewhere(node)
 
@@ -102,7 +104,11 @@ class Group:
     # --- rosters -------------------------------------------------------------------------------------------
 
     def set_roster(self, now: float, roster: Roster) -> list[Effect]:
-        """A new generation replaces all members, a new placement moves some, and a known roster changes nothing."""
+        """Applies a roster.
+
+        A new generation replaces all members, a new placement moves some of them, and an already known roster is
+        ignored.
+        """
         generation, placement = self.roster
         if roster.generation == generation and roster.placement > placement:
             return self._place(now, roster)
@@ -120,7 +126,7 @@ class Group:
         self.session.renew(roster)
         self.membership.renew(now, roster, HEARTBEAT_TIMEOUT if roster.running else roster.start_timeout)
         unheard = {slot.node for slot in roster.slots} if roster.running else set()
-        # If the ranks went on before it is known what became of a node, its loss would interrupt them a second time.
+        # If the ranks resumed while a node's state is still unknown, its loss would interrupt them a second time.
         self._recovery.begin(unheard, now + (INTRODUCTION_TIME if roster.submission else HEARTBEAT_TIMEOUT))
         self._introductions_until = now + INTRODUCTION_TIME if roster.running else None
         return self._requests.refuse_all("a newer generation of this job has been started")
@@ -129,7 +135,7 @@ class Group:
         effects: list[Effect] = []
         moves = self.membership.moves(roster)
         for slot in moves:
-            sentence = f"{slot.member} has its place on node {slot.node} now: this process must end"
+            sentence = f"{slot.member} has moved to node {slot.node}: this process must exit"
             effects += self._requests.refuse_one(slot.member, sentence)
         effects += self.failures.moved(now, moves)
         self.membership.place(now, roster)
@@ -139,14 +145,14 @@ class Group:
         return [*effects, *self.quorum.answer_if_ready(now)]
 
     def started(self, now: float, report: MemberStarted) -> list[Effect]:
-        """A worker has started, or a restarted lighthouse hears of a worker that runs."""
+        """Registers a worker that has just started, or that an agent re-announces after a lighthouse restart."""
         if not self.recovering:
             self._recovery.forget_empty_nodes(now)
         self.membership.started(now, report)
         return self.failures.interrupt_cut_off(now)
 
     def node_lost(self, now: float, node: str, detector: str) -> list[Effect]:
-        """A node is lost, and all its members with it. ``detector`` tells how this was found out."""
+        """Marks all members on a lost node as lost. ``detector`` names the mechanism that detected the loss."""
         effects = self.failures.node_lost(now, node, detector)
         if self._recovery.waits_for(node):
             self._recovery.heard(node)
@@ -154,7 +160,7 @@ class Group:
         return effects
 
     def missing_nodes(self, now: float) -> list[str]:
-        """Nodes of the roster that have not introduced themselves in time to a restarted lighthouse."""
+        """Returns the roster's nodes that did not register in time after a lighthouse restart."""
         if self._introductions_until is None or now < self._introductions_until:
             return []
         membership = self.membership
@@ -168,7 +174,7 @@ class Group:
         return missing
 
     def end(self) -> None:
-        """The coordinator has ended the job: no member lives, waits or is expected, and no failure is in force."""
+        """Clears the live and expected members, pending requests and active failures when the job ends."""
         self.membership.end()
         self._requests.clear()
         self.quorum.incidents.clear()
@@ -179,11 +185,14 @@ class Group:
 
     @property
     def recovering(self) -> bool:
-        """True while this group does not know the members' iteration yet, and can publish no failure."""
+        """Whether the group is still learning its iteration after a lighthouse restart.
+
+        Failures can't be published until then.
+        """
         return self._recovery.running
 
     def recover(self, now: float, last: LastQuorum) -> list[Effect]:
-        """A node tells a restarted lighthouse the last quorum that its workers know."""
+        """Handles a node's report of the last quorum that its workers saw, after a lighthouse restart."""
         generation, _ = self.roster
         if last.generation > generation or not self.has_part(last.node):
             return []
@@ -197,7 +206,7 @@ class Group:
         return self._finish_recovery(now)
 
     def defer(self, report: MemberLost | StoreLost) -> None:
-        """Keeps a loss until the group knows which iteration it ends. Its agent repeats it until then."""
+        """Defers a loss report until the interrupted iteration is known. The agent keeps resending it until then."""
         if isinstance(report, StoreLost) or report.member in self.membership.members:
             self._recovery.defer(report)
 
@@ -218,7 +227,7 @@ class Group:
     # --- requests of members -------------------------------------------------------------------------------
 
     def join(self, now: float, route: bytes, request: Join) -> list[Effect]:
-        """A member asks for the next quorum and waits."""
+        """Handles a member's request to join the next quorum, and forms the quorum if it is ready."""
         refusal = self._refusal(route, request)
         if refusal is not None:
             return refusal
@@ -240,7 +249,7 @@ class Group:
         return [*effects, *self.quorum.answer_if_ready(now)] if self._may_be_complete(now) else effects
 
     def _begin_call(self, now: float, call: int) -> list[Effect]:
-        """The first member of a new wrapped call joins: the others are on their way."""
+        """Starts a new call of the wrapped function when its first member joins, and expects all live members."""
         if call <= self.session.call:
             return []
         effects = self._requests.complete_all(self.session.call)
@@ -250,7 +259,7 @@ class Group:
         return effects
 
     def _may_be_complete(self, now: float) -> bool:
-        """False while the quorum surely has to wait: the decision is not computed for each of many joins."""
+        """Cheaply checks whether a quorum is possible, to avoid computing the full decision on every join."""
         joined, previous = len(self._requests.joins), self.session.previous
         if previous is not None and joined >= len(previous.members):
             return True
@@ -264,7 +273,7 @@ class Group:
         return answer
 
     def complete(self, now: float, route: bytes, request: Complete) -> list[Effect]:
-        """A member's function has returned; when it has on all active members, they are told."""
+        """Records that the wrapped function returned on a member, and replies once it has on all active members."""
         refusal = self._refusal(route, request)
         if refusal is not None:
             return refusal
@@ -276,20 +285,20 @@ class Group:
             # the member asks again.
             return []
         if request.iteration != self.session.iteration or self.quorum.incidents.current is not None:
-            reason = f"iteration {request.iteration} was given up before all members had completed it"
+            reason = f"iteration {request.iteration} was aborted before all members had completed it"
             return [self._requests.reset_one(request.member, waiter, reason)]
         self._requests.completions[request.member] = waiter
         return self.quorum.complete_if_all_returned()
 
     def _refusal(self, route: bytes, request: Join | Complete) -> list[Effect] | None:
-        """The answer to a request that is not taken; None for one that is."""
+        """Validates a request. Returns None to accept it, a refusal to reject it, or an empty list to ignore it."""
         generation, _ = self.roster
         state = self.membership.members.get(request.member)
         if state is None:
             sentence = f"{request.member} is not in the roster of job {self.job}"
             return [Send(route, refused(request, "UNKNOWN_MEMBER", sentence))]
         if request.generation < generation or request.incarnation in self.membership.dead:
-            sentence = f"{request.member} was replaced by a newer process of job {self.job}: this one must end"
+            sentence = f"{request.member} was replaced by a newer process of job {self.job}: this process must exit"
             return [Send(route, refused(request, "STALE_GENERATION", sentence))]
         if request.generation > generation or request.incarnation != state.incarnation:
             # The lighthouse has not received the roster, or the start of this process, yet. The member asks again.
@@ -300,12 +309,11 @@ class Group:
 
     @property
     def waits(self) -> bool:
-        """True while time alone may change something: a member waits, a node is to be heard, or a fault is held
-        back."""
+        """Whether a timeout is pending: for a join request, for recovery, or for a fault that is being held back."""
         return bool(self._requests.joins) or self.recovering or self.quorum.incidents.held
 
     def tick(self, now: float) -> list[Effect]:
-        """Does what is due: faults that were held back, join timeouts, the end of the recovery."""
+        """Processes expired deadlines: held-back faults, join timeouts and the recovery timeout."""
         effects: list[Effect] = []
         if self.recovering and now >= self._recovery.until:
             self._recovery.give_up()
@@ -314,7 +322,7 @@ class Group:
         return [*effects, *self.failures.admit_newcomers(now), *self.quorum.answer_if_ready(now)]
 
     def status(self, now: float) -> GroupStatus:
-        """The group as of now."""
+        """Returns the group's current quorum, live members and active failures."""
         beats = self.quorum.heartbeats()
         members = self.membership.members
         return GroupStatus(

@@ -14,12 +14,14 @@ from seamarkd.lighthouse.incidents import fault, loss, store_fault
 from seamarkd.lighthouse.membership import MemberState
 
 PLACEMENT_WINDOW = 1.0
-"""Seconds that a quorum waits to hear whether the members of a lost node move to another node. It takes
-milliseconds."""
+"""Seconds that a quorum waits for the coordinator to move a lost node's members to another node.
+
+The decision normally takes milliseconds.
+"""
 
 
 class GroupFailures:
-    """Takes the reports of losses and faults.
+    """Handles reports of lost processes and of faults for the ranks of one job.
 
     Args:
         group: the state of the group, and its quorum.
@@ -28,12 +30,12 @@ class GroupFailures:
     def __init__(self, group: GroupQuorum) -> None:
         self._group = group
         self._idle_processes: dict[str, float] = {}
-        """By incarnation: until when a process counts as idle in its plain loop."""
+        """Maps the incarnation of a process outside the restart wrapper to when its idle report expires."""
 
     # --- losses --------------------------------------------------------------------------------------------
 
     def lost(self, now: float, report: MemberLost) -> list[Effect]:
-        """A member is dying or dead: published once per incarnation."""
+        """Handles a report that a member's process is dying or dead. Publishes at most one loss per incarnation."""
         group, membership, requests = self._group, self._group.membership, self._group.requests
         state = membership.reported(report)
         if state is None:
@@ -58,7 +60,7 @@ class GroupFailures:
         elif group.replaces_nodes and report.cause.kind == "node":
             membership.expected[report.member] = now + PLACEMENT_WINDOW
         if report.cause.kind == "node" and report.detector not in LOST_NODE and state.slot.node == group.store_node:
-            # The wait gets its end when all ranks are there, because a new node may import for a long time.
+            # The timeout starts only once all ranks have joined, because imports on a new node can be slow.
             group.store_expected_until = math.inf
         if group.session.done and report.cause.kind != "node":
             return []
@@ -72,7 +74,7 @@ class GroupFailures:
         return [*self._publish_loss(now, report, state.slot, was_awaited=was_awaited), *self._go_on(now)]
 
     def publish_kept(self, now: float) -> list[Effect]:
-        """Publishes the losses of nodes during the recovery, now that it is known which iteration they end."""
+        """Publishes the node losses that were deferred during recovery, once the interrupted iteration is known."""
         kept, self._group.recovery.with_nodes = self._group.recovery.with_nodes, []
         return [effect for report, slot in kept for effect in self._publish_loss(now, report, slot, was_awaited=False)]
 
@@ -97,11 +99,11 @@ class GroupFailures:
         return [published, *reset]
 
     def node_lost(self, now: float, node: str, detector: str) -> list[Effect]:
-        """A node is lost, and all its members with it. ``detector`` tells how this was found out."""
+        """Marks all members on a lost node as lost. ``detector`` names the mechanism that detected the loss."""
         group, effects = self._group, list[Effect]()
         # The coordinator knows whether a rebooted node has started another store already.
         group.store_lost = group.store_lost or (node == group.store_node != "" and detector != REBOOTED)
-        # A node that has told of its workers has no others: they have ended, or were never started.
+        # A node that has announced its workers has no others: they have ended, or were never started.
         has_not_told = detector != MISSED_HEARTBEATS or group.recovery.waits_for(node)
         for state in group.membership.on_node(node):
             lives = state.slot.member in group.membership.living
@@ -111,7 +113,10 @@ class GroupFailures:
         return effects
 
     def moved(self, now: float, slots: list[Slot]) -> list[Effect]:
-        """Loses those members of moved slots that still live: a roster may overtake the agent's report of a drain."""
+        """Marks the live members of moved slots as lost.
+
+        The new roster can arrive before the agent reports the drain.
+        """
         membership = self._group.membership
         living = [membership.members[slot.member] for slot in slots if slot.member in membership.living]
         return [effect for one in living for effect in self._lost_with_node(now, one, one.incarnation, COORDINATOR)]
@@ -132,7 +137,7 @@ class GroupFailures:
         return self.lost(now, report)
 
     def node_returned(self, now: float, node: str) -> list[Effect]:
-        """A lost node has introduced itself again: its TCPStore can be used again, if the job had it there."""
+        """Marks the job's TCPStore as usable again if it is hosted on a lost node that has re-registered."""
         group = self._group
         if not group.store_lost or node != group.store_node:
             return []
@@ -142,7 +147,7 @@ class GroupFailures:
     # --- faults --------------------------------------------------------------------------------------------
 
     def faulted(self, now: float, report: MemberFaulted) -> list[Effect]:
-        """A member left the function by an exception; it will join again."""
+        """Handles a fault, such as an exception in the wrapped function, of a member that is alive and will rejoin."""
         group = self._group
         state = group.membership.members.get(report.member)
         if state is None or state.incarnation != report.incarnation:
@@ -160,9 +165,9 @@ class GroupFailures:
         return [*published, *group.requests.reset(f"{report.member} failed"), *group.answer_if_ready(now)]
 
     def _plain_loop_hangs(self, now: float, report: MemberFaulted, slot: Slot) -> list[Effect]:
-        """A hang outside of the wrapper ends no iteration: the coordinator restarts all processes.
+        """Publishes a hang outside the restart wrapper, for which the coordinator restarts all processes.
 
-        While it does not, the agents go on reporting, and the hang is published again.
+        Such a hang ends no iteration. Until the restart, agents keep reporting the hang and it is published again.
         """
         group = self._group
         if report.holds:
@@ -184,7 +189,7 @@ class GroupFailures:
         return all_idle(now, active, group.requests.completions, group.idle_until)
 
     def store_lost(self, now: float, report: StoreLost) -> list[Effect]:
-        """Another TCPStore replaces a lost one: a fault of the iteration on all members."""
+        """Switches to the replacement of a lost TCPStore, which interrupts the iteration on all members."""
         group = self._group
         if report.generation != group.membership.generation:
             return []
@@ -202,31 +207,36 @@ class GroupFailures:
         return [*published, *reset, *group.answer_if_ready(now)]
 
     def inject(self, now: float, member: str) -> list[Effect] | None:
-        """A drill: publishes the failure of this member, which joins again. None if the member does not live."""
+        """Injects a test failure for ``member``, which then rejoins. Returns None if the member is not alive."""
         if member not in self._group.membership.living:
             return None
         incarnation = self._group.membership.members[member].incarnation
         return self._fault(now, member, incarnation, Cause(kind="injected", text="injected failure"))
 
     def fault_of(self, now: float, request: Join) -> list[Effect]:
-        """The fault of a member that asks for the next quorum, if no fault is known: its report was lost.
+        """Infers a fault when an active member asks for the next quorum although no fault was reported.
 
-        Or the answer to the member was lost with an earlier lighthouse. The others may wait for it in a collective.
-        The first request of a new generation is no fault: it was never in the iteration of the one before.
+        Either its fault report was lost, or the previous lighthouse's quorum reply never reached it. The other members
+        may be blocked on it in a collective. The first request of a new generation is not a fault, because that process
+        never took part in the previous generation's iteration.
         """
         group, session = self._group, self._group.session
         if group.incidents.current is not None or group.recovery.running:
             return []
         if session.active_in != group.membership.generation or request.member not in session.active:
             return []
-        cause = Cause(kind="exception", text="left the iteration; its report was lost on the way", communication=True)
+        cause = Cause(
+            kind="exception",
+            text="left the iteration; its failure report never reached the lighthouse",
+            communication=True,
+        )
         return self._fault(now, request.member, request.incarnation, cause)
 
     def admit_newcomers(self, now: float) -> list[Effect]:
-        """Interrupts a session that runs without some members, when these have joined: all begin again together.
+        """Interrupts the running iteration once missing members have joined, so that all restart together.
 
-        This happens once for all that are on their way. It does not happen under other policies, nor when the function
-        has already returned on some members: then the newcomers wait.
+        A single interruption admits all expected newcomers. Newcomers keep waiting if the job's policy does not replace
+        nodes, or if the wrapped function has already returned on some members.
         """
         group, session, membership, joins = (
             self._group,
@@ -251,7 +261,7 @@ class GroupFailures:
         return self._fault(now, first.slot.member, first.incarnation, cause)
 
     def interrupt_cut_off(self, now: float) -> list[Effect]:
-        """Publishes a fault for members that were cut off while the others went on to a later iteration."""
+        """Publishes a fault for members that were unreachable while the others advanced to a later iteration."""
         group = self._group
         if group.recovery.running:
             return []

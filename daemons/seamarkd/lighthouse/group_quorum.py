@@ -1,7 +1,7 @@
-"""Answers the quorum of a job's ranks as soon as its members have asked for it.
+"""Forms the quorum of a job's ranks as soon as the members have joined.
 
-``quorum.py`` has the rule. This file asks it, and tells the waiting members. It also holds what the other parts of the
-group share: ``group.py`` takes rosters and requests, ``group_failures.py`` takes losses and faults.
+This module applies the decision in ``quorum.py`` and replies to the waiting members. It also holds the state shared by
+``group.py``, which handles rosters and requests, and ``group_failures.py``, which handles losses and faults.
 """
 
 from __future__ import annotations
@@ -21,18 +21,20 @@ from seamarkd.lighthouse.session import Session
 
 ABSENT_SHOWN = 4
 STORE_WINDOW = 5.0
-"""Seconds that a complete quorum waits for a TCPStore that moves. The wait has an end because the store may stay where
-it is, for instance if a drain is undone."""
+"""Seconds that an otherwise ready quorum waits for the TCPStore to move to another node.
+
+The wait is bounded because the move may never happen, for instance if a drain is cancelled.
+"""
 
 
 class GroupQuorum:
-    """The state of a group, and the answer to its members.
+    """Holds the shared state of a job's ranks and forms their quorums.
 
     Args:
         job: the job's name.
         name: the group's name.
         events: the job's numbered events.
-        floor: quorum ids stay above it (the daemon's epoch in the upper bits).
+        floor: exclusive lower bound for quorum ids (the daemon's epoch in the upper bits).
         beat_of: last heartbeat of a node, in seconds of the same clock as ``now``.
     """
 
@@ -53,25 +55,28 @@ class GroupQuorum:
         self.submission = ""
         """Distinguishes jobs of the same name; empty without a coordinator."""
         self.replaces_nodes = False
-        """The coordinator moves the members of a lost node to other nodes, and the group admits newcomers."""
+        """Whether the coordinator moves a lost node's members to other nodes, and the group admits newcomers."""
         self.idle_until: dict[str, float] = {}
-        """By member: until when its report that it makes no progress is valid, in seconds."""
+        """Maps each member to the time, in seconds, at which its no-progress report expires."""
         self.store = StoreAddress()
         self.store_node = ""
         self.store_lost = False
-        """The host of the TCPStore was lost: no quorum could use the store."""
+        """Whether the TCPStore's host is lost, so that a new quorum could not use the store."""
         self.store_ended = False
-        """The store does not come back with its host, which has rebooted."""
+        """Whether the TCPStore is permanently gone because its host has rebooted."""
         self.store_expected_until = 0.0
-        """The job leaves the store's node. A quorum with the old store would be interrupted again by the new one."""
+        """The deadline for a new TCPStore while the job is leaving the current store's node.
+
+        A quorum formed with the old store would be interrupted again when the new store arrives.
+        """
 
     def answer_if_ready(self, now: float) -> list[Effect]:
-        """Answers the quorum if all its members have asked."""
+        """Forms the quorum and replies to its members if it is ready. Otherwise ``reason`` says why not."""
         joins = self.requests.joins
         if not joins or self.session.done:
             return []
         if self.store_lost or self.store_ended:
-            self.reason = f"waits for another TCPStore: node {self.store_node}, where it was, is gone"
+            self.reason = f"waits for another TCPStore: node {self.store_node}, which hosted it, is gone"
             return []
         if self.recovery.running and len(joins) < len(self.membership.members):
             self.reason = self.recovery.sentence
@@ -93,7 +98,7 @@ class GroupQuorum:
             return []
         self.store_expected_until = min(self.store_expected_until, now + STORE_WINDOW)
         if now < self.store_expected_until:
-            self.reason = f"waits for another TCPStore: the job leaves node {self.store_node}, where it was"
+            self.reason = f"waits for another TCPStore: the job is leaving node {self.store_node}, which hosts it"
             return []
         return self._answer(now, decision.members)
 
@@ -107,7 +112,7 @@ class GroupQuorum:
         return [*effects, Publish(self.job, self.events.completed(self.name))]
 
     def heartbeats(self) -> dict[str, float]:
-        """By living member, when it or its node was last heard."""
+        """Returns the time of each live member's join request or node heartbeat, whichever is later."""
         beats = {}
         for member in self.membership.living:
             joined = self.requests.joins.get(member)
@@ -116,13 +121,13 @@ class GroupQuorum:
         return {member: at for member, at in beats.items() if at >= 0}
 
     def _missing(self, joined: Collection[str]) -> str:
-        """Which ranks have not asked yet, for people."""
+        """Returns a status message that lists the ranks that have not joined yet."""
         absent = [state.slot for member, state in self.membership.members.items() if member not in joined]
         if not absent:
             return ""
         names = listed((f"{slot.rank} on node {slot.node}" for slot in absent), ABSENT_SHOWN)
         needed = self.options.min_members
-        short = f": {len(joined)} of the {needed} ranks that it needs are there" if len(joined) < needed else ""
+        short = f": {len(joined)} of the {needed} required ranks have joined" if len(joined) < needed else ""
         return f"waits for rank {names}{short}"
 
     def _answer(self, now: float, chosen: list[str]) -> list[Effect]:

@@ -10,12 +10,12 @@ from collections.abc import Collection, Iterable, Mapping
 
 
 def all_idle(now: float, members: Iterable[str], returned: Collection[str], idle: Mapping[str, float]) -> bool:
-    """Whether the job hangs.
+    """Returns whether the job hangs, meaning that every rank has either returned or reported no progress.
 
     Args:
-        now: seconds.
+        now: the current time, in seconds.
         members: the ranks of the iteration.
-        returned: those whose function has returned, and which wait for the others.
-        idle: by rank, until when its report that it makes no progress is valid, in seconds.
+        returned: the ranks whose wrapped function has returned, and which wait for the others.
+        idle: maps each rank to the time, in seconds, at which its no-progress report expires.
     """
     return all(member in returned or now < idle.get(member, now) for member in members)

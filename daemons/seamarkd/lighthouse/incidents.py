@@ -1,4 +1,4 @@
-"""One failure interrupts an iteration on all ranks, and is published as one event.
+"""Merges the failures that interrupt one iteration into an incident, and publishes the root cause.
 
 The first loss, or the first fault with a cause of its own, is published. Later faults are its consequences. A
 *communication* fault ("connection closed by peer") only shows that another rank has failed, and nearly always arrives
@@ -17,8 +17,10 @@ from seamarkd.lighthouse.events import EventLog
 EVIDENCE_WINDOW = 0.1
 """Seconds that a communication fault is held back. The report of a death takes about a millisecond."""
 CONSEQUENCES_KEPT = 64
-"""Most consequences of one incident in the event of the next quorum: ten thousand ranks may report the same cause, and
-the event has to fit into one message."""
+"""Maximum number of an incident's secondary failures to include in the next quorum event.
+
+Ten thousand ranks may report the same cause, and the event has to fit into one message.
+"""
 
 
 class Incident(Struct):
@@ -30,7 +32,7 @@ class Incident(Struct):
     consequences: list[Failure] = field(default_factory=list)
 
     def add(self, failure: Failure) -> None:
-        """Adds a consequence, unless it is known or there are enough."""
+        """Records a secondary failure, unless it is a duplicate or ``CONSEQUENCES_KEPT`` is reached."""
         key = (failure.kind, failure.member, failure.incarnation, failure.cause.kind)
         known = {
             (consequence.kind, consequence.member, consequence.incarnation, consequence.cause.kind)
@@ -41,10 +43,10 @@ class Incident(Struct):
 
 
 class Incidents:
-    """The incident of a group, while there is one.
+    """Tracks a group's ongoing incident and decides which failures to publish.
 
     Args:
-        group: its name.
+        group: the group's name.
         events: the job's numbered events.
 
     Attributes:
@@ -64,12 +66,12 @@ class Incidents:
         return self.current is not None and not self.current.published
 
     def publish(self, failure: Failure) -> Effect:
-        """Publishes a failure, which is in force until the next quorum."""
+        """Publishes a failure and marks it as active until the next quorum."""
         event = self.in_force[failure.member] = self._events.failure(self._group, failure)
         return Publish(event.job, event)
 
     def lost(self, now: float, iteration: int, failure: Failure) -> tuple[Effect, bool]:
-        """A loss in the current iteration: its event, and whether it begins the incident."""
+        """Publishes a loss in the current iteration. Returns the effect and whether the loss starts a new incident."""
         opens = self.current is None
         if self.current is None:
             self.current = Incident(iteration, published=True, hold_until=now)
@@ -78,7 +80,7 @@ class Incidents:
         return self.publish(failure), opens
 
     def faulted(self, now: float, failure: Failure) -> list[Effect]:
-        """A fault in the current iteration: its event; none for a consequence, or if it is held back."""
+        """Publishes a fault in the current iteration, unless it is a secondary failure or is held back."""
         incident = self.current
         if incident is None:
             incident = self.current = Incident(failure.iteration, False, now + EVIDENCE_WINDOW)
@@ -100,7 +102,7 @@ class Incidents:
         self.in_force.clear()
 
     def end(self) -> tuple[list[Effect], Incident | None]:
-        """A quorum is answered: publishes a fault that is still held back, and ends all failures."""
+        """Closes the incident when a quorum forms: publishes any held-back fault and clears the active failures."""
         incident, self.current = self.current, None
         effects = self._publish_held(incident) if incident is not None and not incident.published else []
         self.in_force.clear()
@@ -112,7 +114,7 @@ class Incidents:
 
 
 def loss(now: float, report: MemberLost, slot: Slot, iteration: int) -> Failure:
-    """The loss of a member, as it is published."""
+    """Builds the ``Failure`` to publish for a lost member."""
     return Failure(
         kind="lost",
         member=report.member,
@@ -129,7 +131,7 @@ def loss(now: float, report: MemberLost, slot: Slot, iteration: int) -> Failure:
 
 
 def fault(now: float, report: MemberFaulted, slot: Slot) -> Failure:
-    """The fault of a member, as it is published."""
+    """Builds the ``Failure`` to publish for a member's fault."""
     return Failure(
         kind="faulted",
         member=report.member,
@@ -146,7 +148,7 @@ def fault(now: float, report: MemberFaulted, slot: Slot) -> Failure:
 
 
 def store_fault(now: float, report: StoreLost, incarnation: str, iteration: int) -> Failure:
-    """The loss of the TCPStore with this incarnation, as it is published: a fault of the iteration on all members."""
+    """Builds the ``Failure`` to publish for a lost TCPStore, which interrupts the iteration on all members."""
     return Failure(
         kind="faulted",
         member="store",
@@ -163,7 +165,7 @@ def store_fault(now: float, report: StoreLost, incarnation: str, iteration: int)
 
 
 def away(now: float, slot: Slot, incarnation: str, iteration: int, current: int) -> Failure:
-    """The fault of a node that was cut off in ``iteration`` while the others went on to the ``current`` one."""
+    """Builds the ``Failure`` for a node that was left in ``iteration`` while the others advanced to ``current``."""
     return Failure(
         kind="faulted",
         member=slot.member,
@@ -171,7 +173,7 @@ def away(now: float, slot: Slot, incarnation: str, iteration: int, current: int)
         rank=slot.rank,
         node=slot.node,
         iteration=iteration,
-        cause=Cause(kind="stuck", text=f"node {slot.node} was away when iteration {current} began"),
+        cause=Cause(kind="stuck", text=f"node {slot.node} was unreachable when iteration {current} began"),
         occurred_at=-1.0,
         detected_at=now,
         published_at=now,

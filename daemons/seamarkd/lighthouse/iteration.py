@@ -1,7 +1,7 @@
-"""The restart iteration of a quorum: the one place where it is computed.
+"""Computes the restart iteration number of a quorum. No other module does so.
 
-Within a process session the iteration rises by one; across processes it goes to the next free hundred, so that
-the key space ``iteration_<n>_*`` of an old session is never used again, however many restarts it had.
+An in-process restart increments the number. When all processes are new, it jumps to the next multiple of 100, so that
+an old session's ``iteration_<n>_*`` keys are never reused, however many restarts that session had.
 """
 
 from __future__ import annotations

@@ -56,7 +56,7 @@ class _Served:
     default=ReplicaOptions().join_timeout,
     show_default=True,
     metavar="SECONDS",
-    help="How long a quorum of replica groups waits for one that lives but is late, unless their managers set it.",
+    help="How long a quorum waits for a replica group that is alive but has not joined. Managers can override it.",
 )
 @daemon.options
 def command(

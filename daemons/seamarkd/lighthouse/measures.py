@@ -7,7 +7,7 @@ from seamarkd.metrics.reading import Reading
 
 
 def measure(lighthouse: Lighthouse, now: float) -> Reading:
-    """All values but those that only the shell knows."""
+    """Computes the lighthouse's metrics, except for the timer and socket metrics that ``LighthouseShell`` adds."""
     watch = lighthouse.nodes
     nodes = watch.nodes.values()
     overdue = sum(now - node.last_beat > node.patience.suspect for node in nodes)

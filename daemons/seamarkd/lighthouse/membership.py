@@ -1,4 +1,4 @@
-"""The members of a group: their places in the roster, their processes, and which of them a quorum has to wait for."""
+"""Tracks a group's members: their roster slots, their processes, and which of them a quorum must wait for."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class MemberState(Struct):
 
     @property
     def is_unheard(self) -> bool:
-        """Whether no agent has told anything of this member yet."""
+        """Whether no process and no loss has been reported for this member yet."""
         return not self.incarnation and not self.lost
 
     def is_elsewhere(self, node: str) -> bool:
@@ -32,7 +32,10 @@ class MemberState(Struct):
         return bool(node) and node != self.slot.node
 
     def may_lose(self, report: MemberLost) -> bool:
-        """True for the first report that this process is lost, or the one that it replaced while no lighthouse ran."""
+        """Returns whether a loss report is new and applies to this member.
+
+        It applies to the current process, and to a predecessor that was replaced while no lighthouse was running.
+        """
         if report.incarnation == self.lost:
             return False
         if self.incarnation in ("", report.incarnation):
@@ -41,13 +44,13 @@ class MemberState(Struct):
 
 
 class Membership:
-    """The members by the roster and by the reports of agents.
+    """The members of a group, according to the roster and the agents' reports.
 
     Attributes:
-        generation, placement: of the roster in force; -1 and 0 before the first.
-        members: by name.
-        living: those that have a process.
-        expected: by member, until when the next quorum waits for it, in seconds.
+        generation, placement: the numbers of the current roster; -1 and 0 before the first roster.
+        members: the state of each member, keyed by name.
+        living: the members that have a live process.
+        expected: maps each member to the deadline, in seconds, until which the next quorum waits for it.
         dead: incarnations of this generation that are lost.
         places: all nodes that a roster has named so far.
     """
@@ -74,7 +77,7 @@ class Membership:
         return [self.members[member] for member in self._on_node.get(node, ())]
 
     def reported(self, report: MemberLost) -> MemberState | None:
-        """The member that a report is about; None if the generation or the node is an earlier one."""
+        """Returns the member that a loss report refers to, or None if the report's generation or node is stale."""
         state = self.members.get(report.member)
         if state is None or report.generation != self.generation or state.is_elsewhere(report.node):
             return None
@@ -101,7 +104,7 @@ class Membership:
         return [slot for slot in known if self.members[slot.member].is_elsewhere(slot.node)]
 
     def place(self, now: float, roster: Roster) -> None:
-        """Moves slots of lost nodes to other nodes, or takes them away for now, and adds new ones."""
+        """Applies a new placement: moves slots to other nodes, adds new slots, and stops waiting for omitted ones."""
         self.placement = roster.placement
         self.places |= {slot.node for slot in roster.slots}
         for slot in roster.slots:
@@ -127,7 +130,7 @@ class Membership:
     # --- processes -----------------------------------------------------------------------------------------
 
     def started(self, now: float, report: MemberStarted) -> None:
-        """A member has a new process; the next quorum waits for it."""
+        """Records a member's new process and makes the next quorum wait for it. Stale reports are ignored."""
         state = self.members.get(report.member)
         if state is None or report.generation != self.generation or state.incarnation == report.incarnation:
             return
@@ -146,32 +149,32 @@ class Membership:
         self.expected[report.member] = now + self._start_timeout
 
     def fill(self, now: float, state: MemberState, incarnation: str) -> None:
-        """Another process replaces the member's; the next quorum waits for it."""
+        """Assigns a replacement process to a member and makes the next quorum wait for it."""
         state.incarnation = incarnation
         self.living.add(state.slot.member)
         self.expected[state.slot.member] = now + self._join_timeout
 
     def vacate(self, state: MemberState) -> None:
-        """The member has no process, and no quorum waits for it."""
+        """Marks a member as having no process, so that quorums stop waiting for it."""
         state.incarnation = ""
         self.living.discard(state.slot.member)
         self.expected.pop(state.slot.member, None)
 
     def exclude_absent(self) -> None:
-        """The others go on without the members of lost nodes, which come back only in a new generation."""
+        """Makes presumed losses final, so that members of lost nodes can return only in a new generation."""
         for state in self.members.values():
             state.presumed = False
 
     def end(self) -> None:
-        """The job has ended: no member lives or is expected."""
+        """Clears the live and expected members when the job ends."""
         self.living.clear()
         self.expected.clear()
 
     def expect_unheard(self, node: str, until: float) -> None:
-        """The next quorum waits at least until then for the members of this node that no agent has announced."""
+        """Makes the next quorum wait for the unannounced members on ``node``, at least up to the time ``until``."""
         for member in (state.slot.member for state in self.on_node(node) if state.is_unheard):
             self.expected[member] = max(until, self.expected.get(member, until))
 
     def expect_all(self, now: float) -> None:
-        """All living members are on their way to a new wrapped call."""
+        """Makes the next quorum wait for all live members, at the start of a new call of the wrapped function."""
         self.expected = dict.fromkeys(self.living, now + self._start_timeout)

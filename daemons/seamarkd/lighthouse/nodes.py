@@ -1,9 +1,10 @@
-"""The nodes that beat, and those that are lost.
+"""Tracks node heartbeats and decides when a node is lost.
 
-``suspicion.py`` has the rule for one silent node. When several hosts and more than 30 % are silent at once, or the only
-one is, the lighthouse's own network has probably failed: no node is declared lost, and afterwards all have
-``RETURN_GRACE``, because they reconnect one by one. When the lighthouse's own loop ran late, its deadlines move by as
-much. Pure: beats, probe results and the time come in.
+``suspicion.py`` defines the timeouts for a single node. If several hosts that make up more than 30 % of all hosts are
+silent at once, or the only host is, the lighthouse's own network has probably failed. No node is declared lost then,
+and afterwards the nodes get ``RETURN_GRACE`` seconds because they reconnect one by one. If the lighthouse's event loop
+is delayed, the deadlines are extended by that delay. This module does no I/O: callers pass in heartbeats, probe results
+and the time.
 """
 
 from __future__ import annotations
@@ -26,20 +27,26 @@ from seamarkd.lighthouse.suspicion import (
 )
 
 BEAT_INTERVAL = 0.1
-"""Shortest seconds between two beats of a node, where nothing else is configured."""
+"""The default minimum interval between a node's heartbeats, in seconds."""
 AGENT_GRACE = 10.0
 """Seconds an unreachable agent has to come back; supervisord needs one to two to restart it."""
 MASS_SUSPICION = 0.3
 PROBED_TOGETHER = 10
-"""Nodes that are probed when too many are silent at once: none is lost, and people see what the probes found."""
+"""Maximum number of nodes to probe per tick while too many are silent at once.
+
+The results are only shown to operators, since no node is declared lost in that state.
+"""
 RETURN_GRACE = 5.0
 """Seconds that nodes have to reconnect after too many were silent at once: two TCP time-outs."""
 WITNESSES = 3
-"""Nodes that are asked whether they reach a silent one."""
+"""Number of other nodes that are asked to probe a silent node."""
 PROBE_TIME = 0.05
-"""Least seconds between a probe and the loss of its node, where beats are so frequent that two take less."""
+"""Minimum seconds between probing a node and declaring it lost.
+
+This matters only if two heartbeat intervals are shorter.
+"""
 DEADLINE_PASSED = 0.001
-"""Seconds after a deadline at which it has surely passed."""
+"""Margin, in seconds, added to a timer so that it fires strictly after its deadline."""
 
 
 class Node(Struct):
@@ -51,16 +58,16 @@ class Node(Struct):
     route: bytes
     last_beat: float
     host: str
-    """Several agents may run on one host; its network fails for all of them."""
+    """The node's host. Several agents may share a host, and a network failure affects them all."""
     beat_interval: float
     patience: Patience
     answers_probes: bool
-    """Whether its agent knows ``ProbeNodes``. Release 0.1.0 does not know it, and names no software."""
+    """Whether the agent supports ``ProbeNodes``. Release 0.1.0, which reports no software version, does not."""
     question: int = 0
-    """The number under which other nodes were asked for this one."""
+    """The request id of the last ``ProbeNodes`` that asked other nodes to probe this node."""
     suspected_at: float | None = None
     verdict: Verdict = ""
-    """What a probe found; empty if nothing answered, or not yet."""
+    """The diagnosis from probing this node. Empty if the probe got no response or has not finished."""
     spared_until: float = 0.0
 
     @property
@@ -70,19 +77,19 @@ class Node(Struct):
 
 
 class NodeWatch:
-    """The nodes and their beats.
+    """Monitors node heartbeats, probes silent nodes and declares them lost.
 
     Args:
         agent_grace: seconds an unreachable agent has to come back.
-        beat_interval: seconds between two beats of a node in a small cluster.
+        beat_interval: seconds between heartbeats of a node in a small cluster.
     """
 
     def __init__(self, agent_grace: float = AGENT_GRACE, beat_interval: float = BEAT_INTERVAL) -> None:
         self.nodes: dict[str, Node] = {}
         self.sentence = ""
-        """Why no node is declared lost, while too many are silent."""
+        """The status message shown while too many nodes are silent to declare any lost. Empty otherwise."""
         self.mass_suspicion = MASS_SUSPICION
-        """If a larger share of the hosts is silent, the lighthouse suspects its own network."""
+        """The fraction of silent hosts above which the lighthouse suspects its own network."""
         self._agent_grace = agent_grace
         self._shortest_interval = beat_interval
         self._hosts: Counter[str] = Counter()
@@ -95,18 +102,21 @@ class NodeWatch:
 
     @property
     def beat_interval(self) -> float:
-        """Seconds between two beats of a node in a cluster of this size."""
+        """Seconds between heartbeats of a node in a cluster of this size."""
         return beat_interval(len(self.nodes), self._shortest_interval)
 
     def is_taken(self, now: float, hello: NodeHello) -> bool:
-        """Whether an agent on another host beats under this name. The coordinator tells the second one to end."""
+        """Returns whether a live agent on another host already uses this node name.
+
+        The coordinator tells the second agent to exit.
+        """
         node = self.nodes.get(hello.node)
         if node is None or node.is_of_a_client or node.incarnation == hello.incarnation:
             return False
         return host_of(node.address) != host_of(hello.address) and self.beats(now, hello.node)
 
     def hello(self, now: float, route: bytes, hello: NodeHello) -> None:
-        """An agent introduces itself: a new session replaces an older one."""
+        """Registers an agent, replacing any earlier registration of the same node."""
         self.forget(hello.node)
         host = hello.address.rpartition(":")[0] if hello.address.startswith("tcp://") else hello.node
         interval = beat_interval(len(self.nodes) + 1, self._shortest_interval)
@@ -126,21 +136,21 @@ class NodeWatch:
             self._draining.add(hello.node)
 
     def silent_draining(self, now: float) -> list[str]:
-        """The silent nodes whose agents have said that they drain: probably these agents have ended in order."""
+        """Returns the draining nodes whose heartbeats have stopped. Their agents have probably exited cleanly."""
         return [name for name in self._draining if not self.beats(now, name)]
 
     def beats(self, now: float, name: str) -> bool:
-        """Whether the node is known, and none of its beats is overdue."""
+        """Returns whether the node is registered and its heartbeat is not overdue."""
         node = self.nodes.get(name)
         return node is not None and now - node.last_beat <= node.patience.suspect
 
     def all_silent(self, now: float, but: Collection[str]) -> bool:
-        """Whether there are nodes ``but`` these, and the beats of all of them are overdue."""
+        """Returns whether there are nodes other than those in ``but``, and all their heartbeats are overdue."""
         others = self.nodes.keys() - but
         return bool(others) and not any(self.beats(now, name) for name in others)
 
     def beat(self, now: float, name: str, incarnation: str, route: bytes) -> bool:
-        """A heartbeat; False if its sender has to introduce itself again."""
+        """Records a heartbeat. Returns False if the sender has to register again."""
         node = self.nodes.get(name)
         if node is None or node.incarnation != incarnation or node.route != route:
             return False
@@ -160,7 +170,7 @@ class NodeWatch:
         return True
 
     def last_beat(self, name: str) -> float | None:
-        """When the node was heard last; None for a stranger."""
+        """Returns the time of the node's last heartbeat, or None if the node is not registered."""
         node = self.nodes.get(name)
         return node.last_beat if node else None
 
@@ -174,7 +184,7 @@ class NodeWatch:
         return () if alone or self.sentence else missing
 
     def probed(self, name: str, incarnation: str, result: ProbeResult) -> None:
-        """The result of a probe."""
+        """Records the result of the lighthouse's own probe of a suspected node."""
         node = self.nodes.get(name)
         if node is None or node.incarnation != incarnation or node.suspected_at is None:
             return
@@ -182,7 +192,7 @@ class NodeWatch:
             node.verdict = VERDICTS[result]
 
     def probed_by_others(self, report: NodesProbed) -> None:
-        """Whether another node reaches a silent one. What the lighthouse has seen itself says more."""
+        """Marks a silent node as cut off if another node reached it. The lighthouse's own verdict takes priority."""
         for node in self.nodes.values():
             reached = node.question == report.request and node.name not in report.unreachable
             if reached and node.suspected_at is not None and not node.verdict:
@@ -204,11 +214,11 @@ class NodeWatch:
         return effects
 
     def late(self, seconds: float) -> None:
-        """The lighthouse's own loop ran late: nodes are not blamed for that."""
+        """Extends the heartbeat deadlines by ``seconds``, because the lighthouse's own event loop was delayed."""
         self._excused += seconds
 
     def tick(self, now: float) -> tuple[list[Effect], list[str]]:
-        """Probes to make, and the nodes that are lost."""
+        """Checks the heartbeat deadlines. Returns the effects that probe new suspects, and the names of lost nodes."""
         if self._excused > 0.0:
             for node in self.nodes.values():
                 node.last_beat = min(now, node.last_beat + self._excused)
@@ -227,8 +237,8 @@ class NodeWatch:
             effects += [Probe(node.name, node.address), Wake(max(PROBE_TIME, left) + DEADLINE_PASSED)]
         if all_at_once:
             self.sentence = (
-                f"{len(suspects)} of {len(self.nodes)} nodes are silent at once: that is probably this lighthouse's "
-                "own network, no node is declared lost"
+                f"{len(suspects)} of {len(self.nodes)} nodes are silent at once: the likely cause is this lighthouse's "
+                "own network, so no node is declared lost"
             )
             for node in suspects:
                 node.spared_until = now + RETURN_GRACE
@@ -254,7 +264,7 @@ class NodeWatch:
     def _all_at_once(self, suspects: list[Node]) -> bool:
         """Whether so many hosts are silent that the lighthouse's own network has probably failed.
 
-        If the suite has nodes, only they count: a job with a client's key may have many nodes, which end with it.
+        If the cluster has nodes, only they count: a job with a client's key may have many nodes, which end with it.
         """
         hosts = self._suite_hosts or self._hosts
         if self._suite_hosts:
@@ -263,7 +273,7 @@ class NodeWatch:
         return (silent > 1 or len(hosts) == 1) and silent > self.mass_suspicion * len(hosts)
 
     def forget(self, name: str) -> None:
-        """Forgets a node. If it beats again, it has to introduce itself."""
+        """Unregisters a node. Its agent has to register again before its heartbeats are accepted."""
         self._draining.discard(name)
         node = self.nodes.pop(name, None)
         if node is not None:

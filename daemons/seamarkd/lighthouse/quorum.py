@@ -1,7 +1,7 @@
 """The quorum decision: may these participants begin an iteration together, and if not, why not?
 
 A pure function. Its nine rules and their order are those of torchft's lighthouse, and its test vectors pass unchanged.
-``expected``, the members that are on their way, is Seamark's own.
+``expected``, the members that are expected to join, is Seamark's extension.
 
     decision = compute_quorum(
         now=10.0,
@@ -34,7 +34,10 @@ class QuorumOptions(Struct, frozen=True):
     join_timeout: float = 60.0
     heartbeat_timeout: float = 5.0
     target_members: int = 0
-    """The quorum waits for so many members up to the join timeout, and for no more than these; 0: no such number."""
+    """The desired quorum size, or 0 for none.
+
+    The quorum waits up to the join timeout to reach this size, and does not wait for stragglers beyond it.
+    """
 
 
 class Participant(Struct, frozen=True):
@@ -47,7 +50,7 @@ class Participant(Struct, frozen=True):
 
 
 class Decision(Struct, frozen=True):
-    """What was decided: ``members`` (sorted) or None, its kind, and a sentence for people."""
+    """The result of ``compute_quorum``: the sorted ``members`` (None if not ready), a kind and a readable reason."""
 
     members: list[str] | None
     kind: Kind
@@ -79,10 +82,10 @@ def compute_quorum(
     Args:
         now: the current time, seconds.
         participants: the members that have asked, by id.
-        heartbeats: last sign of life by member id, seconds; asking for a quorum is one.
+        heartbeats: the time of each member's last heartbeat, in seconds. A join request counts as a heartbeat.
         previous: the last answered quorum, if there was one.
         options: the group's limits.
-        expected: members that are on their way, and until when the quorum waits for each.
+        expected: maps each member that is expected to join to the deadline until which the quorum waits for it.
 
     Returns:
         The decision with its reason.

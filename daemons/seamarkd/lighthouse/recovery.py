@@ -1,7 +1,7 @@
-"""What a restarted lighthouse has to hear first: the last quorum, from each node of the job.
+"""Rebuilds a group's state after a lighthouse restart, from the last quorum that each node reports.
 
-Until then it publishes no failure, because it does not know which iteration the failure ends. It keeps reports of
-losses, and the agents repeat them until they are acknowledged.
+No failure is published during recovery, because the iteration that it interrupts is unknown. Loss reports are deferred,
+and the agents resend them until they are acknowledged.
 """
 
 from __future__ import annotations
@@ -16,25 +16,27 @@ from seamarkd.lighthouse.incidents import away
 from seamarkd.lighthouse.membership import Membership
 
 ANNOUNCEMENT_TIME = 5.0
-"""Seconds in which a node has announced its living workers after its last quorum, with all repetitions. A worker that
-is announced later is new, and was in no iteration before."""
+"""Seconds, including retries, that a node needs to announce its live workers after reporting its last quorum.
+
+A worker that is announced later is new and has not taken part in any iteration.
+"""
 
 
 class Recovery:
-    """What the nodes of a group have told a restarted lighthouse.
+    """Collects the reports that a group's nodes send to a restarted lighthouse.
 
     Attributes:
-        until: when the lighthouse stops waiting for them, in seconds.
+        until: the deadline for these reports, in seconds.
     """
 
     def __init__(self) -> None:
         self.until = 0.0
         self._unheard: set[str] = set()
         self._iterations: dict[str, tuple[int, float]] = {}
-        """By node: its last iteration, and when the node said so."""
+        """Maps each node to the last iteration that it reported and the time of the report."""
         self._deferred: dict[str, MemberLost | StoreLost] = {}
         self.with_nodes: list[tuple[MemberLost, Slot]] = []
-        """Members that were lost with their node meanwhile, and the slots that they had. They may have moved since."""
+        """The members lost with their node during recovery, with the slots they had then. They may have moved since."""
 
     @property
     def running(self) -> bool:
@@ -43,11 +45,11 @@ class Recovery:
 
     @property
     def sentence(self) -> str:
-        """What the group waits for, for people."""
+        """A status message that lists the nodes that have not reported yet."""
         return "waits to hear from " + listed(sorted(self._unheard)) + " what the last quorum was"
 
     def begin(self, nodes: Set[str], until: float) -> None:
-        """Waits for these nodes; for none if the job has just started."""
+        """Starts waiting for reports from ``nodes``, which is empty for a job that has just started."""
         self._unheard = set(nodes)
         self.until = until
         self.with_nodes.clear()
@@ -57,7 +59,7 @@ class Recovery:
         return node in self._unheard
 
     def heard(self, node: str) -> None:
-        """This node has told its last quorum, or is lost."""
+        """Stops waiting for ``node``, because it has reported its last quorum or is lost."""
         self._unheard.discard(node)
 
     def keep_only(self, nodes: Collection[str]) -> None:
@@ -69,7 +71,7 @@ class Recovery:
         self._iterations[node] = (iteration, now)
 
     def forget_empty_nodes(self, now: float) -> None:
-        """Nodes that have announced no living worker by now have none."""
+        """Drops the recorded iteration of nodes that announced no live worker within ``ANNOUNCEMENT_TIME``."""
         self._iterations = {
             node: announcement
             for node, announcement in self._iterations.items()
@@ -77,27 +79,28 @@ class Recovery:
         }
 
     def give_up(self) -> None:
-        """Stops waiting."""
+        """Ends recovery without waiting for the remaining nodes."""
         self._unheard.clear()
 
     def defer(self, report: MemberLost | StoreLost) -> None:
-        """Keeps a loss until the lighthouse knows which iteration it ends."""
+        """Stores a loss report until the lighthouse knows which iteration it interrupts."""
         self._deferred[report.store.incarnation if isinstance(report, StoreLost) else report.incarnation] = report
 
     def take_deferred(self) -> list[MemberLost | StoreLost]:
-        """Returns the losses that were kept, in their order."""
+        """Returns the deferred loss reports in order of arrival, and clears them."""
         deferred, self._deferred = self._deferred, {}
         return list(deferred.values())
 
     def cut_off(self, now: float, iteration: int, membership: Membership, active: Set[str]) -> list[Failure]:
-        """Faults of nodes that were cut off while the others went on: their workers may wait in an old collective.
+        """Returns a fault for each node that missed a quorum, since its workers may be stuck in an old collective.
 
-        A node tells its last iteration before it announces its living workers. It is checked when it has announced one.
+        A node reports its last iteration before it announces its live workers, so it is checked only once it has
+        announced a worker.
 
         Args:
-            now: seconds.
-            iteration: the current one.
-            membership: of the group.
+            now: the current time, in seconds.
+            iteration: the group's current iteration.
+            membership: the group's members.
             active: the members of the last quorum.
         """
         found: list[Failure] = []
@@ -114,11 +117,12 @@ class Recovery:
 def follow_replacements(
     deferred: list[MemberLost | StoreLost], membership: Membership, answered: Set[str]
 ) -> list[MemberLost | StoreLost]:
-    """Puts the losses that were kept in relation to the processes that fill the slots now.
+    """Reconciles deferred loss reports with the processes that now occupy the members' slots.
 
-    A process that died during the recovery was in its slot when the recovery began, even if its replacement has been
-    announced since. If a process was announced as no other's replacement, on a node that has its place again, it
-    replaces the process that died last. The agent has ended any other replacement, without a report.
+    A process that died during recovery occupied its slot when recovery began, even if its replacement has been
+    announced since. When a node regains a slot, it may announce a process that no report names as a replacement. That
+    process is taken to replace the last one that died: the agent has stopped any other replacement without reporting
+    it.
     """
     chains: dict[str, list[MemberLost]] = {}
     for report in deferred:

@@ -1,4 +1,4 @@
-"""The replica groups of a job that live, and those that have failed.
+"""Tracks which replica groups of a job are alive and which have failed.
 
 Each heartbeat makes its sender a member, as in torchft's lighthouse. A failure is published, and also pushed to the
 managers of the other members: they have no subscription, and their ranks may hang in a collective.
@@ -16,19 +16,21 @@ from seamarkd.common.effects import Effect, ProbeMember, Publish, Send
 from seamarkd.lighthouse.events import EventLog
 
 SURELY_ALIVE = 1.0
-"""Seconds that a member has to beat beside another process of its name before it surely lives. A dying process accepts
-connections too."""
+"""Seconds that a member must keep sending heartbeats after another process claims its name to count as alive.
+
+A probe alone is not enough, because a dying process still accepts connections.
+"""
 RIVALS_KEPT = 60.0
 PUSHED_KEPT = 64
 """Number of failures that are pushed again to a manager whose heartbeat says that it has not seen them."""
 PUSH_AGAIN = 1.0
-"""Seconds that a manager has to see a pushed failure: a slow reader would only get more to read."""
+"""Minimum seconds before failures are resent to a manager, to avoid adding to a slow reader's backlog."""
 FORGET_AFTER = 3_600.0
 """Seconds after which a failed member that has not come back is forgotten."""
 
 
 class Living(Struct):
-    """A member that beats."""
+    """The state of a replica group that is sending heartbeats."""
 
     incarnation: str
     address: str
@@ -38,9 +40,9 @@ class Living(Struct):
     """Number of the job's last event when the member got its quorum: earlier failures don't concern it."""
     step: int = 0
     pushed_at: float = -PUSH_AGAIN
-    """When failures were last pushed to it."""
+    """The time at which failure events were last sent to this member."""
     contested_until: float = 0.0
-    """Seconds until which another process of its name is refused, because a probe has found this one alive."""
+    """The time until which other processes with this name are refused, because a probe found this one alive."""
 
 
 class Failed(Struct):
@@ -67,21 +69,24 @@ class ReplicaMembers:
         self._heartbeat_timeout = heartbeat_timeout
         self._pushed: deque[FailureEvent] = deque(maxlen=PUSHED_KEPT)
         self._ended: dict[str, float] = {}
-        """Incarnations that have left, or whose death an agent saw: messages of theirs that still arrive are late."""
+        """The incarnations that have left or that an agent saw die. Any further messages from them are stale."""
         self._rivals: dict[tuple[str, str], float] = {}
-        """By member and incarnation: since when another process uses the member's name."""
+        """Maps (member, incarnation) to the time at which that process first claimed a name already in use."""
 
     def hear(
         self, now: float, route: bytes, replica_id: str, incarnation: str, address: str, request: int = 0
     ) -> tuple[list[Effect], Living | None]:
-        """A heartbeat or request; returns None if another process may live under this name."""
+        """Records a heartbeat or request, and returns the effects and the sender's member state.
+
+        The state is None if another process may still own the name, or if the sender has already ended.
+        """
         known = self.living.get(replica_id)
         if known is not None and known.incarnation != incarnation:
             since = self._rivals.setdefault((replica_id, incarnation), now)
             if now < known.contested_until and known.last_beat > since + SURELY_ALIVE:
                 sentence = (
                     f"replica_id {replica_id} of job {self._job} is in use by a process that answers on "
-                    f"{known.address}: give this one another replica_id, or end the other"
+                    f"{known.address}: use a different replica_id, or stop that process"
                 )
                 return [Send(route, Refused(request, "NAME_TAKEN", sentence, self._job, replica_id))], None
             return [self.probe(replica_id)], None
@@ -93,8 +98,8 @@ class ReplicaMembers:
             if not request:
                 return [], None
             sentence = (
-                f"replica group {replica_id} of job {self._job} is over: it left, or its process was seen to die; "
-                "make another Manager"
+                f"replica group {replica_id} of job {self._job} can't rejoin: it has left, or its process died; "
+                "create a new Manager"
             )
             return [Send(route, Refused(request, "STALE_GENERATION", sentence, self._job, replica_id))], None
         self.living[replica_id] = known = Living(incarnation, address, route, now)
@@ -108,12 +113,12 @@ class ReplicaMembers:
         return effects, known
 
     def probe(self, replica_id: str) -> Effect:
-        """Connects to a member, to see whether its process lives."""
+        """Returns the effect that connects to a member to check whether its process is alive."""
         living = self.living[replica_id]
         return ProbeMember(self._job, replica_id, living.incarnation, living.address)
 
     def accepted(self, now: float, replica_id: str) -> None:
-        """A member has accepted the connection of a probe."""
+        """Records that a member accepted a probe's connection, which protects its name for one heartbeat timeout."""
         self.living[replica_id].contested_until = now + self._heartbeat_timeout
 
     def push_again(self, now: float, living: Living, seen: int) -> list[Effect]:
@@ -125,7 +130,7 @@ class ReplicaMembers:
         return [Send(living.route, event) for event in self._pushed if event.sequence > seen]
 
     def lose(self, now: float, replica_id: str, cause: Cause, detector: str) -> list[Effect]:
-        """A member is lost: publishes the failure, and pushes it to the other members."""
+        """Marks a member as lost, publishes the failure and pushes it to the other members."""
         incarnation = self.living.pop(replica_id).incarnation
         event = self._events.failure(REPLICAS, failure(now, "lost", replica_id, incarnation, cause, detector))
         self.failed[replica_id] = Failed(event, now)
@@ -135,11 +140,11 @@ class ReplicaMembers:
         return [Publish(self._job, event), *(Send(other.route, event) for other in self.living.values())]
 
     def end(self, now: float, incarnation: str) -> None:
-        """This process has ended: what still arrives from it is late."""
+        """Records that a process has ended, so that its delayed messages are treated as stale."""
         self._ended[incarnation] = now
 
     def excuse(self, now: float, seconds: float) -> None:
-        """The lighthouse's own loop ran late: all deadlines move by as much."""
+        """Extends all heartbeat deadlines by ``seconds``, because the lighthouse's own event loop was delayed."""
         for living in self.living.values():
             living.last_beat = min(now, living.last_beat + seconds)
 

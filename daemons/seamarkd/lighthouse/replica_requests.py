@@ -19,11 +19,11 @@ from seamark.protocol.messages import (
 from seamarkd.common.effects import Effect, Send
 
 OVER = -1
-"""In place of the answer's number: the request was reset or withdrawn."""
+"""Sentinel reply number for a request that was reset or withdrawn."""
 
 
 class Waiting(Struct):
-    """An open request."""
+    """A replica group's pending join request, with its reply route and arrival time."""
 
     request: ReplicaJoin
     route: bytes
@@ -43,9 +43,9 @@ class ReplicaRequests:
         self.newcomers: dict[str, Waiting] = {}
         self._job = job
         self._answered: dict[str, tuple[int, int]] = {}
-        """By incarnation: the number of its last answered request, and that of the answer."""
+        """Maps each incarnation to the number of its last answered request and the number of that reply."""
         self._answer = 0
-        """The number of the answer in force; rises with each answer, and when one is no longer valid."""
+        """The number of the current quorum reply. It increases with each reply and each invalidation."""
 
     def is_old(self, request: ReplicaJoin) -> bool:
         """Whether a later request of this process was answered."""
@@ -62,7 +62,7 @@ class ReplicaRequests:
         if answer == self._answer:
             return Send(route, ReplicaQuorum(self._job, recipients, quorum_id, participants))
         # If the member already has the answer, it does not wait, and ignores this.
-        return Send(route, QuorumReset(self._job, REPLICAS, recipients, "quorum reset: it is over"))
+        return Send(route, QuorumReset(self._job, REPLICAS, recipients, "quorum reset: the request is outdated"))
 
     def answer(self, chosen: Iterable[Waiting], quorum_id: int, participants: list[Replica]) -> list[Effect]:
         """Sends the quorum to its members, once for each connection."""
@@ -75,7 +75,7 @@ class ReplicaRequests:
         return effects
 
     def invalidate_answer(self) -> None:
-        """The last quorum has lost a member: it is not repeated."""
+        """Prevents the last quorum reply from being resent, because that quorum has lost a member."""
         self._answer += 1
 
     def reset(self, why: str) -> list[Effect]:
@@ -90,7 +90,7 @@ class ReplicaRequests:
         ]
 
     def withdraw(self, route: bytes, withdrawal: ReplicaWithdraw) -> list[Effect]:
-        """The caller has given up: its member must not be in the next quorum."""
+        """Cancels a join request whose caller has stopped waiting, so that the next quorum excludes the member."""
         for requests in (self.newcomers, self.joins):
             waiting = requests.get(withdrawal.replica_id)
             if (
@@ -105,7 +105,7 @@ class ReplicaRequests:
         return [Send(route, Acknowledged(withdrawal.request))]
 
     def forget_all_but(self, incarnations: set[str]) -> None:
-        """Forgets the answers to other processes."""
+        """Drops the reply records of all processes except ``incarnations``."""
         self._answered = {
             incarnation: answered for incarnation, answered in self._answered.items() if incarnation in incarnations
         }

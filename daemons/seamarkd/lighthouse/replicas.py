@@ -1,9 +1,9 @@
-"""The ``replicas`` group of a job: the quorum of its replica groups.
+"""Forms the quorums of a job's replica groups (the ``replicas`` group).
 
-``replica_members.py`` knows which members live, ``replica_requests.py`` which wait, and ``quorum.py`` decides. A member
-is lost by silence, by its own message, or by evidence: while a quorum waits for members that do not join, the
-lighthouse connects to them. If the host refuses the connection, the process has ended, and no heartbeat timeout has to
-pass.
+``replica_members.py`` tracks live members, ``replica_requests.py`` tracks pending requests, and ``quorum.py`` makes the
+decision. A member is lost when its heartbeat times out, when it leaves, or when its process is found dead. While a
+quorum waits for members to join, the lighthouse probes them. A refused connection shows that the process has exited,
+without waiting for the heartbeat timeout.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ from seamarkd.lighthouse.replica_members import ReplicaMembers, failure
 from seamarkd.lighthouse.replica_requests import ReplicaRequests, Waiting
 
 PROBE_AFTER = 0.02
-"""Seconds that a quorum waits for members that beat and do not join, before the lighthouse connects to them."""
+"""Seconds that a quorum waits for live members to join before the lighthouse probes them."""
 PROBE_AGAIN = 0.02
-"""Seconds until it connects again: the sockets of a dead process close only after the kernel has freed its memory."""
+"""Seconds between probe rounds. A dead process's sockets close only after the kernel has freed its memory."""
 PROBE_COST = 2e-5
-"""Most seconds that one probe takes: with many members there are fewer rounds of them."""
+"""Upper estimate of one probe's cost in seconds, used to space out probe rounds in large groups."""
 PROBES_AT_ONCE = 64
 
 
@@ -64,9 +64,9 @@ class ReplicaGroup:
     Args:
         job: the job's name.
         events: the job's numbered events.
-        floor: quorum ids stay above it (the daemon's epoch in the upper bits, and forgotten quorums).
-        settles_at: until then, in seconds, a restarted lighthouse may not know all members yet.
-        options: the limits.
+        floor: exclusive lower bound for quorum ids (the daemon's epoch in the upper bits, and forgotten quorums).
+        settles_at: the time, in seconds, until which a restarted lighthouse may not know all members yet.
+        options: the minimum quorum size and the timeouts.
     """
 
     def __init__(self, job: str, events: EventLog, floor: int, settles_at: float, options: ReplicaOptions) -> None:
@@ -83,7 +83,7 @@ class ReplicaGroup:
         self._processes: frozenset[str] = frozenset()
         """The incarnations in the last quorum; empty if an earlier lighthouse answered it."""
         self._broken = False
-        """One of them was lost since."""
+        """Whether a member of the last quorum has since been lost or has missed the quorum reply."""
         self._expected: dict[str, float] = {}
         self._tick_due = 0.0
         self._probe_at = 0.0
@@ -91,7 +91,7 @@ class ReplicaGroup:
     # --- members -------------------------------------------------------------------------------------------
 
     def beat(self, now: float, route: bytes, beat: ReplicaBeat) -> list[Effect]:
-        """A heartbeat; it makes its sender a member."""
+        """Handles a replica group's heartbeat, registering the sender as a member if it is new."""
         effects, living = self.members.hear(now, route, beat.replica_id, beat.incarnation, beat.address)
         if living is None:
             return effects
@@ -106,7 +106,7 @@ class ReplicaGroup:
         return [*effects, Send(route, BeatAnswer(self._events.epoch, beat.sequence, known=True))]
 
     def probed(self, now: float, replica_id: str, incarnation: str, result: ProbeResult) -> list[Effect]:
-        """The result of connecting to a member: ``refused`` means that its process has ended."""
+        """Handles the result of probing a member. ``refused`` means that its process has exited."""
         known = self.members.living.get(replica_id)
         if known is None or known.incarnation != incarnation:
             return []
@@ -121,7 +121,7 @@ class ReplicaGroup:
         return [*effects, *self.join(now, newcomer.route, newcomer.request)] if newcomer else effects
 
     def leave(self, now: float, route: bytes, leave: ReplicaLeave) -> list[Effect]:
-        """A member ends as planned."""
+        """Removes a member that is shutting down cleanly."""
         known = self.members.living.get(leave.replica_id)
         effects: list[Effect] = []
         if known is not None and known.incarnation == leave.incarnation:
@@ -130,7 +130,7 @@ class ReplicaGroup:
         return [*effects, Send(route, Acknowledged(leave.request))]
 
     def process_lost(self, now: float, incarnation: str, cause: Cause, detector: str) -> list[Effect]:
-        """An agent saw a worker die, which may have contained managers of these replica groups."""
+        """Marks as lost all replica groups whose managers ran in a worker process that an agent saw die."""
         gone = {
             member: living.incarnation
             for member, living in self.members.living.items()
@@ -141,7 +141,7 @@ class ReplicaGroup:
         return self._lose(now, dict.fromkeys(gone, cause), detector) if gone else []
 
     def inject(self, now: float, member: str) -> list[Effect] | None:
-        """A drill: publishes the failure of this member. None if there is no such member."""
+        """Injects a test failure for ``member``. Returns None if there is no such live member."""
         if member not in self.members.living:
             return None
         return self._lose(now, {member: Cause(kind="injected", text="injected failure")}, "operator")
@@ -165,7 +165,7 @@ class ReplicaGroup:
     # --- requests ------------------------------------------------------------------------------------------
 
     def join(self, now: float, route: bytes, request: ReplicaJoin) -> list[Effect]:
-        """A member asks for the next quorum and waits."""
+        """Handles a member's request to join the next quorum, and forms the quorum if it is ready."""
         replica, requests = request.replica, self.requests
         name = replica.replica_id
         heard, living = self.members.hear(now, route, name, replica.incarnation, replica.address, request.request)
@@ -199,16 +199,19 @@ class ReplicaGroup:
         return [*heard, *self._probe_absent(now)]
 
     def withdraw(self, route: bytes, withdrawal: ReplicaWithdraw) -> list[Effect]:
-        """The caller of a member has given up waiting."""
+        """Cancels a join request whose caller has stopped waiting."""
         return self.requests.withdraw(route, withdrawal)
 
     def _may_be_complete(self) -> bool:
-        """False while the quorum surely has to wait: the decision is not computed for each of many joins."""
+        """Cheaply checks whether a quorum is possible, to avoid computing the full decision on every join."""
         joins, last = self.requests.joins, self._previous.members if self._previous else frozenset()
         return len(joins) >= len(self.members.living) or (bool(last) and last <= joins.keys())
 
     def _absent_in_quorum(self, now: float, request: ReplicaJoin) -> list[Effect]:
-        """Tells the others if a member of the last quorum asks again and never got the answer: they wait in vain."""
+        """Notifies the last quorum's members if a join shows that its sender never received that quorum.
+
+        They would otherwise keep waiting for the sender.
+        """
         replica, previous = request.replica, self._previous
         if self._broken or previous is None or replica.incarnation not in self._processes:
             return []
@@ -220,7 +223,9 @@ class ReplicaGroup:
         return [Send(living[member].route, event) for member in previous.members if member in living]
 
     def _absent_in_step(self, now: float, beat: ReplicaBeat) -> list[FailureEvent]:
-        """The members that still wait for the quorum of this sender's step: an earlier lighthouse lost their answers.
+        """Returns failure events for members that still wait for the quorum of the heartbeat sender's step.
+
+        Their replies were lost with the previous lighthouse.
 
         A manager ignores absences from other quorums than its own.
         """
@@ -235,13 +240,13 @@ class ReplicaGroup:
         ]
 
     def _absence(self, now: float, replica: Replica, where: str) -> FailureEvent:
-        """A member is alive but does not take part: only those that wait for it are told."""
+        """Builds the failure event for a live member that missed a quorum. Only the members waiting for it get it."""
         cause = Cause(kind="exception", text=f"it does not take part {where}")
         absent = failure(now, "faulted", replica.replica_id, replica.incarnation, cause, "quorum")
         return FailureEvent(self.job, REPLICAS, self._events.epoch, self._events.sequence, absent)
 
     def _contradiction(self, request: ReplicaJoin) -> str:
-        """Why a request does not fit the others: one quorum has one set of limits."""
+        """Returns an error if ``min_members`` or ``join_timeout`` conflicts with a pending request, else ``""``."""
         for member, waiting in self.requests.joins.items():
             other = waiting.request
             if member == request.replica.replica_id:
@@ -251,12 +256,12 @@ class ReplicaGroup:
                 if asked != theirs and min(asked, theirs) >= 0:
                     return (
                         f"replica_id {request.replica.replica_id} of job {self.job} asks for {name}={asked:g}, and "
-                        f"{member}, which waits for the same quorum, for {theirs:g}: give all replicas the same"
+                        f"{member}, which waits for the same quorum, for {theirs:g}: give all replicas the same value"
                     )
         return ""
 
     def _learn_previous(self, now: float, request: ReplicaJoin) -> None:
-        """A restarted lighthouse learns the last quorum from its members, and waits for all of them."""
+        """Restores the last quorum from a join request after a lighthouse restart, and expects all its members."""
         if not request.quorum_members or (self._previous and request.quorum_id <= self._previous.quorum_id):
             return
         self._previous = PreviousQuorum(request.quorum_id, frozenset(request.quorum_members))
@@ -277,11 +282,11 @@ class ReplicaGroup:
     # --- quorum --------------------------------------------------------------------------------------------
 
     def answer_if_ready(self, now: float) -> list[Effect]:
-        """Answers the quorum if all its members have asked."""
+        """Forms the quorum and replies to its members if it is ready. Otherwise ``reason`` says why not."""
         if not self.requests.joins:
             return []
         if not self._settled(now):
-            self.reason = "this lighthouse was just started: it waits to hear from all who were there before"
+            self.reason = "this lighthouse was just started: it is waiting for the replica groups to reconnect"
             return []
         decision = self.decide(now)
         self.reason = decision.reason
@@ -338,7 +343,7 @@ class ReplicaGroup:
     # --- time ----------------------------------------------------------------------------------------------
 
     def tick(self, now: float) -> list[Effect]:
-        """Does what is due: losses by silence, join timeouts, and forgetting old members."""
+        """Processes heartbeat timeouts and join timeouts, and evicts members that failed long ago."""
         effects = self._lose_silent(now) if now >= self._tick_due else []
         return [*effects, *self.answer_if_ready(now), *self._probe_absent(now)]
 
@@ -364,11 +369,11 @@ class ReplicaGroup:
 
     @property
     def empty(self) -> bool:
-        """True when nothing has to be remembered of any member."""
+        """Whether the group has no live members, failed members or pending joins, and can be discarded."""
         return not self.members.living and not self.members.failed and not self.requests.joins
 
     def status(self, now: float) -> GroupStatus:
-        """The group as of now."""
+        """Returns the group's current quorum, live members and active failures."""
         joins = self.requests.joins
         return GroupStatus(
             job=self.job,

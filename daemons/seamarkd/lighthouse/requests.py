@@ -1,4 +1,4 @@
-"""The open joins and completions of a group's members, and the last answer.
+"""Tracks the pending join and completion requests of a group's members, and the last quorum reply.
 
 Each agent gets one message for all its members. ``group_quorum.py`` knows when to answer.
 """
@@ -24,7 +24,7 @@ from seamarkd.common.effects import Effect, Send
 
 
 class Waiter(Struct):
-    """An open request: where to answer, and since when it waits."""
+    """A pending request, with its reply route and arrival time."""
 
     route: bytes
     request: int
@@ -51,7 +51,7 @@ class Requests:
         self.last_answer: QuorumAnswer | None = None
 
     def take(self, waiter: Waiter, request: Join) -> None:
-        """Adds a join; one that repeats an earlier one waits since that."""
+        """Records a join request. A repeated request keeps the arrival time of the original."""
         earlier = self.joins.get(request.member)
         if earlier is not None:
             waiter.since = earlier[0].since
@@ -59,7 +59,7 @@ class Requests:
         self.completions.pop(request.member, None)
 
     def clear(self) -> None:
-        """Forgets all requests without an answer."""
+        """Drops all pending requests without replying."""
         self.joins.clear()
         self.completions.clear()
 
@@ -119,7 +119,7 @@ class Requests:
 
 
 def refused(request: Join | Complete, code: Literal["UNKNOWN_MEMBER", "STALE_GENERATION"], why: str) -> Refused:
-    """The refusal of a member's request, with a sentence for people."""
+    """Builds the ``Refused`` reply to a member's request, with ``why`` as the user-facing reason."""
     return Refused(request.request, code, why, request.job, request.member, request.incarnation)
 
 

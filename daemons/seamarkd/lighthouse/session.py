@@ -1,4 +1,4 @@
-"""How far the members of a group are: the last quorum, its iteration, and their wrapped call."""
+"""Tracks a group's progress: the last quorum, its iteration, and the current call of the wrapped function."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from seamarkd.lighthouse.quorum import PreviousQuorum, next_quorum_id
 
 
 class Session:
-    """What lasts from one quorum to the next.
+    """The group state that carries over from one quorum to the next.
 
     Args:
-        floor: quorum ids stay above it (the daemon's epoch in the upper bits).
+        floor: exclusive lower bound for quorum ids (the daemon's epoch in the upper bits).
 
     Attributes:
-        iteration: of the last quorum; -1 before the first.
-        restarts: quorums after the first.
+        iteration: the iteration of the last quorum; -1 before the first.
+        restarts: the number of quorums that restarted the wrapped function.
         call: number of the wrapped call that the members are in, or have completed.
-        done: whether they have completed it.
-        fresh: no quorum of this call was answered yet, and there was an earlier call.
+        done: whether the members have completed that call.
+        fresh: whether this call follows an earlier call and has had no quorum yet.
         previous: the last quorum.
-        active, active_in: its members that take part in this call, and their generation.
+        active, active_in: the last quorum's members that take part in this call, and their generation.
     """
 
     def __init__(self, floor: int) -> None:
@@ -43,7 +43,7 @@ class Session:
         return self.previous.quorum_id if self.previous else 0
 
     def renew(self, roster: Roster) -> None:
-        """A new generation begins, or a restarted lighthouse hears of the current one."""
+        """Resets the call state for a new generation, or for the current generation after a lighthouse restart."""
         if roster.running:
             # In case no node remembers more. A failure event with too high an iteration still ends the current one.
             self.iteration = max(self.iteration, roster.base_iteration)
@@ -55,7 +55,7 @@ class Session:
         self._base_iteration = max(self._base_iteration, roster.base_iteration)
 
     def recover(self, last: LastQuorum) -> None:
-        """A node tells a restarted lighthouse the last quorum that it knows."""
+        """Merges in the last quorum that a node reports to a restarted lighthouse."""
         if last.call >= self.call:
             self.done = last.completed or (self.done and last.call == self.call)
             self.call, self.fresh = last.call, False
@@ -76,7 +76,7 @@ class Session:
         self.active = frozenset()
 
     def advance(self, generation: int, chosen: Sequence[str], requests: Sequence[Join]) -> int:
-        """Begins the next quorum, of these members.
+        """Records a new quorum of the ``chosen`` members, and updates the iteration and the restart count.
 
         Returns:
             The id of the quorum: not below the last one that any of the requests names.

@@ -37,18 +37,16 @@ from seamarkd.software import SOFTWARE
 log = logging.getLogger(__name__)
 
 TICK = 0.1
-"""Seconds between two looks at what is due, as in torchft. Only time-outs wait for them; requests are answered at
-once."""
+"""Seconds between deadline checks, as in torchft. Only timeouts depend on it; requests are handled immediately."""
 EVENT_BEAT = 0.2
-"""Seconds between two messages to all subscribers, which show a restart of the lighthouse and events that were
-missed."""
+"""Seconds between the heartbeats that let subscribers detect a lighthouse restart or missed events."""
 EXTRA_TICK = 0.005
-"""Seconds. Extra ticks that are due within the same 5 ms are one: a tick with ten thousand nodes takes half as long."""
+"""Window, in seconds, within which extra ticks are coalesced. A tick with 10,000 nodes takes half this time."""
 LATENESS_KEPT = 10.0
 OPEN_AGAIN = 0.02
-"""Seconds between two attempts to listen at an address that another socket of this process is just leaving."""
+"""Seconds between attempts to bind an address that another socket of this process is still releasing."""
 OPEN_AGAIN_PATIENCE = 250
-"""Attempts after which another process must have the address, which is logged."""
+"""Number of failed bind attempts after which an error is logged: another process must own the address."""
 
 
 class LighthouseShell:
@@ -61,9 +59,9 @@ class LighthouseShell:
         epoch: rises with every start.
         options: limits of replica groups.
         agent_grace: seconds an unreachable agent has to come back.
-        beat_interval: seconds between two beats of a node in a small cluster.
+        beat_interval: seconds between heartbeats of a node in a small cluster.
         authenticator: checks the keys of TCP connections; None accepts all.
-        guests: the users that share the suite's unix sockets; None if there are none.
+        guests: the users that share the cluster's unix sockets; None if there are none.
     """
 
     def __init__(

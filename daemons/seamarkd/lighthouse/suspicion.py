@@ -1,8 +1,8 @@
-"""When a silent node is suspected, and when it is lost.
+"""Defines the timeouts after which a silent node is suspected and then declared lost.
 
-A node whose beats are overdue is suspected first, and the lighthouse connects to its agent. If its host answers, the
-agent is down or frozen, and has time to come back. So has a host that only other nodes reach, because then the network
-between it and the lighthouse has failed. If no node reaches the host, it is lost soon after.
+When a node's heartbeat is overdue, the lighthouse probes its agent. If the host responds, the agent is down or frozen
+and gets a grace period to come back. A host that only other nodes can reach also gets the grace period, because the
+network between it and the lighthouse has failed. If no node can reach the host, it is declared lost soon after.
 """
 
 from __future__ import annotations
@@ -12,15 +12,18 @@ from typing import Literal, NamedTuple
 from seamarkd.common.effects import ProbeResult
 
 SLOWER_BEATS = ((2_500, 2.0), (100, 0.5))
-"""From so many nodes on, seconds between two beats of a node: each beat costs the lighthouse up to 0.1 ms."""
+"""Pairs of (minimum node count, heartbeat interval in seconds).
+
+Large clusters use longer intervals because each heartbeat costs the lighthouse up to 0.1 ms.
+"""
 
 Verdict = Literal["", "agent down", "frozen", "cut off"]
-"""What is known of a silent node whose host lives. One that is cut off is reached by another node."""
+"""The diagnosis of a silent node whose host is up. ``cut off`` means that only other nodes can reach it."""
 VERDICTS: dict[ProbeResult, Verdict] = {"refused": "agent down", "accepted": "frozen", "silent": ""}
 
 
 def beat_interval(nodes: int, shortest: float) -> float:
-    """Seconds between two beats of a node in a cluster of so many nodes."""
+    """Returns the heartbeat interval, in seconds, for a cluster of ``nodes`` nodes."""
     return max(shortest, next((interval for least, interval in SLOWER_BEATS if nodes >= least), 0.0))
 
 
@@ -32,9 +35,9 @@ class Patience(NamedTuple):
 
 
 def patience(interval: float, shortest: float) -> Patience:
-    """A node is suspected when a beat is late, and lost when the next one is late as well.
+    """Returns timeouts such that a node is suspected after one missed heartbeat and lost after two.
 
-    Between the two all nodes beat once. So all are suspected before the first is lost if it is the lighthouse that is
-    cut off.
+    Every node's heartbeat is due once between the two timeouts. If the lighthouse itself is cut off, all nodes are
+    therefore suspected before the first would be declared lost.
     """
     return Patience(interval + 2 * shortest, 2 * interval + 3 * shortest)

@@ -11,11 +11,11 @@ from typing import Literal
 from msgspec import Struct
 
 JOBS_SHOWN = 100
-"""Running jobs with series of their own, those that were submitted first."""
+"""Maximum number of running jobs with their own time series. The earliest submitted jobs are chosen."""
 NODES_SHOWN = 100
-"""Nodes with a problem that have a series of their own."""
+"""Maximum number of nodes with a problem that get their own time series."""
 REASONS_SHOWN = 30
-"""Reasons for which messages were rejected, the most frequent first."""
+"""Maximum number of rejection reasons to export. The most frequent reasons are chosen."""
 
 
 class Metric(Struct, frozen=True):
@@ -38,11 +38,12 @@ def _counter(name: str, help: str, *labels: str) -> Metric:
 DAEMON = (
     _gauge("seamark_build_info", "Always 1. The label has the release of the daemon.", "release"),
     _gauge(
-        "seamark_leader", "1 for a lighthouse or coordinator that leads, 0 for a standby. Only a leader has the rest."
+        "seamark_leader",
+        "1 for a lighthouse or coordinator that leads, 0 for a standby. Only the leader exports the role's metrics.",
     ),
-    _gauge("seamark_loop_delay_seconds", "Time that the daemon's event loop took to begin with this answer."),
+    _gauge("seamark_loop_delay_seconds", "Time that this scrape waited for the daemon's event loop."),
 )
-"""Every daemon has these. An agent has no ``seamark_leader``."""
+"""The metrics common to all daemons, except that agents do not export ``seamark_leader``."""
 
 REJECTED = _counter("seamark_rejected_messages_total", "Messages and connections that were rejected", "reason")
 
@@ -52,7 +53,7 @@ LIGHTHOUSE = (
     _gauge("seamark_heartbeat_age_seconds", "Age of the latest heartbeat of the node that was silent longest."),
     _gauge("seamark_timer_lateness_seconds", "Greatest delay of the lighthouse's timer in the last 10 to 20 seconds."),
     _gauge(
-        "seamark_network_suspect", "1 if so many nodes are silent at once that the lighthouse has lost its network."
+        "seamark_network_suspect", "1 if so many nodes are silent at once that the lighthouse suspects its own network."
     ),
     _gauge("seamark_waiting_jobs", "Jobs whose ranks wait for a quorum."),
     REJECTED,
@@ -62,23 +63,23 @@ COORDINATOR = (
     _gauge("seamark_nodes", "Nodes by state: up, draining, drained, unhealthy, quarantined, lost or left.", "state"),
     _gauge(
         "seamark_node_problem_timestamp_seconds",
-        f"Unix time since when a node is lost, unhealthy or quarantined. At most {NODES_SHOWN} nodes.",
+        f"Unix time at which a node became lost, unhealthy or quarantined. At most {NODES_SHOWN} nodes.",
         "node",
         "state",
     ),
     _gauge(
         "seamark_node_quarantine_info",
-        f"Always 1. The labels have a node in quarantine, and why it is. At most {NODES_SHOWN} nodes.",
+        f"Always 1. The labels give a quarantined node and the reason. At most {NODES_SHOWN} nodes.",
         "node",
         "evidence",
     ),
-    _gauge("seamark_slots", "Places for workers on all nodes that send heartbeats."),
-    _gauge("seamark_used_slots", "Places for workers that jobs use."),
+    _gauge("seamark_slots", "Worker slots on all nodes that send heartbeats."),
+    _gauge("seamark_used_slots", "Worker slots in use by jobs."),
     _gauge("seamark_jobs", "Jobs that have not ended, by state. Those in the queue are pending.", "state"),
     _gauge("seamark_oldest_pending_job_seconds", "Time for which the oldest job in the queue has waited."),
     _counter("seamark_ended_jobs_total", "Jobs that have ended, by outcome,", "outcome"),
     _gauge("seamark_wanted_ranks", "Ranks that the running jobs ask for."),
-    _gauge("seamark_running_ranks", "Ranks of running jobs whose process lives."),
+    _gauge("seamark_running_ranks", "Ranks of running jobs whose process is alive."),
     _counter(
         "seamark_restarts_total", "Restarts of jobs, in the same processes (function) or of all processes,", "scope"
     ),
@@ -94,12 +95,22 @@ COORDINATOR = (
     _counter("seamark_database_errors_total", "Transactions of the database that failed"),
     Metric("seamark_database_commit_seconds", "histogram", "Time of each transaction of the database."),
     _gauge("seamark_job_wanted_ranks", f"Ranks that a job asks for. At most {JOBS_SHOWN} jobs.", "job_name"),
-    _gauge("seamark_job_running_ranks", "Ranks of a job whose process lives.", "job_name"),
+    _gauge("seamark_job_running_ranks", "Ranks of a job whose process is alive.", "job_name"),
     _gauge("seamark_job_step", "The latest step that a rank of the job has reported.", "job_name"),
     _gauge("seamark_job_still_seconds", "Time since the job's last step if that is unusually long, or 0.", "job_name"),
-    _gauge("seamark_job_kept_step", "The newest step in a place: memory, other host or disk.", "job_name", "place"),
-    _gauge("seamark_job_kept_step_age_seconds", "Time for which that step has been there.", "job_name", "place"),
-    _gauge("seamark_job_snapshot_seconds", "Time that a step loses by its snapshot.", "job_name"),
+    _gauge(
+        "seamark_job_kept_step",
+        "The latest saved step, by storage tier: memory, other host or disk.",
+        "job_name",
+        "place",
+    ),
+    _gauge(
+        "seamark_job_kept_step_age_seconds",
+        "Time since the latest saved step reached this storage tier.",
+        "job_name",
+        "place",
+    ),
+    _gauge("seamark_job_snapshot_seconds", "Time that a snapshot adds to a training step.", "job_name"),
     _gauge("seamark_job_snapshot_ratio", "Share of the job's time that snapshots take.", "job_name"),
     _gauge("seamark_job_spare_warm", "1 if a free node has imported the job's modules.", "job_name"),
     _gauge("seamark_job_protection_dropped", "1 if snapshots or saves have stopped, or lack memory.", "job_name"),
@@ -108,13 +119,13 @@ COORDINATOR = (
 )
 
 AGENT = (
-    _gauge("seamark_agent_slots", "Places for workers on this node."),
-    _gauge("seamark_agent_workers", "Worker processes that live on this node."),
+    _gauge("seamark_agent_slots", "Worker slots on this node."),
+    _gauge("seamark_agent_workers", "Worker processes running on this node."),
     _gauge(
         "seamark_agent_workers_resident_memory_bytes",
-        "Resident memory of all workers. What they share counts for each.",
+        "Resident memory of all workers. Shared memory is counted once per worker.",
     ),
-    _gauge("seamark_agent_draining", "1 if this node drains."),
+    _gauge("seamark_agent_draining", "1 if this node is draining."),
     _gauge("seamark_agent_unhealthy", "1 if a health check of this node fails."),
     _gauge("seamark_agent_disk_free_bytes", "Free space on the disk of the directory: log or state.", "directory"),
     _gauge("seamark_agent_disk_size_bytes", "Size of the disk of the directory: log or state.", "directory"),

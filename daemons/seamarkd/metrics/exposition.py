@@ -1,6 +1,6 @@
 """Serves the metrics of a daemon over HTTP, in the formats of ``prometheus_client``.
 
-Only the thread of ``page.py`` imports this module, so a daemon without metrics needs neither the library nor the time.
+Only the thread of ``page.py`` imports this module, so a daemon without metrics never loads the library.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from seamarkd.metrics.reading import Distribution, Reading, Value
 log = logging.getLogger(__name__)
 
 MOST_REQUESTS = 8
-"""Requests that are answered at the same time. Further connections are closed."""
+"""Maximum number of concurrent requests. Further connections are closed."""
 ACCEPT_PAUSE = 0.1
-"""Seconds after a connection that could not be accepted. Without a free file descriptor, the next try fails too."""
+"""Seconds to back off after ``accept`` fails. Without a free file descriptor, an immediate retry fails too."""
 SILENCE = 5.0
 """Seconds after which a client that neither sends nor reads is cut off."""
 
 
 def family(metric: Metric, value: Value | None = None) -> Family:
-    """The metric in the form of the library; without a value for its description."""
+    """Converts a metric to a ``prometheus_client`` metric family. Without ``value``, the family has no samples."""
     if metric.kind == "histogram":
         histogram = HistogramMetricFamily(metric.name, metric.help)
         if isinstance(value, Distribution):
@@ -49,7 +49,7 @@ def family(metric: Metric, value: Value | None = None) -> Family:
 
 
 def _buckets(value: Distribution) -> list[tuple[str, float]]:
-    """Prometheus wants the number of all values up to each limit."""
+    """Converts a distribution's per-bucket counts to the cumulative buckets that Prometheus expects."""
     names = ("+Inf" if limit == float("inf") else repr(float(limit)) for limit in value.limits)
     return list(zip(names, map(float, accumulate(value.counts)), strict=True))
 
@@ -87,7 +87,7 @@ class _Handler(MetricsHandler):
 
 
 class MetricsServer(socketserver.ThreadingMixIn, socketserver.TCPServer):
-    """Listens at once, and answers in ``handle_request``.
+    """The HTTP server for metrics. It binds on construction and serves when ``handle_request`` is called.
 
     Raises:
         OSError: it can't listen at this address.
@@ -115,7 +115,7 @@ class MetricsServer(socketserver.ThreadingMixIn, socketserver.TCPServer):
             raise
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        """Answers on a thread of its own, if there are not too many."""
+        """Handles a request on a new thread, or closes the connection if ``MOST_REQUESTS`` are in progress."""
         if not self._free.acquire(blocking=False):
             self.shutdown_request(request)
             return
@@ -126,12 +126,12 @@ class MetricsServer(socketserver.ThreadingMixIn, socketserver.TCPServer):
             raise
 
     def process_request_thread(self, request: Any, client_address: Any) -> None:
-        """Runs on the request's thread."""
+        """Serves a request on its thread, then releases the semaphore that limits concurrency."""
         try:
             super().process_request_thread(request, client_address)
         finally:
             self._free.release()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """A client that goes away is no error of the daemon."""
+        """Logs a failed request at debug level only, because a client disconnect is not a daemon error."""
         log.debug("a request for metrics has failed", exc_info=True)

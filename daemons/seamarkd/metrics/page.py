@@ -1,9 +1,8 @@
-"""The page ``/metrics`` of a daemon. It is an accessory: whatever fails here is logged, and the daemon goes on.
+"""A daemon's ``/metrics`` endpoint. Errors here are logged and never stop the daemon.
 
-Threads of its own answer the requests. They ask the daemon's event loop for the values, and write the text themselves.
-They have the priority of the loop, because Python runs one thread at a time: a thread with a lower priority could be
-stopped by another program while the loop waits for it. So that the loop has its turn sooner, threads change more often
-(``SWITCH_INTERVAL``).
+Background threads serve the requests: they fetch the values from the daemon's event loop and format the response. They
+run at the same priority as the loop, because a lower-priority thread could be preempted while it holds the GIL.
+``SWITCH_INTERVAL`` is shortened so that the loop regains the GIL sooner.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 SWITCH_INTERVAL = 0.0005
-"""Seconds after which a thread lets a waiting one go on. Python's default is ten times as long."""
+"""The GIL switch interval in seconds (``sys.setswitchinterval``), a tenth of Python's default."""
 RETRY = 5.0
 """Seconds between two attempts to listen."""
 LOOP_PATIENCE = 5.0
@@ -38,7 +37,7 @@ LOOP_PATIENCE = 5.0
 
 
 class MetricsPage:
-    """The metrics of one daemon.
+    """Serves one daemon's Prometheus metrics from a background thread.
 
     Args:
         role: lighthouse, coordinator or agent.
@@ -47,7 +46,7 @@ class MetricsPage:
 
     def __init__(self, role: str, host: str, port: int) -> None:
         self.measure: Callable[[], Finish] | None = None
-        """Called on the event loop. None while the daemon starts or is a standby."""
+        """The callback that collects metrics on the event loop. None while the daemon is starting or is a standby."""
         self._role = role
         self._host, self._port = host, port
         self._loop = asyncio.get_running_loop()
@@ -76,7 +75,7 @@ class MetricsPage:
                 if str(error) != complaint:
                     complaint = str(error)
                     where = f"{self._role}.metrics: {self._host}:{self._port}"
-                    log.error("%s: can't offer metrics, trying again every %g s: %s", where, RETRY, error)
+                    log.error("%s: can't serve metrics, trying again every %g s: %s", where, RETRY, error)
             self._closing.wait(RETRY)
 
     def _serve(self) -> None:
@@ -84,13 +83,13 @@ class MetricsPage:
 
         with MetricsServer(self._host, self._port, BY_ROLE[self._role], self._read) as server:
             self._server = server
-            log.info("offers metrics", extra={"address": f"{self._host}:{self._port}"})
+            log.info("serving metrics", extra={"address": f"{self._host}:{self._port}"})
             while not self._closing.is_set():
                 server.handle_request()
             self._server = None
 
     def _read(self) -> Reading:
-        """The present values.
+        """Fetches the current metric values from the event loop, blocking the calling thread.
 
         Raises:
             RuntimeError: the event loop does not answer, or has ended.

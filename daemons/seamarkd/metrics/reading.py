@@ -12,16 +12,16 @@ from seamarkd.metrics.catalogue import REASONS_SHOWN
 
 
 class Distribution(Struct, frozen=True):
-    """How many values were at most as large as each limit, and their sum. The last limit is infinite."""
+    """A histogram's bucket upper bounds, bucket counts and sum of values. The last bound is infinite."""
 
     limits: tuple[float, ...]
     counts: tuple[int, ...]
-    """Values between a limit and the one before."""
+    """The number of values in each bucket (not cumulative)."""
     total: float
 
 
 class Histogram:
-    """Counts values. ``limits`` rise; larger values are counted, too."""
+    """Counts values in buckets with the ascending upper bounds ``limits``, plus an overflow bucket."""
 
     def __init__(self, limits: Sequence[float]) -> None:
         self._limits = (*limits, float("inf"))
@@ -34,18 +34,21 @@ class Histogram:
         self._total += value
 
     def read(self) -> Distribution:
-        """What was counted so far."""
+        """Returns an immutable copy of the histogram's current state."""
         return Distribution(self._limits, tuple(self._counts), self._total)
 
 
 def most_frequent(counts: Mapping[str, int]) -> dict[str, int]:
-    """The largest counts."""
+    """Returns the ``REASONS_SHOWN`` entries with the highest counts."""
     return dict(sorted(counts.items(), key=lambda item: -item[1])[:REASONS_SHOWN])
 
 
 Value: TypeAlias = float | Distribution | Mapping[str, float] | Mapping[tuple[str, str], float]
 """The value of a metric. For a metric with labels, a mapping keyed by the label values."""
 Reading: TypeAlias = dict[str, Value]
-"""By the names in ``catalogue.py``."""
+"""Metric values, keyed by the metric names in ``catalogue.py``."""
 Finish: TypeAlias = Callable[[], Reading]
-"""What is left to do when the event loop has told its part. It runs on another thread, and may wait for a disk."""
+"""A callback that completes a metrics reading begun on the event loop.
+
+It runs on another thread, so it may block on disk I/O.
+"""

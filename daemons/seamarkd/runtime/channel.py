@@ -32,14 +32,16 @@ log = logging.getLogger(__name__)
 
 DRAIN_LIMIT = 256
 RUSH_GAP = 0.0005
-"""Two reads that are fewer seconds apart belong to a rush."""
+"""Reads that are less than this many seconds apart count as one burst."""
 RUSH_DRAINS = 64
-"""After so many reads in a rush, the channel pauses between reads. A few workers that answer each other never cause
-it."""
+"""Number of reads in a burst after which the channel pauses between reads to batch messages.
+
+A few workers that exchange messages never reach it.
+"""
 RUSH_PAUSE = 0.002
-"""Seconds of the pause. Heartbeats can wait that long."""
+"""Seconds to pause between reads during a burst. Heartbeats tolerate this delay."""
 RUSH_OVER = 4
-"""The rush is over when fewer messages arrive during a pause."""
+"""A burst ends when fewer than this many messages arrive during a pause."""
 _NOBLOCK = int(zmq.NOBLOCK)
 _MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 
@@ -53,13 +55,16 @@ _lease_check: Callable[[], None] | None = None
 
 
 def guard(check: Callable[[], None]) -> None:
-    """Before each message that this process handles or sends, call a function that ends a process without a lease."""
+    """Installs a lease check that runs before this process handles or sends any message.
+
+    ``check`` must exit the process if it no longer holds the leader lease.
+    """
     global _lease_check
     _lease_check = check
 
 
 class Channel:
-    """One socket with its handler.
+    """Wraps a ZeroMQ socket to send typed messages and dispatch received ones to a handler.
 
     Args:
         socket: a bound or connected socket; the channel closes it.
@@ -67,7 +72,7 @@ class Channel:
         authority: checks each message before the handler; None accepts all.
         signed: pass the sender's public key to the authority.
         server: the address of a connected socket. Messages are dropped if another user's process listens there.
-        one_leader: of several heads, only the leader's messages are handled. Its first one must have its epoch.
+        one_leader: with several heads, handle only the leader's messages, the first of which must carry its epoch.
     """
 
     def __init__(
@@ -102,9 +107,9 @@ class Channel:
         self._logged = Sparing()
         self._closed = False
         self._frame: zmq.Frame | None = None
-        """The last frame of the present message."""
+        """The last frame of the current message."""
         self.behind = False
-        """Whether more messages wait than one read takes."""
+        """Whether the last read reached ``DRAIN_LIMIT``, so that more messages may be queued."""
         if handler is not None:
             self._fd = int(socket.getsockopt(zmq.FD))
             self._loop.add_reader(self._fd, self._drain)
@@ -112,12 +117,12 @@ class Channel:
 
     @property
     def sender_release(self) -> str:
-        """The release of the present message's sender; empty for release 0.1.0."""
+        """The release of the current message's sender; empty for release 0.1.0."""
         return release_of(self._frame) if self._frame is not None else ""
 
     @property
     def sender_address(self) -> str:
-        """The address of the present message's sender, in ZeroMQ's form."""
+        """The address of the current message's sender, in ZeroMQ's form."""
         return address_of(self._frame) if self._frame is not None else ""
 
     def send(self, message: Message, to: bytes = b"") -> bool:
@@ -135,7 +140,7 @@ class Channel:
                 log.error("can't send %s: %s", type(message).__name__, error)
             if not self._answers or isinstance(message, Refused):
                 return False
-            frames = encode(Refused(getattr(message, "request", 0), "BAD_REQUEST", f"there is no answer: {error}"))
+            frames = encode(Refused(getattr(message, "request", 0), "BAD_REQUEST", f"the reply can't be sent: {error}"))
         return self.forward([to, *frames] if self._routed else frames)
 
     def forward(self, frames: list[bytes]) -> bool:
@@ -157,7 +162,10 @@ class Channel:
         return True
 
     def catch_up(self) -> None:
-        """Handles the messages that have arrived, also during a pause: another socket may have a later one."""
+        """Handles queued messages now, even during a batching pause.
+
+        This lets the caller process them before a newer message from another socket.
+        """
         if not self._closed:
             self._take()
 

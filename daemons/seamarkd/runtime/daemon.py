@@ -39,9 +39,12 @@ log = logging.getLogger(__name__)
 
 PR_SET_PDEATHSIG = 1
 START_RETRY = 1.0
-"""Seconds after which a head that could not start ends, so that supervisord starts it again."""
+"""Seconds that a head daemon waits after a failed start before it exits and supervisord restarts it."""
 TRANSIENT = (zmq.ZMQError, SettingsError, StateError, PermissionError)
-"""Why a head may be unable to start for a while. Another daemon ends for good, because its user sees the error."""
+"""Startup errors that a daemon with leader election retries.
+
+Other daemons exit permanently on these errors, because the user sees the message.
+"""
 F = TypeVar("F", bound=Callable[..., Any])
 
 
@@ -49,10 +52,10 @@ class Served(Protocol):
     """A running daemon."""
 
     async def leave(self) -> int:
-        """Ends everything that the daemon manages, because the host shuts down. Returns the exit code."""
+        """Stops everything that the daemon manages, for a host shutdown. Returns the exit code."""
 
     async def close(self) -> None:
-        """Ends only the daemon, which is being restarted. The workers continue."""
+        """Stops only the daemon, for a restart. The workers keep running."""
 
     def measure(self) -> Finish:
         """The values of the daemon's metrics."""
@@ -69,7 +72,7 @@ def options(function: F) -> F:
         click.option(
             "--log-level",
             type=click.Choice(LOG_LEVELS, case_sensitive=False),
-            help="The least important messages to log.",
+            help="The minimum severity of messages to log.",
         ),
         click.option(
             "--insecure",
@@ -108,7 +111,7 @@ def run(
             sys.exit(SUCCEEDED)
     try:
         keep_from_cleaners(chosen.run_directory)
-        # A head of several has found its own name already, and another head's may be unknown.
+        # With several heads, this head's name is already resolved, and the others' names may not resolve.
         names = addresses_of(chosen)[role] if leadership is None else []
         page = metrics_endpoint_of(chosen, role, instance)
         code = asyncio.run(_serve(role, names, start, leadership, page))

@@ -1,4 +1,4 @@
-"""The epoch of a daemon: a number in a file that rises with each start, before the daemon answers its first message.
+"""Persists a daemon's epoch, a counter that increases at each start before any message is answered.
 
 A higher epoch tells peers that the daemon is a new process. Ids that contain the epoch are never used twice.
 """
@@ -14,21 +14,21 @@ from seamarkd.errors import StateError
 
 CONTENT = re.compile(rb"\s*0*([1-9][0-9]{0,6})\s*")
 HIGHEST = (1 << 21) - 1
-"""Ids consist of an epoch and 32 bits, and numbers in messages have at most 53 bits."""
+"""The upper limit for epochs. An id is an epoch plus 32 bits, and integers in messages have at most 53 bits."""
 TRACES = ("jobs", "coordinator.db.backup-1")
-"""If one of these is beside the file, the daemon has run before."""
+"""Names whose presence next to the epoch file shows that the daemon has run before."""
 NEW_HEAD_MARGIN = 1_000
-"""Starts of a lost head that its copies may not know of."""
+"""Margin added to a replacement head's epoch, to cover starts of the lost head that its backups missed."""
 YEAR_2020 = 1_577_836_800
 TEN_MINUTES = 600
 
 
 class EpochError(StateError):
-    """The file can't be used."""
+    """The epoch file can't be read or written, or has invalid contents."""
 
 
 def next_epoch(path: Path, above: int = 0) -> int:
-    """The epoch of this start: higher than the last, and than ``above``. It is on disk when this returns.
+    """Writes to disk and returns a new epoch that exceeds both the previous epoch and ``above``.
 
     Raises:
         EpochError: the file has no valid number, or can't be written.
@@ -39,14 +39,14 @@ def next_epoch(path: Path, above: int = 0) -> int:
 
 
 def highest_known(path: Path) -> int:
-    """The epoch of the last start. If the file was lost, a number that is not lower. Raises as ``last_epoch``."""
+    """Returns the previous epoch, or an upper bound if the file was lost. May raise ``EpochError``."""
     last = last_epoch(path)
     lost = last == 0 and any((path.parent / name).exists() for name in TRACES)
     return _after_lost_file() if lost else last
 
 
 def write_epoch(path: Path, epoch: int) -> None:
-    """Puts the epoch on the disk.
+    """Writes ``epoch`` to the epoch file.
 
     Raises:
         EpochError: the file can't be written.
@@ -73,7 +73,7 @@ def last_epoch(path: Path) -> int:
     if found is None or int(found[1]) >= HIGHEST:
         text = content[:20].decode(errors="replace")
         raise EpochError(
-            f"{path} has {text!r} instead of the number of the last start. If another program uses the file, give "
+            f"{path} has {text!r} instead of the daemon's start count (epoch). If another program uses the file, give "
             "Seamark another directory; else write a number that is higher than any epoch in the logs and below "
             f"{HIGHEST}, so that no quorum id is used twice"
         )
@@ -81,7 +81,7 @@ def last_epoch(path: Path) -> int:
 
 
 def epoch_of_new_head(known: int) -> int:
-    """An epoch above those of a lost head's daemons. ``known`` is the highest that anything tells of them."""
+    """Returns an epoch above any that a lost head's daemons used. ``known`` is their highest recorded epoch."""
     return max(known, _after_lost_file()) + NEW_HEAD_MARGIN
 
 

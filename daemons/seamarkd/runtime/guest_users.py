@@ -1,7 +1,7 @@
-"""Checks the messages of other users to a shared suite.
+"""Authorizes messages from users other than the owner of a shared cluster.
 
-The members of one group can connect to the suite's unix sockets, and the kernel says which user each connection has. A
-guest controls only the guest's own jobs. They run under the guest's own agent, never as another user.
+Members of one Unix group can connect to the cluster's unix sockets, and the kernel identifies the user of each
+connection. Guests control only their own jobs, which run under their own agent and never as another user.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from seamarkd.runtime.peer_users import user_of
 
 
 class Guests:
-    """The users of a shared suite other than its owner: the members of the group with this id."""
+    """Authorizes the guests of a shared cluster: members of the Unix group ``group`` other than the owner."""
 
     def __init__(self, group: int) -> None:
         self.group = group
 
     @classmethod
     def of(cls, settings: Settings) -> Self | None:
-        """The guests of a daemon's suite; None if the suite is not shared."""
+        """The guests of a daemon's cluster; None if the cluster is not shared."""
         return cls(group_id(settings.security.group)) if settings.security.group else None
 
     def name(self, address: str) -> str:
-        """The guest at the other end of a connection, given in ZeroMQ's form; empty for the suite's owner."""
+        """Returns the guest's name for a ZeroMQ peer address, or an empty string for the cluster's owner."""
         uid = user_of(address)
         if uid is None:
             return "unknown"
@@ -38,7 +38,10 @@ class Guests:
     def refusal(
         self, receiver: Receiver, address: str, message: Message, foreign: Callable[[str, Message], bool]
     ) -> Refusal | None:
-        """Why the sender at an address may not send a message; None if it may. ``Authenticator`` has this, too."""
+        """Returns why the peer at ``address`` may not send ``message``, or None if it may.
+
+        The interface matches ``Authenticator.refusal``.
+        """
         guest = self.name(address)
         if not guest:
             return None

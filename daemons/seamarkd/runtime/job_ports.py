@@ -26,7 +26,10 @@ def candidates(host: str, fixed: int) -> Iterator[int]:
 
 
 def master_ports(lowest_ephemeral: int) -> range:
-    """The ports to choose from. Some hosts let the kernel take nearly all ports; there the usual range has to do."""
+    """Returns the candidate range for MASTER_PORT, below the ephemeral ports.
+
+    If the host's ephemeral range leaves too few ports, the range for Linux's default setting is used.
+    """
     below = range(LOWEST, lowest_ephemeral - STORE_OFFSET)
     return below if len(below) >= TRIES else range(LOWEST, USUAL_LOWEST_EPHEMERAL - STORE_OFFSET)
 

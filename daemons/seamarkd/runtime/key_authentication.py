@@ -53,7 +53,7 @@ class Authenticator:
 
     @classmethod
     def of(cls, context: zmq.Context[Any], settings: Settings) -> Self | None:
-        """The authenticator of a lighthouse or coordinator; None if the suite uses no keys.
+        """The authenticator of a lighthouse or coordinator; None if the cluster uses no keys.
 
         Raises:
             SettingsError: the daemons' key is missing, or can't be used.
@@ -67,7 +67,7 @@ class Authenticator:
         """Why the owner of a public key may not send a message; None if it may.
 
         ``receiver`` is the daemon that received it. ``foreign`` says whether a message is about a job or member of
-        another node than the named one. A client's key has no node: its name is empty, and jobs of the suite are
+        another node than the named one. A client's key has no node: its name is empty, and jobs of the cluster are
         foreign.
         """
         refused = self._allowed.refusal(receiver, user, message)

@@ -1,4 +1,4 @@
-"""Leads, or waits as a standby: a thread keeps this daemon's lease in the PostgreSQL database of the suite.
+"""Leader election. A thread acquires and renews this daemon's lease in the cluster's PostgreSQL database.
 
 ``lease.py`` has the rules. The process ends when its lease has ended, and supervisord starts it again as a standby.
 """
@@ -36,13 +36,20 @@ CREATE TABLE IF NOT EXISTS leaders (
 CREATE TABLE IF NOT EXISTS heads (
     role text NOT NULL, holder text NOT NULL, seen timestamptz NOT NULL, PRIMARY KEY (role, holder)
 )"""
-"""With UNIQUE, a new leader waits for transactions that hold the row FOR KEY SHARE, and a renewal does not."""
+"""SQL that creates the leader election tables.
+
+The UNIQUE constraint makes a takeover, but not a renewal, wait for transactions that hold the row FOR KEY SHARE.
+"""
 PREPARE = f"SELECT pg_advisory_xact_lock(7305780192);{TABLES}"
-"""Two heads that create the tables at the same time would fail. This is one text, so that a head that freezes never
-leaves a transaction with the lock open."""
+"""SQL that creates the tables under an advisory lock, since concurrent creation by two heads would fail.
+
+It is sent as one string, so that a frozen head never leaves a transaction open that holds the lock.
+"""
 LAST_RENEWAL = "to_json(leaders.expires AT TIME ZONE 'UTC') #>> '{}'"
-"""A text that changes with each renewal, and not with a session's DateStyle or time zone. The time itself is only for
-people and for ``seamark status``."""
+"""SQL expression whose value changes with each lease renewal, regardless of DateStyle or time zone.
+
+The timestamp itself is only informational, for operators and ``seamark status``.
+"""
 LAST = f"SELECT holder, epoch, {LAST_RENEWAL}, expires = '-infinity' FROM leaders WHERE role = %s"
 ACQUIRE = f"""
 INSERT INTO leaders VALUES (%(role)s, %(holder)s, %(above)s + 1, clock_timestamp() + interval '{LENGTH} s')
@@ -51,7 +58,7 @@ ON CONFLICT (role) DO UPDATE SET
     expires = clock_timestamp() + interval '{LENGTH} s'
 WHERE leaders.epoch = %(epoch)s AND {LAST_RENEWAL} = %(expires)s
 RETURNING epoch"""
-"""Fails if the lease was renewed or taken since it was read."""
+"""SQL that takes the lease. It returns no row if the lease was renewed or taken since it was read."""
 RENEW = f"""
 UPDATE leaders SET expires = clock_timestamp() + interval '{LENGTH} s' WHERE role = %s AND epoch = %s RETURNING epoch"""
 RELEASE = "UPDATE leaders SET expires = '-infinity' WHERE role = %s AND epoch = %s"
@@ -59,20 +66,29 @@ SIGN = """
 INSERT INTO heads VALUES (%s, %s, clock_timestamp())
 ON CONFLICT (role, holder) DO UPDATE SET seen = clock_timestamp()"""
 LEAVE = f"UPDATE heads SET seen = seen - interval '{ALIVE} s' WHERE role = %s AND holder = %s"
-"""A head that has ended in order, or has lost its lease, is no standby before it gives its next sign."""
+"""SQL that expires the heartbeat of a head that exited cleanly or lost its lease.
+
+The head does not count as a standby until its next heartbeat.
+"""
 HEADS = """
 SELECT role, holder, extract(epoch FROM clock_timestamp() - seen)::float8,
     EXISTS (SELECT FROM leaders WHERE leaders.role = heads.role AND leaders.holder = heads.holder
         AND expires > clock_timestamp())
 FROM heads WHERE seen <= clock_timestamp()"""
-"""A sign from the future is older than the last change of the database's clock. A head that lives gives a new one."""
+"""SQL that lists each head's heartbeat age and whether it is the leader.
+
+Heartbeats dated in the future predate a change of the database's clock and are skipped; a live head soon sends a new
+one.
+"""
 SIGN_INTERVAL = 0.5
 RETRY = 0.1
 """Seconds until the next attempt to reach the database."""
 WATCH = 0.25
 SILENCE = 10.0
-"""Seconds without a result of any attempt to ask the database after which a standby starts again, and a coordinator
-that is the only head. A frozen server accepts connections, and neither answers nor refuses."""
+"""Seconds without any database response or error after which a standby or a single-head coordinator restarts.
+
+A frozen server accepts connections, but neither answers nor refuses.
+"""
 UNANSWERED = "the database accepts connections, but does not answer"
 RELEASE_TIMEOUT = 3.0
 
@@ -82,14 +98,14 @@ def _clock() -> float:
 
 
 class Leadership:
-    """The role of this daemon in a suite whose coordinator uses PostgreSQL.
+    """Runs leader election for one daemon in a cluster whose coordinator uses PostgreSQL.
 
     Args:
         url: the database.
         role: ``lighthouse`` or ``coordinator``; each has a lease of its own.
         holder: this head's address. A daemon that was restarted gets the unexpired lease of its address at once.
-        heads: the addresses of all heads by role. If there is only one, a lost database ends nothing.
-        epoch_file: has the epoch of the last start on this host.
+        heads: the addresses of all heads by role. A single head does not exit when its lease expires.
+        epoch_file: the file that stores the epoch of the last start on this host.
 
     Raises:
         SettingsError: psycopg is missing.
@@ -98,7 +114,7 @@ class Leadership:
     def __init__(self, url: str, role: str, holder: str, heads: Mapping[str, Sequence[str]], epoch_file: Path) -> None:
         psycopg_or_advice()
         self.epoch = 0
-        """Higher than that of every earlier leader; 0 for a standby."""
+        """This leader's epoch, which exceeds that of every earlier leader. 0 for a standby."""
         self.hears_nobody: Callable[[float], bool] = lambda now: False
         """Whether all nodes on other hosts that this daemon has heard are silent now."""
         self._url = url
@@ -112,11 +128,13 @@ class Leadership:
         self._renewals = Renewals()
         self._attempted_at = self._since
         self._starting = epoch_file.with_name(f"{epoch_file.name}.starting")
-        """A file that exists from the moment at which this head leads until it serves. If it can't start, another head
-        must get the role."""
+        """A marker file that exists from winning the lease until the daemon is serving.
+
+        It keeps a head that fails to start from reclaiming the lease, so that another head gets it.
+        """
         self._signed_at = -SIGN_INTERVAL
         self._heads: tuple[float, list[HeadStatus]] = (self._since, [])
-        """When the signs of all heads were last read, and what they were."""
+        """The time at which the heads' heartbeats were last read, and the statuses read then."""
         self._complaint = ""
         self._leader = ""
         self._closing = threading.Event()
@@ -125,7 +143,7 @@ class Leadership:
         self._thread = threading.Thread(target=self._serve, name="seamark-lease", daemon=True)
 
     async def win(self, ended: asyncio.Future[int]) -> None:
-        """Returns when this daemon leads, or when ``ended`` is done.
+        """Waits until this daemon becomes the leader or ``ended`` is done.
 
         Raises:
             StateError: the epoch can't be stored.
@@ -146,12 +164,12 @@ class Leadership:
             self._watch(loop)
 
     def serves(self) -> None:
-        """This head leads, and has started."""
+        """Records that the leader has started successfully, by removing the startup marker file."""
         with contextlib.suppress(OSError):  # a head can lead with a read-only disk
             self._starting.unlink()
 
     def check(self) -> None:
-        """Ends this process if another head may lead."""
+        """Exits the process if its lease has expired and another head may have become the leader."""
         if not self._alone and not self._lease.holds(_clock()):
             self._end("the lease has ended, because the database did not renew it in time")
 
@@ -187,9 +205,11 @@ class Leadership:
         silent_for: float = 0.0,
         attempt: float = 0.0,
     ) -> None:
-        """A leader that has nothing to send must free its ports, too. One that hears no node lets another head try.
+        """Periodically checks whether this leader must exit.
 
-        A coordinator whose database is silent can't commit anything. When it starts again, it tries all its servers.
+        It exits if its lease has expired, because even an idle leader must free its ports. It hands over to a standby
+        if all nodes are silent. A coordinator also exits if the database stops responding: it can't commit anything,
+        and after a restart it tries all configured servers.
         """
         if self._closing.is_set():
             return
@@ -216,7 +236,7 @@ class Leadership:
             self._failure = error
             self._on_change()
         except Exception as error:
-            log.exception("the thread of the lease has failed")
+            log.exception("the leader election thread has failed")
             self._end(str(error))
 
     def _use_database(self) -> None:
@@ -233,7 +253,7 @@ class Leadership:
                 self._closing.wait(RETRY)
 
     def _keep(self, connection: Connection) -> None:
-        """Waits for the role, and then renews the lease."""
+        """Waits as a standby until the lease is acquired, then keeps renewing it."""
         while not self._closing.is_set():
             began = self._attempted_at = _clock()
             if self.epoch:
@@ -270,7 +290,7 @@ class Leadership:
         self._lease.granted(began)
 
     def _stand_by(self, connection: Connection, began: float) -> float:
-        """Takes the role if it is free. Returns the seconds until the next look."""
+        """Tries to acquire the lease if it is available. Returns the seconds to wait before the next query."""
         row = connection.execute(LAST, (self._role,)).fetchone()
         holder, epoch, renewal, given_up = row or ("", 0, "-infinity", True)
         left = 0.0 if given_up else self._renewals.left(_clock(), (epoch, renewal))
@@ -292,10 +312,12 @@ class Leadership:
             self._starting.touch()
             write_epoch(self._epoch_file, epoch)
         except (OSError, EpochError) as error:
-            log.error("the epoch is only in the database: %s", error)  # a head can lead with a full disk
+            log.error(
+                "can't write the epoch file, so the epoch is only in the database: %s", error
+            )  # a head can lead with a full disk
         self.epoch = epoch
         self._signed_at = -SIGN_INTERVAL  # what the standby knew of the heads has changed
-        log.info("leads from now on", extra={"epoch": epoch, "address": self._holder})
+        log.info("this head is now the leader", extra={"epoch": epoch, "address": self._holder})
         self._on_change()
         if holder != self._holder:
             connection.execute(LEAVE, (self._role, holder))

@@ -1,13 +1,14 @@
-"""Which of several heads a peer listens to: the one with the highest epoch.
+"""Selects the head that a peer listens to, which is the head with the highest epoch.
 
-A message of a former leader may be late. Its connection tells who has sent it, so this holds for every kind of message.
+Messages from a former leader may arrive late. The connection identifies the sender, so they are filtered out even if
+they carry no epoch.
 """
 
 from __future__ import annotations
 
 
 class LeadingHead:
-    """The leader as one connection of a peer knows it."""
+    """Tracks the current leader's epoch and address for one of a peer's sockets."""
 
     def __init__(self) -> None:
         self._epoch = -1
@@ -18,7 +19,7 @@ class LeadingHead:
 
         Args:
             host: the address of its sender.
-            epoch: that of the sender, if the message has it. A leader's first message has one.
+            epoch: the sender's epoch, if the message carries one. A leader's first message has one.
         """
         if epoch is not None and epoch >= self._epoch:
             # No other head has the same epoch. The name of one may have several addresses.

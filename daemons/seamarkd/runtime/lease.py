@@ -1,4 +1,4 @@
-"""The rules by which one of several heads leads.
+"""The timing rules of the lease that elects a leader among several head nodes.
 
 The database has one row for each role, with the holder, its epoch and its last renewal (``leadership.py``). The leader
 counts its lease from the moment before it asked for a renewal. A standby takes over when it has seen no other renewal
@@ -13,55 +13,57 @@ import math
 LENGTH = 2.0
 """Seconds without a renewal after which a standby takes over."""
 OWN_LENGTH = 1.9
-"""Seconds that the leader counts. The difference allows for clocks whose speeds differ by 5 %."""
+"""Seconds for which the leader treats its lease as valid. The gap to ``LENGTH`` tolerates 5 % clock drift."""
 RENEWAL = 0.5
 """Seconds between two renewals."""
 LOOK = 0.2
-"""Seconds between two looks of a standby."""
+"""Seconds between a standby's polls of the lease."""
 FIRST_LOOK = 1.0
-"""Seconds that a daemon waits before it takes a role that its leader gave up. So a head that gave it up does not get it
-back at once."""
+"""Seconds after its start before a daemon may take a free lease.
+
+This keeps a head that has just released the lease from taking it straight back.
+"""
 ISOLATED = 1.2
-"""Seconds since no beat of any node was in time, after which a leader lets another head try."""
+"""Seconds for which all node heartbeats must be overdue before the leader hands over to another head."""
 ALIVE = 3.0
-"""Seconds since its last sign within which a standby counts as alive."""
+"""Seconds after its last heartbeat for which a standby counts as alive."""
 
 
 class Lease:
-    """The leader's side. All times are seconds of the host's clock, which also runs while the host sleeps."""
+    """The leader's view of its lease. Times are in seconds of a host clock that keeps running during suspend."""
 
     def __init__(self) -> None:
         self._ends = -math.inf
 
     def granted(self, asked_at: float) -> None:
-        """The database has granted or renewed the lease after a request that was sent at this time."""
+        """Extends the lease after the database has granted a request that was sent at ``asked_at``."""
         self._ends = max(self._ends, asked_at + OWN_LENGTH)
 
     def holds(self, now: float) -> bool:
-        """Whether no other head can lead."""
+        """Returns whether the lease is still valid, so that no other head can be the leader."""
         return now < self._ends
 
 
 class Renewals:
-    """The standby's side: the renewals that it has seen."""
+    """A standby's view of the leader's lease, based on when it last saw a renewal."""
 
     def __init__(self) -> None:
         self._last: object = None
         self._seen_at = 0.0
 
     def left(self, now: float, renewal: object) -> float:
-        """Seconds until the lease with this last renewal has surely ended. It was read before ``now``."""
+        """Returns the seconds until the lease has certainly expired. ``renewal`` must have been read before ``now``."""
         if renewal != self._last:
             self._last, self._seen_at = renewal, now
         return self._seen_at + LENGTH - now
 
 
 def may_take(left: float, *, own: bool, waited: float) -> bool:
-    """Whether a daemon tries to take the role.
+    """Returns whether a daemon should try to acquire the lease.
 
     Args:
-        left: seconds of the present lease; 0 or less if it has ended or was given up.
-        own: this daemon had the lease before it was restarted, and goes on with it.
+        left: seconds remaining on the current lease; 0 or less if it has expired or was released.
+        own: whether this daemon held the lease before it was restarted, and so may reclaim it.
         waited: seconds since this daemon began to wait.
     """
     return own if left > 0 else waited >= FIRST_LOOK

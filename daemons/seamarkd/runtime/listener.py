@@ -70,7 +70,10 @@ class Listener:
         log.warning("%s was removed, and was created again", self._path)
 
     def _make_directory(self, path: Path) -> None:
-        """In a shared suite other users can enter the directory; the mode of each socket says who may connect."""
+        """Creates the socket directory.
+
+        In a shared cluster other users may enter it, and each socket's permissions control who can connect.
+        """
         is_new = not path.exists()
         private(path)
         if is_new and self._group is not None:

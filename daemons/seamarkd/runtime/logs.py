@@ -48,7 +48,7 @@ def configure(role: str, level: str, format: str) -> None:
 
 
 class TextFormatter(logging.Formatter):
-    """``2026-11-22T20:01:02.123Z INFO lighthouse message key=value``."""
+    """Formats a record as one line, like ``2026-11-22T20:01:02.123Z INFO lighthouse message key=value``."""
 
     def __init__(self, role: str) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""Waits until a daemon's host knows the names at which the daemon listens.
+"""Waits until the host names that a daemon listens on can be resolved.
 
 In Kubernetes, the name server learns the name of a pod only after the pod has started.
 """
@@ -20,7 +20,7 @@ INTERVAL = 0.25
 
 
 def own_head(address: str, host: str) -> str:
-    """The address at which a head listens: as ``own_part``, but an unknown name has time to become known.
+    """Returns this host's entry among the head addresses, like ``own_part``, but waits for names to resolve.
 
     Raises:
         SettingsError: no address belongs to this host, or more than one.
@@ -37,7 +37,7 @@ def own_head(address: str, host: str) -> str:
 
 
 async def wait_for_names(addresses: Iterable[str], ended: asyncio.Future[int]) -> None:
-    """Returns when the host names in these addresses are known, or when ``ended`` is done.
+    """Waits until the host names in ``addresses`` resolve or ``ended`` is done.
 
     Raises:
         SettingsError: a name is still unknown after ``NAME_TIMEOUT`` seconds.
@@ -54,6 +54,6 @@ async def wait_for_names(addresses: Iterable[str], ended: asyncio.Future[int]) -
                     [f"{host}: this host can't resolve the name: use its IP address, or add it to /etc/hosts or DNS"]
                 )
             if not waits:
-                log.warning("waits up to %g s until the name %s is known here", NAME_TIMEOUT, host)
+                log.warning("waiting up to %g s for the host name %s to resolve", NAME_TIMEOUT, host)
                 waits = True
             await asyncio.wait([ended], timeout=INTERVAL)

@@ -1,4 +1,4 @@
-"""Connections to the suite's PostgreSQL database. Its password appears in no error.
+"""Connections to the cluster's PostgreSQL database. Its password appears in no error.
 
 A pooler such as PgBouncer may run each transaction in another session of the server, and share its sessions with other
 programs. So nothing is kept in a session: no setting, no prepared statement and no temporary table. Each transaction
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 CONNECT_TIMEOUT = 2
 """Seconds until the server has to accept a new connection, and again until it has to answer on it."""
 ENCODING = "utf8"
-"""From a database with the encoding SQL_ASCII, psycopg would otherwise return bytes in place of texts."""
+"""The client encoding. Without it, psycopg returns bytes instead of strings for a SQL_ASCII database."""
 WRITABLE = "read-write"
 """The session attribute that selects a writable server among several, since a replica is not sufficient."""
 SETTINGS = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL synchronous_commit = on;"
@@ -30,8 +30,11 @@ SESSION = "SELECT quote_ident(current_schema()), current_setting('search_path'),
 KEEPALIVES = """
 SET tcp_user_timeout = 3000; SET tcp_keepalives_idle = 1; SET tcp_keepalives_interval = 1;
 SET tcp_keepalives_count = 3"""
-"""The server ends the session of a lost head. These are the only lasting settings, so a pooler's sessions get none."""
-WITHOUT_OPTIONS = "leave out options, and give the user its schema with ALTER ROLE ... SET search_path"
+"""TCP keepalive settings that make the server close the session of a lost head.
+
+These are the only session-level settings, so they are not applied through a pooler.
+"""
+WITHOUT_OPTIONS = "remove options from the URL, and set the user's schema with ALTER ROLE ... SET search_path"
 
 
 def psycopg_or_advice() -> None:
@@ -41,7 +44,7 @@ def psycopg_or_advice() -> None:
 
 
 class Connection:
-    """A connection that uses only the first schema of the search path, because a later one may be another suite's.
+    """A connection that uses only the first schema of the search path, because a later one may be another cluster's.
 
     Attributes:
         raw: psycopg's connection.
@@ -93,7 +96,7 @@ def connect(url: str, name: str, *, time_limit: int = 1_000, silence: int = 1) -
 
     Args:
         url: ``coordinator.database``.
-        name: how the server's list of connections names it.
+        name: the ``application_name`` shown in the server's list of connections.
         time_limit: milliseconds that the server gives each statement; 0 for no limit.
         silence: seconds after which a connection whose other end does not answer counts as broken.
 
@@ -124,7 +127,10 @@ def connect(url: str, name: str, *, time_limit: int = 1_000, silence: int = 1) -
 
 
 def _wait_for_session(raw: psycopg.Connection[Any]) -> None:
-    """A pooler accepts a client even if it has no session for it, and lets its first statement wait for minutes."""
+    """Runs a trivial query with a timeout, to check that a server session is available.
+
+    A pooler accepts a client even if it has no free session, and then blocks the first statement for minutes.
+    """
     import psycopg
 
     raw.pgconn.send_query(b"SELECT")
@@ -156,7 +162,7 @@ def why_not(error: psycopg.Error, url: str) -> str:
 
 
 def cure(error: psycopg.Error) -> str:
-    """How to repair an error; empty if that is not known, or if the error says it."""
+    """Returns a suggested fix for a database error, or ``""`` if none is known or the error already includes one."""
     import psycopg
 
     if isinstance(error, psycopg.errors.InsufficientPrivilege):
@@ -166,12 +172,12 @@ def cure(error: psycopg.Error) -> str:
     if isinstance(error, psycopg.errors.DiskFull):
         return "free some space on the disk of the server"
     if "unsupported startup parameter" in str(error):
-        return f"the pooler passes no options on, so {WITHOUT_OPTIONS}"
+        return f"the pooler does not forward connection options, so {WITHOUT_OPTIONS}"
     if isinstance(error, psycopg.OperationalError):
-        return "look at the server and the network to it"
+        return "check the database server and the network connection to it"
     return ""
 
 
 def reason(error: psycopg.Error, url: str) -> str:
-    """What an error says and how to repair it, in one line and without the password."""
+    """Formats a database error and its suggested fix as one line, with the password redacted."""
     return ": ".join(filter(None, (why_not(error, url), cure(error))))

@@ -15,9 +15,9 @@ PROBE_AGAIN = 0.05
 
 
 async def probe(address: str, timeout: float = PROBE_TIMEOUT, again: float = PROBE_AGAIN) -> ProbeResult:
-    """The result of connecting to this address, after ``timeout`` seconds at the latest.
+    """Connects to ``address`` and returns ``accepted``, ``refused`` or ``silent`` within ``timeout`` seconds.
 
-    ``again``: seconds until a further connection is tried as well.
+    Another concurrent attempt is started every ``again`` seconds.
     """
     attempts: set[asyncio.Task[ProbeResult]] = set()
     try:

@@ -11,12 +11,12 @@ from collections.abc import Iterable
 
 
 class Tally(Counter[str]):
-    """The counts by reason."""
+    """Counts rejections by reason, and records when each reason last occurred."""
 
     def __init__(self) -> None:
         super().__init__()
         self.last: dict[str, float] = {}
-        """By reason: when its count rose last, in seconds of the monotonic clock."""
+        """Maps each reason to the ``time.monotonic()`` of its latest rejection."""
 
     def __setitem__(self, reason: str, count: int) -> None:
         super().__setitem__(reason, count)

@@ -1,8 +1,8 @@
-"""Exceptions that no code of a daemon expects.
+"""Reports unhandled exceptions in a daemon to the affected jobs.
 
-Such an exception is logged, and the daemon goes on, because other jobs depend on it. But the start of a job would wait
-for ever for the step that the exception has cut short. So the daemon reports it to the coordinator, which ends the
-start with this error. An exception that names no job concerns every job that starts for the first time.
+The daemon logs the exception and keeps running, because other jobs depend on it. A starting job, however, would wait
+forever for the interrupted operation. The daemon therefore reports the exception to the coordinator, which fails the
+start with this error. An exception that is not tagged with a job affects every job that is starting for the first time.
 """
 
 from __future__ import annotations
@@ -16,16 +16,19 @@ from seamark.protocol.authority import ABOUT_ANY_JOB
 from seamark.protocol.messages import FollowJob, Message
 
 Report = Callable[[str, str], None]
-"""Takes the job that an exception concerns, which is empty if it is not known, and a sentence for the job's user."""
+"""A callback that takes the affected job's name (empty if unknown) and an error message for the job's user."""
 
 _JOB = "It concerns job "
 _QUESTION = "It concerns only a question."
 _QUESTIONS = ABOUT_ANY_JOB - {FollowJob}
-"""No start waits for the answers to these."""
+"""The query message types whose failure can't block the start of a job."""
 
 
 def report_unexpected(daemon: str, report: Report) -> None:
-    """From now on, reports each exception that a callback of the running loop raises, as one of this ``daemon``."""
+    """Installs an exception handler on the running loop that passes exceptions in callbacks to ``report``.
+
+    ``daemon`` names the daemon in the error message.
+    """
 
     def handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         loop.default_exception_handler(context)
@@ -40,13 +43,13 @@ def report_unexpected(daemon: str, report: Report) -> None:
 
 
 def sentence(daemon: str, error: BaseException) -> str:
-    """What the user of a job is told."""
+    """Formats the message that a job's user sees for an unhandled exception in a daemon."""
     return f"unexpected error in {daemon}: {type(error).__name__}: {error}; the daemon has logged the traceback"
 
 
 @contextmanager
 def concerning(job: str) -> Iterator[None]:
-    """An exception in this block concerns this job."""
+    """Context manager that tags any exception raised in its block with the name of ``job``."""
     try:
         yield
     except Exception as error:
@@ -56,7 +59,7 @@ def concerning(job: str) -> Iterator[None]:
 
 
 def note_message(error: Exception, message: Message) -> None:
-    """The handler of this message has raised the exception."""
+    """Tags an exception from the handler of ``message`` with the affected job, or as affecting only a query."""
     if type(message) in _QUESTIONS:
         error.add_note(_QUESTION)
     elif job := getattr(message, "job", "") or getattr(getattr(message, "spec", None), "name", ""):
@@ -64,7 +67,7 @@ def note_message(error: Exception, message: Message) -> None:
 
 
 def watch(task: asyncio.Task[Any], job: str = "") -> None:
-    """The start of this job, or of any job, waits for the task, so an exception of the task is reported."""
+    """Reports any exception of ``task``, on which the start of ``job`` (or of any job, if empty) depends."""
 
     def raise_its_error(_: object) -> None:
         if not task.cancelled():

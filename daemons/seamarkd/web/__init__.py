@@ -1,10 +1,10 @@
 """``seamark-web``, a read-only web UI for the cluster.
 
     HTTP            main starts the server with the routes of application; live sends the changes of open pages
-    who may read    access, token, visitors
+    access control  access, token, visitors
     the daemons     suite_view asks them over a daemon_link, and keeps shared_answers and recent_faults
     the pages       overview, job_view with step_chart, node_view, time_view, log_text and tones are pure;
                     rendering fills the templates
 
-What the terminal shows, too, is computed in ``seamarkd.views``.
+Data that the CLI also displays is computed in ``seamarkd.views``.
 """

@@ -1,9 +1,9 @@
-"""Who may read the pages. Pure rules.
+"""Access control rules for the web UI, as pure functions.
 
-The pages show the output of jobs. On loopback they are for the user of the suite, whom the kernel identifies. All
-others need the token. A page of another site can't read them either: it would have to reach this server under a name of
-its own (DNS rebinding), and such names are refused. If all visitors need the token, any name will do, because a browser
-sends a cookie only to the name that has set it.
+The pages show job output. Over loopback, the cluster's owner is identified by the kernel and needs no token; other
+visitors need the token. To prevent DNS rebinding, in which another site reaches this server under its own name, unknown
+host names are refused. If every visitor needs the token, any host name is accepted, because a browser sends a cookie
+only to the host name that set it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from ipaddress import ip_address
 from seamarkd.config.hostnames import is_loopback
 
 FORWARDED = ("forwarded", "x-forwarded-for", "x-real-ip", "via")
-"""Headers of a proxy, whose own address says nothing about the visitor."""
+"""Headers that mark a proxied request, whose source address does not identify the visitor."""
 
 
 def _host_of(header: str) -> str:
@@ -49,21 +49,21 @@ def is_direct(address: str, headers: Mapping[str, str]) -> bool:
 
 
 def cookie_name(token: str) -> str:
-    """The name of the cookie. Browsers send it to all ports of a host, so each suite has its own."""
+    """Returns the login cookie's name. It differs per cluster, since browsers send cookies to all ports of a host."""
     return f"seamark-web-{hmac.digest(token.encode(), b'name of the cookie of seamark-web', hashlib.sha256).hex()[:8]}"
 
 
 def cookie_of(token: str, ends_at: float) -> str:
-    """The value of the cookie of a browser that has shown the token, valid until this Unix time.
+    """Returns a signed login cookie value that expires at the Unix time ``ends_at``.
 
-    The token can't be found from it, and making one needs the token.
+    The cookie does not reveal the token, and can't be forged without it.
     """
     end = str(int(ends_at))
     return f"{end}.{hmac.digest(token.encode(), f'cookie of seamark-web until {end}'.encode(), hashlib.sha256).hex()}"
 
 
 def cookie_valid(cookie: str, token: str, now: float) -> bool:
-    """Whether this cookie was made with the token, and has not ended."""
+    """Returns whether ``cookie`` was signed with ``token`` and has not expired."""
     end = cookie.partition(".")[0]
     if not (end.isascii() and end.isdigit() and len(end) < 16):
         return False
@@ -71,5 +71,5 @@ def cookie_valid(cookie: str, token: str, now: float) -> bool:
 
 
 def same(given: str, expected: str) -> bool:
-    """Compares secrets in a time that does not depend on where they differ."""
+    """Compares two secrets in constant time."""
     return hmac.compare_digest(given.encode(errors="replace"), expected.encode())

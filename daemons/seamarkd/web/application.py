@@ -1,4 +1,4 @@
-"""The HTTP application: routes, who may read, and the headers of each answer."""
+"""The web UI's HTTP application: routes, access control and response headers."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ OPEN_TO_ALL = ("/login", "/static/")
 
 
 class Page(NamedTuple):
-    """A template and what it shows."""
+    """A template name, its context and the HTTP status code."""
 
     template: str
     content: dict[str, Any]
@@ -64,12 +64,15 @@ Build = Callable[[Request], Awaitable[Page]]
 
 
 class Pages:
-    """Builds each page from what the daemons say."""
+    """Builds the content of each page by querying the daemons."""
 
     def __init__(self, suite: SuiteView) -> None:
         self._suite = suite
         self._times: tuple[Accounts | None, TimeView | None] = None, None
-        """The last accounts, and their sums. An open page is drawn each second, and there may be many records."""
+        """The latest accounting records and the view computed from them.
+
+        They are cached because an open page is rendered every second and there may be many records.
+        """
 
     async def overview(self, _: Request) -> Page:
         coordinator, lighthouse = await self._suite.statuses()
@@ -140,20 +143,22 @@ class Pages:
         try:
             accounts = await self._suite.accounts(first_day(now))
         except UnreachableError as error:
-            raise UnreachableError(f"the coordinator keeps no accounts, or does not answer: {error}") from None
+            raise UnreachableError(
+                f"the coordinator does not support time accounting, or does not answer: {error}"
+            ) from None
         if accounts is not self._times[0]:
             self._times = accounts, time_view(accounts, now)
         return Page("time.html", {"view": self._times[1]})
 
 
 def application(suite: SuiteView, token: str, names: Collection[str], *, token_for_all: bool = False) -> Starlette:
-    """The application.
+    """Creates the Starlette application for the web UI.
 
     Args:
-        suite: what the pages show.
-        token: what visitors log in with.
-        names: the host names under which browsers may ask for it.
-        token_for_all: whether the user of the suite needs the token, too.
+        suite: the source of the cluster data that the pages show.
+        token: the login token.
+        names: the host names accepted in the Host header.
+        token_for_all: whether the cluster's owner needs the token, too.
     """
     pages, streams = Pages(suite), Streams(suite)
 
@@ -199,7 +204,7 @@ def application(suite: SuiteView, token: str, names: Collection[str], *, token_f
 
 
 class Guard:
-    """Refuses visitors who may not read, and adds the security headers to each answer."""
+    """ASGI middleware that rejects unauthorized requests and adds security headers to every response."""
 
     def __init__(self, app: ASGIApp, token: str, names: Collection[str], *, token_for_all: bool) -> None:
         self._app = app
@@ -222,10 +227,10 @@ class Guard:
         if not self._token_for_all and not host_allowed(request.headers.get("host", ""), self._names):
             return PlainTextResponse("seamark-web: this is not a name of this host: use its IP address", 421)
         if request.method not in ("GET", "HEAD") and request.url.path != "/login":
-            return PlainTextResponse("seamark-web: these pages are only for reading", 405)
+            return PlainTextResponse("seamark-web: these pages are read-only", 405)
         is_page = request.headers.get("sec-fetch-mode", "navigate") == "navigate"
         if request.headers.get("sec-fetch-site") == "cross-site" and not is_page:
-            return PlainTextResponse("seamark-web: another site asks for this", 403)
+            return PlainTextResponse("seamark-web: cross-site requests are not allowed", 403)
         if scope["path"].startswith(OPEN_TO_ALL) or self._may_read(scope, request.headers, request.cookies):
             return None
         return RedirectResponse("/login", 303)
@@ -240,7 +245,7 @@ class Guard:
 
 
 async def _safely(build: Build, request: Request) -> Page:
-    """The page, or one that says why there is none."""
+    """Builds a page, or an error page if the request is refused or a daemon is unreachable."""
     try:
         return await build(request)
     except RefusedError as error:
@@ -255,7 +260,7 @@ async def _parts(build: Build, request: Request) -> dict[str, str]:
 
 
 def _name(request: Request, of: str = "job") -> str:
-    """Raises RefusedError if no job or node can have this name."""
+    """Returns the job or node name from the URL path. Raises ``RefusedError`` if it is empty or too long."""
     name = str(request.path_params[of])
     if not 0 < len(name) <= LONGEST_NAME:
         raise RefusedError(f"no {of} has such a name")
@@ -263,13 +268,13 @@ def _name(request: Request, of: str = "job") -> str:
 
 
 def _number(request: Request, key: str) -> int:
-    """A number of the query; -1 without one."""
+    """Returns the query parameter ``key`` as a non-negative integer, or -1 if it is missing or invalid."""
     text = request.query_params.get(key, "")
     return int(text) if text.isascii() and text.isdigit() and len(text) < 16 else -1
 
 
 async def _disconnected(_: Request, __: Exception) -> Response:
-    """The connection ended before the whole request was there. The server drops this answer."""
+    """Handles a client that disconnected in the middle of a request. The server discards the response."""
     return PlainTextResponse("", 400)
 
 

@@ -40,7 +40,7 @@ class DaemonLink:
         self._channel.close()
 
     async def ask(self, make: Callable[[int], Message], answer: type[T], timeout: float) -> T:
-        """Sends a request until its answer comes.
+        """Sends a request, resending it periodically until the reply arrives, and returns the reply.
 
         Raises:
             RefusedError: the daemon refused.

@@ -1,4 +1,4 @@
-"""What the page of a job shows. Pure."""
+"""Builds the view model of a job's page, without I/O."""
 
 from __future__ import annotations
 
@@ -23,33 +23,33 @@ CONSEQUENCES_SHOWN = 10
 
 
 class Phase(NamedTuple):
-    """A phase of a restart, as a bar: ``left`` and ``width`` are parts of 1,000."""
+    """A restart phase drawn as a bar. ``left`` and ``width`` are in thousandths of the restart's duration."""
 
     name: str
     milliseconds: str
     left: int
     width: int
     last: str
-    """The rank that was last."""
+    """The rank that finished this phase last."""
 
 
 class IncidentView(NamedTuple):
-    """An incident, with the cause first."""
+    """The display data for one incident: its root cause, consequences and recovery."""
 
     number: int
     at: float | None
     cause: str
     details: str
-    """The other lines of the cause. For a hang they say where each rank was."""
+    """The cause's text after its first line. For a hang, it shows where each rank was."""
     check: str
-    """What to look at, if the cause lies outside."""
+    """Advice on what to check if the cause is external."""
     also: list[str]
     consequences: list[str]
     more_consequences: int
     duration: str
     cost: str
     is_over: bool
-    """All ranks have made a step since."""
+    """Whether all ranks have completed a step since the incident."""
     followed: list[str]
     """Which processes were restarted, if no restart in process followed."""
     outcome: list[tuple[str, str]]
@@ -67,33 +67,33 @@ class RankLine(NamedTuple):
     is_bad: bool
     step: str
     faults: int
-    """How many of the shown incidents it has caused."""
+    """The number of listed incidents that this rank caused."""
     last_fault: str
     computes: str = ""
-    """For how long in each step; empty if that is not known."""
+    """The rank's formatted compute time per step, or empty if unknown."""
     computes_width: int = 0
     """The rank's compute time per step, as a percentage of the slowest rank's."""
     is_awaited: bool = False
 
 
 class JobView(NamedTuple):
-    """The content of the page."""
+    """The content of a job's page."""
 
     status: JobStatus
     tone: Tone
     sentence: str
-    """Why it has ended, or what it does."""
+    """The reason why the job ended, or its current activity."""
     incidents: list[IncidentView]
-    """Newest first."""
+    """The job's most recent incidents, newest first."""
     older: int
     ranks: list[RankLine]
-    """Worst first."""
+    """The rows of the rank table, with problem ranks first."""
     more_ranks: int
     command: str
     chart: Chart | None
     risk: Chart | None
     warnings: list[str]
-    """Also a rank that has always been slower."""
+    """The job's warnings, including one for a rank that has always been slower than the others."""
     fault_cost: str
     protection: list[tuple[str, str]]
 
@@ -109,17 +109,17 @@ def job_view(
     every_rank: bool = False,
     pace: Pace | None = None,
 ) -> JobView:
-    """The page of a job.
+    """Builds the content of a job's page.
 
     Args:
-        status: its status.
-        incidents: the latest ones, oldest first, each with all times on one clock.
-        members: its ranks.
-        unix_time: converts a moment of the lighthouse's clock.
-        dates: by number, the Unix times of incidents. That clock may have been another one when they happened.
+        status: the job's status.
+        incidents: the latest incidents, oldest first, each with all times on one clock.
+        members: the job's ranks.
+        unix_time: converts a timestamp of the lighthouse's clock to Unix time.
+        dates: maps incident numbers to Unix times. Preferred, since the lighthouse's clock may have changed.
         finished: members that have done their work.
         every_rank: whether to show all ranks.
-        pace: its step times; None if the coordinator is too old to tell them.
+        pace: the job's step times, or None if the coordinator's release does not report them.
     """
     sentence, slowness = status.result or status.sentence, status.slowness
     shown = incidents[-INCIDENTS_SHOWN:][::-1]
@@ -168,7 +168,7 @@ def rank_lines(
     computes: Mapping[str, float],
     awaited: int,
 ) -> list[RankLine]:
-    """The ranks: first those that are missing, the one that the others wait for, those that failed, then by steps."""
+    """Builds the rank table: missing ranks first, then the straggler, ranks with faults, and the rest by step."""
     longest = max(computes.values(), default=0.0)
     faults: dict[str, list[str]] = {}
     for incident in incidents:

@@ -14,31 +14,31 @@ from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.web.suite_view import SuiteView
 
 MOST = 64
-"""Pages that are live at a time."""
+"""Maximum number of pages that receive live updates at the same time."""
 INTERVAL = 1.0
-"""Seconds until a page is drawn again; an event of the lighthouse is shown at once."""
+"""Seconds between renders of an open page. A lighthouse event triggers a render immediately."""
 PAUSE = 0.1
-"""Seconds after a change, so that a storm of faults costs little."""
+"""Seconds to pause after sending an update, which limits the cost of a burst of faults."""
 SHARED = 0.5
-"""Seconds for which browsers with the same page share what was drawn for one of them, unless an event arrives."""
+"""Seconds for which a render is reused for all browsers on the same page, unless an event arrives."""
 KEEP_ALIVE = 15
-"""After so many drawings without a change the browser gets a comment, so that a lost connection is noticed."""
+"""Number of unchanged renders after which a keep-alive comment is sent, to detect lost connections."""
 
 Draw = Callable[[], Awaitable[dict[str, str]]]
-"""Returns the HTML of each part, by the id of its element."""
+"""A callback that renders a page and returns the HTML of each region, keyed by element id."""
 
 
 class Drawing(NamedTuple):
-    """The parts of a page, or the wait for them."""
+    """A cached render of a page's regions, which may still be in progress."""
 
     began_at: float
     changed: asyncio.Event
-    """``SuiteView.changed`` at that time. If the suite has another one now, this drawing is out of date."""
+    """The ``SuiteView.changed`` event when rendering began. The render is stale once that event is replaced."""
     parts: asyncio.Future[dict[str, str]]
 
 
 class Streams:
-    """The pages that are open now."""
+    """Manages the Server-Sent Events streams of all open pages."""
 
     def __init__(self, suite: SuiteView) -> None:
         self._suite = suite
@@ -46,13 +46,13 @@ class Streams:
         self._drawings: dict[str, Drawing] = {}
 
     def open(self, page: str, draw: Draw) -> Response:
-        """The changes of the page with this address, until the browser closes it."""
+        """Returns a response that streams updates for the URL ``page`` until the browser disconnects."""
         if self._open >= MOST:
             return PlainTextResponse(f"{MOST} pages are live already: reload this one to see changes", 503)
         return StreamingResponse(self._changes(partial(self.drawn, page, draw)), media_type="text/event-stream")
 
     async def drawn(self, page: str, draw: Draw) -> dict[str, str]:
-        """The parts of a page. Drawing a large suite takes 20 ms, so that is not done for each browser."""
+        """Returns a page's rendered regions. Browsers share the result, since a large cluster takes 20 ms to render."""
         now, changed = asyncio.get_running_loop().time(), self._suite.changed
         known = self._drawings.get(page)
         if known is None or known.changed is not changed or now - known.began_at >= SHARED:

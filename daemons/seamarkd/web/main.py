@@ -1,4 +1,4 @@
-"""``seamark-web``: shows the suite as a web page."""
+"""``seamark-web``: shows the cluster as a web page."""
 
 from __future__ import annotations
 
@@ -20,27 +20,27 @@ from seamarkd.web.token import read_token
 
 log = logging.getLogger(__name__)
 NICENESS = 5
-"""The page runs at a lower priority, so that it takes no processor time from training."""
+"""The nice increment of the web UI, so that it does not take CPU time from training."""
 
 
 @click.command()
-@click.option("--address", help="Where browsers find the page, HOST:PORT. Default: web.address.")
-@click.option("--link", is_flag=True, help="Print the address of the page with the token, and end.")
+@click.option("--address", help="Address on which the web UI listens, HOST:PORT. Default: web.address.")
+@click.option("--link", is_flag=True, help="Print the login URL, which includes the token, and exit.")
 @daemon.options
 def command(
     address: str | None, link: bool, config: Path | None, insecure: bool, log_level: str | None, log_format: str | None
 ) -> None:
-    """Show the nodes, jobs, faults and logs of the suite as a web page, for reading only.
+    """Show the nodes, jobs, faults and logs of the cluster in a read-only web UI.
 
-    On loopback, the user of the suite needs no token, unless web.token_for_all is set. All others log in with the token
+    On loopback, the cluster's owner needs no token, unless web.token_for_all is set. All others log in with the token
     that --link prints.
 
     \b
     Examples:
-      seamark-web                            http://127.0.0.1:29720 on this host, also beside a running suite
+      seamark-web                            http://127.0.0.1:29720 on this host, also if the cluster already runs
       seamark-web --address 0.0.0.0:29720    for other hosts, with the token
       seamark-web --link                     the address for a browser on another host
-      seamark up --roles lighthouse,coordinator,agent,web    the page as a daemon of the suite
+      seamark up --roles lighthouse,coordinator,agent,web    run the web UI as a daemon of the cluster
     """
     chosen = daemon.settings(config, insecure, log_level, log_format, {"web.address": address})
     host, port = web_endpoint(chosen.web.address)
@@ -58,7 +58,7 @@ def command(
         from seamarkd.web.server import WebServer, listen
         from seamarkd.web.suite_view import SuiteView
     except ModuleNotFoundError as error:
-        raise SettingsError([f"{error}: the page needs more packages: pip install 'seamark[web]'"]) from None
+        raise SettingsError([f"{error}: the web UI needs more packages: pip install 'seamark[web]'"]) from None
 
     async def start(context: zmq.Context[Any]) -> daemon.Served:
         os.nice(NICENESS)
@@ -66,15 +66,15 @@ def command(
         suite = SuiteView(context, chosen)
         served = WebServer(listener, application(suite, token, own_names(chosen), token_for_all=token_for_all), suite)
         own = is_loopback(host) and not token_for_all
-        who = "the user of the suite, and to others with the token" if own else "visitors with the token"
-        log.info("%s shows the suite to %s (seamark-web --link)", page_at(chosen.web.address, chosen.agent.host), who)
+        who = "its owner, and to others with the token" if own else "visitors with the token"
+        log.info("%s shows the cluster to %s (seamark-web --link)", page_at(chosen.web.address, chosen.agent.host), who)
         return served
 
     daemon.run("web", chosen, start)
 
 
 def own_names(settings: Settings) -> set[str]:
-    """The names under which browsers may ask for the page."""
+    """Returns the host names that the web UI accepts in a request's Host header."""
     name = socket.gethostname()
     return {name, name.partition(".")[0], settings.agent.host, web_endpoint(settings.web.address)[0]}
 

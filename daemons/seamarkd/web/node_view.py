@@ -1,4 +1,4 @@
-"""What the page of a node shows. Pure."""
+"""Builds the view model of a node's page, without I/O."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ _TONES: dict[str, Tone] = {
 
 
 class NodeView(NamedTuple):
-    """The content of the page."""
+    """The content of a node's page."""
 
     row: NodeRow
     status: NodeStatus
     ranks: dict[str, str]
-    """By job: its ranks on this node."""
+    """Maps each job to a formatted list of its ranks on this node."""
     events: list[tuple[NodeEvent, Tone]]
-    """Newest first."""
+    """The node's events with their severities, newest first."""
 
 
 def node_view(
     name: str, coordinator: CoordinatorStatus, lighthouse: LighthouseStatus | str, events: Sequence[NodeEvent]
 ) -> NodeView | None:
-    """The page of a node with these events, oldest first; None if the coordinator does not know the node."""
+    """Builds a node's page from its ``events`` (oldest first). Returns None if the node is unknown."""
     status = next((node for node in (*coordinator.nodes, *coordinator.absent_nodes) if node.node == name), None)
     if status is None:
         return None

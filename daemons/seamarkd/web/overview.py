@@ -1,4 +1,7 @@
-"""What the overview and the list of nodes show. Pure: the same rules as ``seamark status`` say what is a problem."""
+"""Builds the view models of the overview and the node list, without I/O.
+
+Problems are identified by the same rules as in ``seamark status``.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ SENTENCE_SHOWN = 300
 
 
 class Problem(NamedTuple):
-    """A sentence, and the page that says more."""
+    """A problem message, and the job whose page has the details, if any."""
 
     text: str
     job: str = ""
@@ -40,7 +43,7 @@ class JobLine(NamedTuple):
     step: int
     interruptions: int
     began: float
-    """Unix time of its submission; -1.0 if unknown."""
+    """The Unix time at which the job was submitted, or -1.0 if unknown."""
     sentence: str
     protection: str
 
@@ -56,26 +59,26 @@ class FaultLine(NamedTuple):
 
 
 class Run(NamedTuple):
-    """When the job that has a name now was submitted, and when it failed for good, as Unix times."""
+    """The submission time and final failure time of the latest job with a given name."""
 
     began: float
-    """-1.0 if unknown."""
+    """The Unix time at which the job was submitted, or -1.0 if unknown."""
     failed: float
-    """Infinite if it did not fail."""
+    """The Unix time at which the job failed, or infinity if it has not failed."""
 
 
 class Overview(NamedTuple):
-    """The content of the first page."""
+    """The content of the overview page."""
 
     problems: list[Problem]
     warnings: list[Problem]
-    """About jobs that run, but are slow, stand still, or are less protected than they should be."""
+    """Warnings about running jobs that are slow, stalled, or less protected than they should be."""
     failed: list[Problem]
-    """Jobs that have failed lately: a problem of their users, not of the suite."""
+    """Recently failed jobs. These concern the jobs' users and do not count as cluster problems."""
     title: str
     notes: list[str]
     knows_jobs: bool
-    """The coordinator answers."""
+    """Whether the coordinator responded, so that the job list is available."""
     jobs: list[JobLine]
     more_ended: int
     faults: list[FaultLine]
@@ -91,7 +94,7 @@ def overview(
     faults: Iterable[Fault],
     exposed: Sequence[str] = (),
 ) -> Overview:
-    """The first page; ``exposed`` are addresses that other machines can reach without keys."""
+    """Builds the overview page. ``exposed`` lists the addresses that other machines can reach without keys."""
     report = assess(coordinator, lighthouse, exposed)
     runs = {} if isinstance(coordinator, str) else {job.job: _run(job, coordinator.details) for job in coordinator.jobs}
     capacity = [] if isinstance(coordinator, str) else coordinator.nodes
@@ -127,7 +130,7 @@ def _title(problems: int, warned: int, failed: int) -> str:
     if not (problems or warned or failed):
         return "Everything works"
     parts = [
-        counted(problems, "problem") if problems else "The suite works",
+        counted(problems, "problem") if problems else "The cluster works",
         f"{warned} {'jobs need' if warned > 1 else 'job needs'} a look" if warned else "",
         counted(failed, "failed job") if failed else "",
     ]
@@ -157,15 +160,15 @@ def _job_line(row: JobRow) -> JobLine:
 
 
 def _run(job: JobStatus, details: Mapping[str, JobDetails]) -> Run:
-    """The times of the job that has this name now."""
+    """Returns the submission time and failure time of ``job``."""
     began = details.get(job.job, JobDetails()).submitted_at
     return Run(began, began + job.running_for if began >= 0 and job.state in FAILED_STATES else math.inf)
 
 
 def _fault_lines(faults: Iterable[Fault], runs: Mapping[str, Run]) -> list[FaultLine]:
-    """The faults; equal ones of a job that follow each other are one line, with the time of the last.
+    """Builds the fault list, merging a job's consecutive identical faults into one row with the latest time.
 
-    Those of an earlier job of the same name are left out: the coordinator has forgotten it.
+    Faults of an earlier job with the same name are omitted, because the coordinator no longer knows that job.
     """
     unknown = Run(-1.0, math.inf)
     lines = []

@@ -11,7 +11,7 @@ from seamarkd.common.event_cursor import EventCursor
 
 KEPT = 200
 EXPLAINED = 24
-"""The whole cause is requested for so many of the newest faults. A page shows fewer."""
+"""Number of most recent faults for which the full cause is requested. A page shows fewer than this."""
 
 
 @dataclass(slots=True)
@@ -19,8 +19,8 @@ class Fault:
     """A fault that the lighthouse has published.
 
     Attributes:
-        job: its name.
-        failure: what the lighthouse says about it.
+        job: the name of the affected job.
+        failure: the published failure record.
         at: Unix time; None if it happened before this process knew the lighthouse's clock.
         back_after: seconds until all ranks began the next iteration; None until then.
         asked: whether the coordinator has been asked for the whole cause.
@@ -40,15 +40,15 @@ class Fault:
 
 
 class RecentFaults:
-    """Takes each event once, in whatever order events and snapshots arrive."""
+    """Collects recent faults from lighthouse events and event snapshots, in any order and without duplicates."""
 
     def __init__(self) -> None:
         self._cursor = EventCursor()
         self._faults: dict[tuple[int, str, int], Fault] = {}
-        """By epoch, job and number of the event."""
+        """The faults, keyed by (epoch, job, event number)."""
 
     def newest_first(self) -> list[Fault]:
-        """The faults, those without a time last."""
+        """Returns the faults from newest to oldest, followed by any that have no timestamp."""
         return sorted(self._faults.values(), key=lambda fault: fault.at or 0.0, reverse=True)
 
     def date(self, offset: float) -> None:
@@ -58,11 +58,11 @@ class RecentFaults:
                 fault.at = fault.failure.published_at + offset
 
     def add(self, event: Event, offset: float | None) -> bool:
-        """Takes an event of the subscription.
+        """Processes an event received from the lighthouse subscription.
 
         Args:
             event: the event.
-            offset: what makes a time of the lighthouse's clock a Unix time; None if unknown.
+            offset: seconds to add to a lighthouse timestamp to get Unix time; None if unknown.
 
         Returns:
             Whether events before it are missing, so that a snapshot of the job is needed.
@@ -77,7 +77,7 @@ class RecentFaults:
         return event.sequence > expected
 
     def catch_up(self, snapshot: Snapshot, offset: float | None) -> None:
-        """Takes the events of a job that were missed."""
+        """Processes a job's missed events from an event snapshot."""
         if self._cursor.turn(snapshot.epoch) == "old":
             return
         missed: list[FailureEvent | QuorumEvent] = [*snapshot.failures, *snapshot.quorums]
@@ -91,7 +91,7 @@ class RecentFaults:
         return [fault for fault in self.newest_first()[:EXPLAINED] if fault.is_vague and not fault.asked]
 
     def explain(self, job: str, incidents: Iterable[Incident]) -> bool:
-        """Takes the causes from the coordinator's incidents, which know how each process has ended.
+        """Fills in incomplete causes from the coordinator's incidents, which record how each process exited.
 
         Returns:
             Whether a fault has changed.
@@ -128,5 +128,8 @@ class RecentFaults:
 
 
 def _key(failure: Failure) -> str | float:
-    """What an event and an incident have in common: a process is lost once, and an event is published once."""
+    """Returns the key that matches a failure in an event to the same failure in an incident.
+
+    It is unique because a process is lost only once and an event is published only once.
+    """
     return failure.incarnation if failure.kind == "lost" else failure.published_at

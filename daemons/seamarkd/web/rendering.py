@@ -32,14 +32,14 @@ def day_time(at: float) -> str:
 
 
 def _hours(hours: float) -> str:
-    """``1,234 h``, ``2.5 h``, ``3.1 min`` or ``0``."""
+    """Formats a duration in hours, for example as ``1,234 h``, ``2.5 h``, ``3.1 min`` or ``0``."""
     if hours >= 100:
         return f"{hours:,.0f} h"
     return f"{hours:.1f} h" if hours >= 1 else f"{hours * 60:.1f} min" if hours else "0"
 
 
 def _path(text: str) -> str:
-    """The text as one part of a path."""
+    """Percent-encodes ``text`` for use as one URL path segment."""
     return quote(text, safe="")
 
 
@@ -60,8 +60,9 @@ def whole_page(name: str, content: dict[str, Any]) -> str:
 
 
 def regions(name: str, content: dict[str, Any]) -> dict[str, str]:
-    """The parts of a page that change while it is open, by the id of their element.
+    """Renders a page and returns the HTML of its live regions, keyed by element id.
 
-    In the templates, a part begins with a comment that has this id. Text of others can't contain one, as it is escaped.
+    In the templates, a region starts with an HTML comment that contains the id. Untrusted text is escaped, so it can't
+    contain such a comment.
     """
     return dict(_REGION.findall(whole_page(name, content)))

@@ -19,17 +19,20 @@ from seamarkd.metrics.reading import Finish
 from seamarkd.web.suite_view import SuiteView
 
 CONNECTIONS = 256
-"""Connections at a time; further ones get the answer 503."""
+"""Maximum number of concurrent connections. Further connections get HTTP 503."""
 IDLE = 30
 """Seconds until a connection without a complete request ends."""
 LONGEST_HEAD = 16_384
-"""Bytes of the head of a request."""
+"""Maximum size of a request line and its headers, in bytes."""
 SHUTDOWN_TIMEOUT = 2
-"""Seconds for open requests when the server ends."""
+"""Seconds that in-flight requests get to finish at shutdown."""
 
 
 class _Connection(H11Protocol):
-    """Is closed if no complete request arrives in time. Uvicorn's own timeout begins only after an answer."""
+    """An HTTP connection that closes if no complete request arrives within ``IDLE`` seconds.
+
+    Uvicorn's own timeout starts only after a response.
+    """
 
     _idle_timer: asyncio.TimerHandle | None = None
 
@@ -50,7 +53,7 @@ class _Connection(H11Protocol):
         self._stop()
 
     def _watch(self) -> None:
-        """The next request has to be complete in time. An answer may take as long as it wants."""
+        """Runs the idle timer while a request is awaited or incomplete. Responses have no time limit."""
         if self.conn.their_state not in (h11.IDLE, h11.SEND_BODY):
             self._stop()
         elif self._idle_timer is None:
@@ -65,7 +68,7 @@ class _Connection(H11Protocol):
 class _Server(uvicorn.Server):
     @contextmanager
     def capture_signals(self) -> Iterator[None]:
-        """The daemon handles signals."""
+        """Disables Uvicorn's signal handling, because the daemon installs its own handlers."""
         yield
 
 
@@ -105,12 +108,12 @@ class WebServer:
         return SUCCEEDED
 
     def measure(self) -> Finish:
-        """The page has no metrics."""
+        """Returns a callback that yields an empty reading, because the web UI exports no metrics."""
         return dict
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """The socket of the server.
+    """Creates the web server's listening socket.
 
     Raises:
         SettingsError: another program has the address, or it is not one of this host.

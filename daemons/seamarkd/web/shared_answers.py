@@ -1,4 +1,4 @@
-"""Answers that several browsers share, so that their number does not matter to the daemons."""
+"""Caches daemon replies, so that the load on the daemons does not grow with the number of browsers."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 KEPT = 256
 SHARE = 20
-"""An answer stays valid for this multiple of the time that it took, so that large suites are asked less often."""
+"""A reply stays cached for this multiple of its latency, so that large clusters are queried less often."""
 LONGEST = 5.0
-"""The limit in seconds for that rule, and for how long an error stays valid."""
+"""Maximum seconds for which an error is cached, and to which ``SHARE`` can extend a reply's lifetime."""
 SHOWN_MEANWHILE = 10.0
-"""Seconds for which an old answer is shown while a newer one is on its way."""
+"""Maximum age, in seconds, of a stale reply that is served while it is being refreshed."""
 
 
 class _Answer:
-    """An answer, or the wait for it."""
+    """A cache entry for a pending or completed request."""
 
     def __init__(self, asked: asyncio.Future[Any], valid_for: float, version: Hashable, before: _Answer | None) -> None:
         self.version = version
@@ -30,14 +30,14 @@ class _Answer:
         asked.add_done_callback(self._done)
 
     def is_valid(self, seconds: float) -> bool:
-        """Whether it may be shown; ``seconds`` is how old an answer may be that came at once."""
+        """Returns whether the entry is pending or fresh. ``seconds`` is the lifetime of a reply with no latency."""
         age = self._loop.time() - self._asked_at
         if self.future.done() and not self._succeeded:
             seconds = min(seconds, LONGEST)
         return not self.future.done() or age <= max(seconds, min(LONGEST, SHARE * self._took))
 
     def is_good(self) -> bool:
-        """Whether it may be shown while a newer one is on its way."""
+        """Returns whether the request succeeded recently enough to serve its reply during a refresh."""
         return self._succeeded and self._loop.time() - self._asked_at < SHOWN_MEANWHILE
 
     @property
@@ -45,7 +45,7 @@ class _Answer:
         return self.future.done() and not self.future.cancelled() and self.future.exception() is None
 
     def is_old(self) -> bool:
-        """Whether it is too old to be shown."""
+        """Returns whether the entry is too old to serve and can be evicted."""
         return not self.is_valid(self._valid_for) and not self.is_good()
 
     def _done(self, future: asyncio.Future[Any]) -> None:
@@ -57,7 +57,7 @@ class _Answer:
 
 
 class SharedAnswers:
-    """Asks each question once at a time, and gives the answer to all who ask soon after."""
+    """A short-lived reply cache that coalesces concurrent identical requests."""
 
     def __init__(self) -> None:
         self._answers: dict[Hashable, _Answer] = {}
@@ -65,9 +65,10 @@ class SharedAnswers:
     async def get(
         self, question: Hashable, valid_for: float, ask: Callable[[], Awaitable[T]], version: Hashable = None
     ) -> T:
-        """The answer, which may be ``valid_for`` seconds old. An error is an answer, too.
+        """Returns the reply cached under ``question``, calling ``ask`` if it is missing or has expired.
 
-        If the ``version`` of what is asked for has changed, the daemon is asked again at once.
+        ``valid_for`` is the reply's lifetime in seconds. Exceptions are cached too. A changed ``version`` triggers a
+        new request immediately.
         """
         known = self._answers.get(question)
         if known is None or known.version != version or not known.is_valid(valid_for):

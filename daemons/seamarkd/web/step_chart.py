@@ -1,4 +1,4 @@
-"""The curves of a job's step time and of its steps at risk, with its incidents and moves. Pure."""
+"""Builds the charts of a job's step time and steps at risk, with markers for incidents and moves. Does no I/O."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from seamarkd.views.pace import step_time
 
 WIDTH, HEIGHT = 1_000, 100
 HIGHEST = 5.0
-"""The step time ends at this multiple of the median, so that a step with an evaluation does not flatten the others."""
+"""Cap on the step time axis, as a multiple of the median, so that evaluation steps don't flatten the curve."""
 HEADROOM = 1.1
 RISKS = {
     ON_DISK: ("disk", "all hosts are lost"),
     ON_OTHER_HOST: ("host", "a host is lost"),
     IN_MEMORY: ("memory", "a rank dies"),
 }
-"""By place: the style of its line, and the fault after which the ranks go back to it."""
+"""Maps each storage tier to its line style and to the fault after which ranks resume from that tier."""
 
 
 class Event(NamedTuple):
-    """Something to mark, at a Unix time."""
+    """An event to mark on a chart at the Unix time ``at``."""
 
     at: float
     kind: Literal["fault", "planned", "move"]
@@ -39,22 +39,22 @@ class Line(NamedTuple):
 
 
 class Chart(NamedTuple):
-    """What the template draws, in an area of WIDTH by HEIGHT."""
+    """The data of one chart, in a coordinate system of ``WIDTH`` by ``HEIGHT``."""
 
     lines: list[Line]
     marks: list[tuple[int, Event]]
-    """Each with its distance from the left."""
+    """The events to mark, each with its x coordinate."""
     begins: float
     ends: float
     top: str
     middle: str
     latest: str = ""
     warm: Sequence[tuple[int, int]] = ()
-    """The left end and the width of each time in which a spare was warm."""
+    """The x coordinate and width of each period in which a warm spare was available."""
 
 
 class _TimeAxis:
-    """From the first point of some curves to their last point or event."""
+    """Maps time to x coordinates, from the first point of the curves to the last point or event."""
 
     def __init__(self, curves: Iterable[Sequence[CurvePoint]], events: Iterable[Event]) -> None:
         dates = [point.at for curve in curves for point in curve]
@@ -68,12 +68,12 @@ class _TimeAxis:
         return round(WIDTH * (at - self.begins) / (self.ends - self.begins))
 
     def points(self, curve: Sequence[CurvePoint], height: Callable[[float], float]) -> str:
-        """``height`` turns a value into a share of the chart's height."""
+        """Formats a curve as SVG ``polyline`` points. ``height`` maps a value to a fraction of the chart's height."""
         return " ".join(f"{self.left(one.at)},{HEIGHT * (1 - min(height(one.value), 1)):.1f}" for one in curve)
 
 
 def step_chart(pace: Pace, events: Iterable[Event]) -> Chart | None:
-    """The time of a step, and of its snapshot; None if the steps make no line."""
+    """Builds the chart of step time and snapshot time. Returns None if there are fewer than two points."""
     if len(pace.steps) < 2:
         return None
     axis, times = _TimeAxis([pace.steps, pace.snapshot], events), [step.value for step in pace.steps]
@@ -84,9 +84,9 @@ def step_chart(pace: Pace, events: Iterable[Event]) -> Chart | None:
 
 
 def risk_chart(pace: Pace, events: Iterable[Event]) -> Chart | None:
-    """The steps that each kind of fault would have repeated; None if they make no line.
+    """Builds the chart of how many steps each kind of fault would lose. Returns None without enough points.
 
-    The scale is logarithmic, because the disk is often a thousand steps behind the memory.
+    The scale is logarithmic, because the saved checkpoint is often a thousand steps behind the in-memory snapshot.
     """
     curves = {place: curve for place in RISKS if len(curve := pace.at_risk.get(place, ())) > 1}
     if not curves:

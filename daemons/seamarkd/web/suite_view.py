@@ -1,4 +1,4 @@
-"""What the pages ask the daemons. All browsers together use one connection to each."""
+"""Queries the daemons for the web UI. All browsers share one connection per daemon."""
 
 from __future__ import annotations
 
@@ -52,14 +52,14 @@ from seamarkd.web.recent_faults import Fault, RecentFaults
 from seamarkd.web.shared_answers import SharedAnswers
 
 FRESH = 0.9
-"""Seconds for which a daemon's answer is shown. Pages are drawn again each second."""
+"""Seconds for which a daemon's reply is cached. Open pages are rendered once per second."""
 INCIDENTS_FRESH = 3.0
 ACCOUNTS_FRESH = 60.0
 TIMEOUT = 2.0
 SLOW_TIMEOUT = 5.0
-"""For answers that the coordinator gets from an agent or from its database."""
+"""Timeout, in seconds, for requests that the coordinator serves from an agent or from its database."""
 LOG_ATTEMPTS = 5
-"""How often a piece of a log is requested while the coordinator asks for a pause."""
+"""Maximum number of attempts to read a log chunk while the coordinator is throttling reads."""
 LOGS_FRESH = 30.0
 EXPLAIN_PAUSES = (0.2, 1.0, 3.0)
 """Seconds before each request for the whole cause of new faults, which the coordinator may not know at once."""
@@ -74,13 +74,13 @@ class JobHistory(NamedTuple):
 
     status: JobStatus
     incidents: list[Incident]
-    """With all times on the clock of the lighthouse's host."""
+    """The job's incidents, with all timestamps converted to the clock of the lighthouse's host."""
     dates: dict[int, float]
     """The Unix times of incidents by their numbers, as far as the coordinator knows them."""
 
 
 class SuiteView:
-    """The daemons of a suite, as the page sees them. Must be made on the event loop."""
+    """The web UI's caching client for a cluster's daemons. It must be created on the event loop."""
 
     def __init__(self, context: zmq.Context[Any], settings: Settings) -> None:
         key = settings.key_for_questions()
@@ -93,12 +93,12 @@ class SuiteView:
         self._events = Channel(socket, self._on_event, server=events, one_leader=True)
         self._answers = SharedAnswers()
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}
-        """By what they do, and the job."""
+        """The running background tasks, keyed by (kind of task, job)."""
         self._offset = time.time() - time.monotonic() if on_this_host(settings.lighthouse.address) else None
         self._is_local = self._offset is not None and len(each_address(settings.lighthouse.address)) == 1
-        """The lighthouse has the clock of this host, and will keep it."""
+        """Whether the only lighthouse runs on this host, so that it always shares this host's clock."""
         self.changed = asyncio.Event()
-        """Is set when the next event of the lighthouse arrives, and is then replaced by a new one."""
+        """An ``asyncio.Event`` that is set, and then replaced, when the next lighthouse event arrives."""
         self.faults = RecentFaults()
         self.exposed = exposed(settings)
         self.closed = False
@@ -113,7 +113,7 @@ class SuiteView:
             link.close()
 
     def next_change(self) -> Callable[[float], Awaitable[None]]:
-        """A function that waits for the first event after this call, for so many seconds at most."""
+        """Returns an async function that waits, with a timeout in seconds, for the first event after this call."""
         changed = self.changed
 
         async def wait(timeout: float) -> None:
@@ -124,7 +124,7 @@ class SuiteView:
         return wait
 
     async def statuses(self) -> tuple[CoordinatorStatus | str, LighthouseStatus | str]:
-        """The status of both daemons; in place of a missing answer, the reason."""
+        """Returns the coordinator's and the lighthouse's status, each replaced by an error message if unavailable."""
         coordinator, lighthouse = await asyncio.gather(
             self._coordinator_status(),
             self._answers.get("lighthouse", FRESH, partial(self._lighthouse.status, LighthouseStatus, TIMEOUT)),
@@ -146,7 +146,10 @@ class SuiteView:
         return self.faults.newest_first()
 
     async def explained_faults(self) -> list[Fault]:
-        """As ``latest_faults``, but waits briefly for the causes of older faults. New ones don't wait."""
+        """Returns the faults, newest first, after waiting briefly for the full causes of older faults.
+
+        New faults cause no wait.
+        """
         vague = self.faults.to_explain()
         old = {fault.job for fault in vague if fault.at is not None and time.time() - fault.at > CAUSE_KNOWN_AFTER}
         faults = self.latest_faults()
@@ -155,7 +158,10 @@ class SuiteView:
         return faults
 
     async def job(self, job: str) -> JobHistory:
-        """Raises RefusedError if there is no such job, and UnreachableError."""
+        """Returns a job's status and incidents.
+
+        Raises ``RefusedError`` if there is no such job, and ``UnreachableError`` if the coordinator does not respond.
+        """
         status = await self._job_status(job)
         # There may be a thousand incidents, so they are requested only after a change, or every few seconds while the
         # ranks still report their times for the last one.
@@ -186,26 +192,29 @@ class SuiteView:
         return [on_one_clock(incident) for incident in known.incidents], dates_of(known)
 
     async def node_events(self, node: str) -> list[NodeEvent]:
-        """What has happened to a node, oldest first; nothing if the coordinator does not tell it."""
+        """Returns a node's events, oldest first, or an empty list if the coordinator does not provide them."""
         with suppress(RefusedError, UnreachableError):
             ask = partial(self._coordinator.ask, partial(NodeEventsRequest, node=node), NodeEvents, TIMEOUT)
             return (await self._answers.get(("node", node), FRESH, ask)).events
         return []
 
     async def pace(self, job: str) -> Pace | None:
-        """The step times of a job; None if the coordinator does not tell them."""
+        """Returns a job's step times, or None if the coordinator does not provide them."""
         with suppress(RefusedError, UnreachableError):
             ask = partial(self._coordinator.ask, partial(PaceRequest, job=job), Pace, TIMEOUT)
             return await self._answers.get(("pace", job), FRESH, ask)
         return None
 
     async def logs(self, job: str) -> LogList:
-        """Which logs the job has on all nodes. Raises as ``job``."""
+        """Lists a job's log files on all nodes. May raise ``RefusedError`` or ``UnreachableError``."""
         ask = partial(self._coordinator.ask, partial(ListLogs, job=job), LogList, SLOW_TIMEOUT)
         return await self._answers.get(("logs", job), LOGS_FRESH, ask)
 
     async def log(self, job: str, rank: int, generation: int, offset: int, place: str, most: int) -> LogPiece:
-        """A piece of a rank's log; an offset of -1 means its end. Raises as ``job``."""
+        """Reads a chunk of a rank's log, or its tail if ``offset`` is -1.
+
+        May raise ``RefusedError`` or ``UnreachableError``.
+        """
         make = partial(ReadLog, job=job, rank=rank, generation=generation, offset=offset, place=place, most=most)
 
         async def ask() -> LogPiece:
@@ -214,12 +223,15 @@ class SuiteView:
                 if not piece.pause:
                     return piece
                 await asyncio.sleep(piece.pause)
-            raise UnreachableError("many logs are read now: try again in a moment")
+            raise UnreachableError("too many logs are being read: try again in a moment")
 
         return await self._answers.get(("log", job, rank, generation, offset, place, most), FRESH, ask)
 
     async def accounts(self, since: float) -> Accounts:
-        """The accounts from this day on. Raises as ``job``; a coordinator of an earlier release does not answer."""
+        """Fetches the time accounting records from the Unix time ``since`` onwards.
+
+        May raise ``RefusedError`` or ``UnreachableError``. A coordinator of an earlier release does not respond.
+        """
 
         async def ask() -> Accounts:
             accounts, after = Accounts(since), ""
@@ -235,7 +247,10 @@ class SuiteView:
         return await self._answers.get(("accounts", since), ACCOUNTS_FRESH, ask)
 
     def unix_time(self, moment: float) -> float | None:
-        """The Unix time of a moment of the lighthouse's clock; None if it is not known."""
+        """Converts a timestamp of the lighthouse's clock to Unix time.
+
+        Returns None if the time or offset is unknown.
+        """
         return None if self._offset is None or moment < 0 else moment + self._offset
 
     def _on_event(self, _: bytes, message: Message) -> None:

@@ -1,4 +1,4 @@
-"""What the ranks did with their time in the last weeks, and what faults cost. Pure."""
+"""Builds the view model of how rank time was spent in recent weeks and what faults cost, without I/O."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Day(NamedTuple):
 
 
 class Share(NamedTuple):
-    """A part of the whole, such as a class of time or a cause of faults."""
+    """The hours and percentage attributed to one category, such as a class of time or a cause of faults."""
 
     name: str
     hours: float
@@ -47,7 +47,7 @@ class Share(NamedTuple):
 
 
 class TimeView(NamedTuple):
-    """The content of the page."""
+    """The content of the time accounting page."""
 
     days: list[Day]
     classes: list[Share]
@@ -57,7 +57,7 @@ class TimeView(NamedTuple):
     causes: list[Share]
     hosts: list[Share]
     faults: list[FaultCost]
-    """Newest first."""
+    """The most recent faults and their costs, newest first."""
     more_faults: int
 
 
@@ -68,7 +68,7 @@ def first_day(now: float) -> float:
 
 
 def time_view(accounts: Accounts, now: float) -> TimeView:
-    """The page; ``now`` is the Unix time."""
+    """Builds the time accounting page for the ``DAYS`` days up to the Unix time ``now``."""
     first, known = date.fromtimestamp(first_day(now)), by_day(accounts)
     dates = [(first + timedelta(days=number)).isoformat() for number in range(DAYS)]
     days = [known.get(name, Group(name)) for name in dates]

@@ -1,4 +1,4 @@
-"""The token that visitors from other hosts need, in a file that only the suite's user can read."""
+"""Stores the web UI's login token in a file that only the cluster's owner can read."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from seamarkd.errors import StateError
 
 NAME = "web.token"
 SHORTEST = 20
-"""Characters that a token needs at least. An administrator may write one into the file."""
+"""Minimum token length in characters. It is checked because an administrator may write a custom token."""
 
 
 def read_token(state: Path) -> str:
-    """The token of the suite with this state directory; made at the first call.
+    """Returns the login token stored in the directory ``state``, generating it on first use.
 
     Raises:
         StateError: the file can't be used.
@@ -35,6 +35,6 @@ def read_token(state: Path) -> str:
 
 
 def _make(path: Path) -> None:
-    """Writes a new token. Of two processes that do so at the same time, the first one's stays."""
+    """Generates and writes a new token. If two processes race, the first write wins."""
     with suppress(FileExistsError):
         write(path, f"{secrets.token_urlsafe(32)}\n".encode(), mode=PRIVATE, sync="content", replace=False)

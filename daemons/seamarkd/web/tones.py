@@ -1,4 +1,4 @@
-"""How urgent something is. The pages show it as a colour and a word. Pure."""
+"""Severity levels ("tones"), which the web UI shows as a colour and a word."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from seamarkd.views.status import job_problem
 
 Tone: TypeAlias = Literal["bad", "warn", "good", "quiet"]
 TONES: tuple[Tone, ...] = ("bad", "warn", "good", "quiet")
-"""Worst first."""
+"""All severity levels, most severe first."""
 
 
 def tone_of(job: JobStatus, sentence: str, finished: int) -> Tone:
-    """How urgent the state of a job is, of which so many ranks have finished."""
+    """Returns the severity of a job's state. ``finished`` is the number of ranks that have finished."""
     if job.state in ENDED:
         return "bad" if job.state in FAILED_STATES else "quiet"
     if job.state == "PENDING":

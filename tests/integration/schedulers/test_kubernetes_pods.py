@@ -111,7 +111,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
             for place, name in enumerate(("seamark-head-0", *NODES)):
                 made.start(name, place, spec_of("StatefulSet", name.rpartition("-")[0]))
             lighthouse = made.home / "seamark-head-0/state/state/log/lighthouse.log"
-            wait_for("the head to wait", lambda: lighthouse.exists() and "waits up to 20 s" in lighthouse.read_text())
+            wait_for("the head to wait", lambda: lighthouse.exists() and "waiting up to 20 s" in lighthouse.read_text())
             made.publish_names(0, 1, 2)
             yield made
         finally:

@@ -224,7 +224,7 @@ def test_survivors_do_not_go_on_below_the_minimum(running: Bench) -> None:
     running.now += 31.0
     running.do(running.group.tick(running.now))
     assert running.sent(QuorumAnswer) == []
-    assert "3 of the 4 ranks that it needs are there" in running.group.quorum.reason
+    assert "3 of the 4 required ranks have joined" in running.group.quorum.reason
 
 
 def test_an_old_incarnation_is_refused(running: Bench) -> None:
@@ -684,7 +684,7 @@ def test_a_quorum_waits_for_the_store_whose_host_was_lost() -> None:
     bench.do(bench.group.node_lost(bench.now, "n0", MISSED_HEARTBEATS))
     bench.join(2, 3, generation=1)
     assert len(bench.sent(QuorumAnswer)) == len(members())
-    assert bench.group.quorum.reason == "waits for another TCPStore: node n0, where it was, is gone"
+    assert bench.group.quorum.reason == "waits for another TCPStore: node n0, which hosted it, is gone"
     moved = StoreAddress("10.0.0.2", 29502, "s1")
     bench.do(bench.group.failures.store_lost(bench.now, StoreLost(0, "job", 1, moved, bench.now, "n1")))
     answer = bench.sent(QuorumAnswer)[-1]
@@ -934,7 +934,7 @@ def test_a_new_lighthouse_interrupts_ranks_that_missed_an_iteration_while_cut_of
             spread.start(f"job/{rank}")
     (event,) = spread.published(FailureEvent)
     assert (event.failure.member, event.failure.iteration) == ("job/2", 0)
-    assert event.failure.cause.text == "node n1 was away when iteration 1 began"
+    assert event.failure.cause.text == "node n1 was unreachable when iteration 1 began"
     spread.join(2, 3)
     assert [published.failure.cause.kind for published in spread.published(FailureEvent)] == ["stuck", "joined"]
 

@@ -213,7 +213,7 @@ def test_a_replica_that_has_left_is_refused_when_it_joins() -> None:
     bench.join("a")
     (refusal,) = bench.sent(Refused)
     assert (refusal.code, refusal.request) == ("STALE_GENERATION", 1)
-    assert "make another Manager" in refusal.reason
+    assert "create a new Manager" in refusal.reason
 
 
 def test_leaving_is_acknowledged_however_often_it_is_said() -> None:

@@ -232,7 +232,7 @@ def test_a_host_that_does_not_take_its_keys_is_not_started(cluster: Cluster) -> 
         ("localhost;reboot", "is not a host name"),
         ("localhost slots=$(reboot)", "write key=value"),
         ("localhost slots=many", "must be a number"),
-        ("localhost agents=0", "agents=0 or slots=0 is for a head, beside other hosts that run workers"),
+        ("localhost agents=0", "agents=0 or slots=0 is for a head node only, and another host must run workers"),
         ("localhost\n127.0.0.2 agents=0", "line 2: agents=0 or slots=0 is for a head"),
         ("localhost\n127.0.0.2 slots=0", "line 2: agents=0 or slots=0 is for a head"),
         ("localhost slot=3", "line 1: there is no key slot"),

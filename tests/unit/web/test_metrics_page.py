@@ -162,7 +162,7 @@ def test_a_port_in_use_is_reported_once_and_tried_again(
 
     class Waiting(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
-            if "can't offer metrics" in record.getMessage():
+            if "can't serve metrics" in record.getMessage():
                 reported.set()
 
     handler = Waiting()
@@ -178,7 +178,7 @@ def test_a_port_in_use_is_reported_once_and_tried_again(
                 assert "seamark_build_info" in get(url)
     finally:
         page_module.log.removeHandler(handler)
-    assert caplog.text.count(f"agent.metrics: 127.0.0.1:{port}: can't offer metrics") == 1
+    assert caplog.text.count(f"agent.metrics: 127.0.0.1:{port}: can't serve metrics") == 1
 
 
 def test_silent_clients_take_no_more_than_their_share() -> None:

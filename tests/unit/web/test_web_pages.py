@@ -140,7 +140,7 @@ def test_a_job_that_has_become_slower_says_so_and_is_no_problem() -> None:
 
 
 def test_a_job_that_failed_is_no_problem_of_the_suite() -> None:
-    for count, title in ((1, "The suite works, 1 failed job"), (5, "The suite works, 5 failed jobs")):
+    for count, title in ((1, "The cluster works, 1 failed job"), (5, "The cluster works, 5 failed jobs")):
         failed = [job(f"broken-{number}", state="FAILED", result="no data") for number in range(count)]
         html = whole_page("overview.html", {"view": overview(coordinator(*failed), lighthouse(), [])})
         Balanced(html)
@@ -400,5 +400,5 @@ def test_an_open_page_of_times_changes_and_its_sums_are_made_once(monkeypatch: p
 def test_a_job_that_needs_a_look_is_not_under_everything_works(trouble) -> None:
     view = overview(coordinator(job("fine", notes=["a note"]), job(**trouble)), lighthouse(), [])
     Balanced(whole_page("overview.html", {"view": view}))
-    assert view.title == "The suite works, 1 job needs a look"
+    assert view.title == "The cluster works, 1 job needs a look"
     assert [(line.name, line.tone) for line in view.jobs] == [("train", "warn"), ("fine", "good")]
