@@ -21,7 +21,7 @@ def test_it_resumes_below_another_launcher(tmp_path, plain):
 
 
 def test_the_same_command_resumes_from_the_emergency_checkpoint(tmp_path, plain):
-    assert "on the disk is step" in train_with_faults(tmp_path, "term:8", CUSTOM_LOOP, code=143)
+    assert "newest saved state is step" in train_with_faults(tmp_path, "term:8", CUSTOM_LOOP, code=143)
     train_with_faults(tmp_path, "term:8", CUSTOM_LOOP)
     assert check_same_training(tmp_path / "out", plain) == [0]
 

@@ -107,7 +107,7 @@ def check_tracked_jobs(release: str, wheel: Path, tmp_path: Path, stack: ExitSta
     node = made.status()["coordinator"]["members"]["moving"][1]["node"]
     made.command("drain", node, "--reason", "a drill")
     # On a busy machine, the job trains for up to two minutes while the other node imports its modules.
-    wait_for("the reason", lambda: "has another Seamark than this job began with" in moving.text(), 240.0)
+    wait_for("the reason", lambda: "Seamark code than this job started with" in moving.text(), 240.0)
     finish(moving, changed=True)
 
     for run in before:

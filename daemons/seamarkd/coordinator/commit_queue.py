@@ -32,9 +32,9 @@ from seamarkd.coordinator.model.effects import (
 from seamarkd.coordinator.shards.records import ShardChanges
 
 MAX_ANSWERS = 10_000
-"""Answers that are kept for peers that repeat their requests. The oldest are dropped first."""
+"""Maximum number of queued answers to requests that peers retry. The oldest are dropped first."""
 LATEST = (DrainNode, JobStatus, PrepareJob, Roster, ShardAnswer, SnapshotRequest, StoreLost, Welcome)
-"""A later message of such a type replaces an earlier one to the same peer about the same job."""
+"""Message types for which only the latest message per peer and job needs to be sent."""
 REPEATED_REQUESTS = (Acknowledged, JobStatus, ShardAnswer)
 """Answers to requests that the peer repeats."""
 

@@ -91,15 +91,15 @@ from seamarkd.coordinator.model.job import Job, JobRecord, restored, slots_by_no
 from seamarkd.coordinator.shards.records import SavedShards
 
 LEASE_TIMEOUT = 60.0
-"""Seconds without a beat after which a node's leases end, even if the lighthouse has not reported its loss."""
+"""Seconds without a heartbeat after which a node's leases end, even if the lighthouse has not reported its loss."""
 SILENT = 1.0
-"""Seconds without a beat of a node; it sends one every half second."""
+"""Seconds without a heartbeat after which a node counts as silent. Nodes send one every half second."""
 LATE = 5.0
-"""If there are more seconds between two ticks, this daemon or its host was stopped for a while."""
+"""A gap between two ticks longer than this many seconds means that this daemon or its host was paused."""
 
 
 class Coordinator:
-    """All jobs and nodes.
+    """The coordinator's state machine, which dispatches messages to handlers and returns their effects.
 
     Args:
         epoch: rises with each start of the daemon; the upper half of its request numbers.
@@ -109,7 +109,7 @@ class Coordinator:
         cluster: the shared state.
         history: the states of all nodes, also of lost ones. The shell keeps it in the database.
         quarantine: takes bad hosts out of use.
-        jobs, nodes: those of the cluster.
+        jobs, nodes: aliases of ``cluster.jobs`` and ``cluster.nodes``.
         accounts: what the ranks do with their time. The shell keeps it in the database.
         begin: (now, route, request, earlier) begins a job after ``LoadPreviousRun``.
         copied: (now, result) handles the result of a copy of a job's database.
@@ -143,7 +143,7 @@ class Coordinator:
         self.accounts = Accounts()
         inventory = self.inventory = Inventory(cluster, nodes, lifecycle, self._take_over)
         self.heads: Callable[[], list[HeadStatus]] = list
-        """Returns the heads of the suite, if there are several."""
+        """Returns the heads of the cluster, if there are several."""
         self._users = users
         self.begin = users.begin
         self.copied = copies.handle
@@ -198,7 +198,10 @@ class Coordinator:
         }
 
     def handle(self, now: float, route: bytes, message: Message, guest: str = "") -> list[Effect]:
-        """The effects of a message. ``guest`` is the user of a shared suite who sent it; empty for the suite's own."""
+        """Handles a message and returns its effects.
+
+        ``guest`` is the guest user of a shared cluster who sent it, or empty for the cluster's owner.
+        """
         effects = self._handle(now, route, message, guest)
         self._account(now, message)
         return effects
@@ -237,7 +240,8 @@ class Coordinator:
     def foreign(self, node: str, message: Message) -> bool:
         """Whether a message of this node is about a job that does not use the node, or about another node's worker.
 
-        A guest of a shared suite has the name of the guest's node, and may send messages about all of the guest's jobs.
+        A guest of a shared cluster has the name of the guest's node, and may send messages about all of the guest's
+        jobs.
         """
         if isinstance(message, Roster):
             return not self.inventory.has_asked(node)
@@ -254,13 +258,13 @@ class Coordinator:
         return not uses_node(job, node)
 
     def status(self, now: float, request: int) -> CoordinatorStatus:
-        """The status for users. The shell adds the fields about its process."""
+        """Returns the cluster status shown to users. The shell fills in the fields about the daemon's process."""
         known = self._users.status(now, request)
         decided = [known_job for known_job in known.jobs if known_job.job not in self.inventory.jobs]
         return replace(known, jobs=[*decided, *self.inventory.statuses(now)], heads=self.heads())
 
     def all_silent(self, now: float, but: Collection[str]) -> bool:
-        """Whether there are nodes ``but`` these, and none of them has sent a beat lately."""
+        """Whether all nodes outside ``but`` have stopped sending heartbeats. False if there are no such nodes."""
         others = self.nodes.keys() - but
         return bool(others) and all(now - self.nodes[name].last_beat > SILENT for name in others)
 
@@ -284,7 +288,7 @@ class Coordinator:
         return self._nodes.drain(now, route, order)
 
     def _node_left(self, now: float, job: Job, report: NodeLeft) -> list[Effect]:
-        """A node starts no worker of this job: it drains, or its workers ended when the host rebooted."""
+        """Handles a node that starts no workers for the job, because it is draining or its host has rebooted."""
         node = self.nodes.get(report.node)
         if node is not None and node.draining:
             return self._failures.node_lost(now, job, report.node)
@@ -318,7 +322,7 @@ class Coordinator:
         return self._lifecycle.end(now, job, "FAILED", report.reason)
 
     def _shard_progress(self, now: float, route: bytes, request: CompleteShard | CheckpointShard) -> list[Effect]:
-        """Completed shards and batches are the progress of a job with independent ranks."""
+        """Handles a shard completion or checkpoint, which counts as progress for a job with independent ranks."""
         job = self.jobs.get(request.job)
         if job is None or job.shards is None or not job.spec.independent:
             return self._shards.handle(now, route, request)
@@ -346,7 +350,7 @@ class Coordinator:
                 self._take_over(now, kept, incidents, None)
 
     def _take_over(self, now: float, kept: JobRecord, incidents: list[Incident], shards: SavedShards | None) -> Job:
-        """Goes on with a job of an earlier coordinator."""
+        """Rebuilds a job from the record of an earlier coordinator and takes control of it."""
         job = self.jobs[kept.spec.name] = restored(now, kept, incidents)
         job.request = self.cluster.next_request()
         if job.state not in ENDED:
@@ -363,7 +367,7 @@ class Coordinator:
         return job
 
     def restored_at(self, now: float) -> None:
-        """Everything is restored. From now on, nodes have ``NODE_SILENT`` seconds to introduce themselves."""
+        """Marks the end of the restore. Nodes then have ``NODE_SILENT`` seconds to register."""
         self.cluster.started_at, self.cluster.settles_at = now, now + NODE_SILENT
 
     def restore_shards(self, now: float, job: str, saved: SavedShards) -> None:
@@ -376,7 +380,7 @@ class Coordinator:
     # --- shutdown of the host --------------------------------------------------------------------------------
 
     def suspend(self, now: float) -> list[Effect]:
-        """The host shuts down: all workers save a checkpoint, and the next coordinator starts them again."""
+        """Suspends all jobs for a host shutdown. Workers save a checkpoint, and the next coordinator restarts them."""
         self.cluster.suspended = True
         self._shards.hold = SUSPENDED
         return self._lifecycle.suspend_all(now)

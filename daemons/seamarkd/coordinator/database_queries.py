@@ -30,20 +30,23 @@ from seamarkd.errors import DatabaseFileError
 log = logging.getLogger(__name__)
 
 MAX_WAITING = 10_000
-"""Queries that may wait. A client without an answer repeats its query."""
+"""Maximum number of queued queries. A client whose query is dropped retries it."""
 
 Query: TypeAlias = ShardsRequest | DatasetsRequest | DecisionsRequest | ReportRequest
 
 
 class DatabaseQueries:
-    """Queries that wait. They run one at a time, because commits use the same thread."""
+    """A queue of database queries. They run one at a time, because commits use the same thread."""
 
     def __init__(self, database: Store, disk: ThreadPoolExecutor, send: Callable[[Message, bytes], object]) -> None:
         self._database = database
         self._disk = disk
         self._send = send
         self.waiting: dict[tuple[bytes, str, bool], tuple[Query, bool]] = {}
-        """By client: its latest query, and its latest one about accounts; and whether it has release 0.1.0."""
+        """Each client's latest query, and whether the client runs release 0.1.0.
+
+        Report queries have a separate entry.
+        """
         self._running = False
 
     def add(self, route: bytes, query: Query, *, first_release: bool = False) -> None:

@@ -13,7 +13,7 @@ from seamarkd.coordinator.storage.head_copies import write
 
 
 def main(backup: str, directory: str, name: str) -> int:
-    """Writes a copy. If that fails, the last line of stderr says why."""
+    """Copies a database backup to ``directory`` and returns the exit code. Errors go to the last line of stderr."""
     try:
         write(Path(backup), Path(directory), name)
     except OSError as error:

@@ -31,7 +31,7 @@ from seamarkd.runtime.unexpected import report_unexpected
 log = logging.getLogger(__name__)
 
 DISK_RETRY = 1.0
-"""If the disk is full or read-only: seconds until this process ends, so that it is started again."""
+"""Seconds to wait before exiting, in order to be restarted, when the disk is full or read-only."""
 
 
 class _Served:

@@ -21,7 +21,7 @@ SHARD_STATES = ("pending", "leased", "done", "quarantined", "failed")
 
 
 def measure(coordinator: Coordinator, now: float) -> Reading:
-    """All values but those that only the shell knows."""
+    """Returns the coordinator's metrics, except for the values that only the shell knows."""
     jobs = [job for job in coordinator.jobs.values() if job.state not in ENDED]
     return {**_nodes(coordinator), **_jobs(jobs, now), **_each_job(jobs, now), **_history(coordinator)}
 
@@ -84,7 +84,7 @@ def _each_job(jobs: list[Job], now: float) -> Reading:
 
 
 def _wanted(job: Job) -> int:
-    """Ranks that have finished are not missed."""
+    """Returns how many ranks the job should have running, not counting finished or discarded ranks."""
     return max(0, max(job.spec.min_ranks, len(job.slots)) - len(job.finished | job.discarded))
 
 

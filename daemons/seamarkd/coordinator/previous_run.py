@@ -19,7 +19,7 @@ from seamarkd.coordinator.storage.store import Store
 
 
 async def load_previous_run(database: Store, disk: ThreadPoolExecutor, request: SubmitJob) -> PreviousRun | None:
-    """The previous run; None if there was none.
+    """Loads the previous run with the submitted job's name, or returns None if there was none.
 
     Raises:
         DatabaseFileError, OSError, sqlite3.Error: the previous run can't be read, or copies can't be written to the

@@ -96,7 +96,7 @@ STOP_POLL = 0.05
 END_PATIENCE = 5.0
 """Seconds after an unexpected exception until the followers of a job that it ends are told in any case."""
 REPORT_INTERVAL = 3.0
-"""Seconds in which several reports are made from the same records."""
+"""Seconds for which further report requests reuse the stored accounts instead of saving them again."""
 SHORTEN_FROM = 1_000
 """Number of effects waiting for a commit from which the queue is shortened."""
 SHORT_OUTAGE = 30.0
@@ -107,7 +107,7 @@ UNCOMMITTED = (BeatAnswer, Decisions, Incidents, ListLogs, LogList, LogPiece, No
 
 
 class CoordinatorShell:
-    """A coordinator that serves.
+    """Runs the coordinator's state machine with real sockets, timers and a database.
 
     Args:
         context: the process's ZeroMQ context.
@@ -115,7 +115,7 @@ class CoordinatorShell:
         lighthouse, events: the lighthouse's two addresses.
         database: the durable state, from which jobs are restored.
         authenticator: checks TCP peers and has the key for the lighthouse; None accepts all peers.
-        guests: the other users of a shared suite; None if it is not shared.
+        guests: the other users of a shared cluster; None if it is not shared.
         copies: the directory for copies of the database (``coordinator.copies``); empty for none.
     """
 
@@ -185,17 +185,19 @@ class CoordinatorShell:
         self._tidied_at = self._reported_at = -math.inf
         """When old accounts were deleted, and when all accounts were stored for a report."""
         self._saving_accounts = asyncio.Lock()
-        """One save at a time: the records of a failed one must not replace newer ones."""
+        """Serializes saves of the accounts, so that the records of a failed save can't replace newer ones."""
         self._commits = 0
         self._closing = False
         self._first_release_followers: deque[bytes] = deque(maxlen=1_000)
-        """The latest commands of release 0.1.0 that have asked for a job's status. Each asks every few seconds."""
+        """Routes of recent release 0.1.0 clients that follow a job. Each repeats its request every few seconds."""
         self._notifying: dict[str, asyncio.TimerHandle] = {}
         self._notified_at = 0.0
         self._timer = self._loop.call_later(TICK, self._tick)
 
     async def leave(self, patience: float) -> None:
-        """The host shuts down: all workers save a checkpoint and stop. The next coordinator starts them again.
+        """Suspends all jobs for a host shutdown, and closes.
+
+        Workers save a checkpoint, and the next coordinator restarts them.
 
         Results that arrive within ``patience`` seconds are stored.
         """
@@ -232,7 +234,7 @@ class CoordinatorShell:
         self._database.close()
 
     def failed(self, job: str, why: str) -> None:
-        """Ends the starts that an unexpected exception of this process concerns (``runtime/unexpected.py``)."""
+        """Aborts the job starts affected by an unexpected exception in this process (``runtime/unexpected.py``)."""
         jobs = self.core.jobs
         first_starts = [name for name, job in jobs.items() if job.generation <= 0 and job.state != "PENDING"]
         for name in jobs.keys() & ([job] if job else first_starts):
@@ -242,7 +244,10 @@ class CoordinatorShell:
             self._perform(self.core.handle(time.monotonic(), b"", PrepareFailed(0, name, why, unexpected=True)))
 
     def _give_up(self, job: Job, why: str, followers: list[bytes]) -> None:
-        """The cause of the exception may also keep this coordinator from ending the job, or from saying so."""
+        """Sends an unexpected exception's message directly to the followers of the job that it has failed.
+
+        Its cause may also keep the coordinator from ending the job normally, or from reporting that.
+        """
         if job.result == why:
             for route in followers:
                 self._requests.send(Refused(0, "BAD_REQUEST", why, job.spec.name), route)
@@ -363,7 +368,7 @@ class CoordinatorShell:
         self._perform(self.core.copied(time.monotonic(), result))
 
     async def _forget_node(self, route: bytes, request: ForgetNode, effects: list[Effect]) -> None:
-        """Answers only when the change is stored."""
+        """Stores the removal of a node, and answers the request only afterwards."""
         error = await self._save_nodes()
         self._perform([Send(route, Refused(request.request, "READ_ONLY", error))] if error else effects)
 

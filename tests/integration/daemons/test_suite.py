@@ -285,7 +285,7 @@ def test_a_job_with_names_and_variables_that_are_no_utf8(cluster: Suite, tmp_pat
     assert done.returncode == 1, done
     assert "FileNotFoundError" in done.stdout + done.stderr
     cluster.command("run", "--preload", "none", str(_touch(tmp_path)))
-    assert "name is printable" in cluster.command("run", "--name", os.fsdecode(city), str(script), code=78)
+    assert "must be printable" in cluster.command("run", "--name", os.fsdecode(city), str(script), code=78)
     assert "reason may have 200 characters" in cluster.command("drain", "--reason", 300 * "x", "agent-0", code=None)
 
 

@@ -70,7 +70,7 @@ def test_another_node_goes_on_with_the_shards_of_a_lost_one(
         wait_for("its end", lambda: slurm.job(job)["JobState"] not in ("PENDING", "RUNNING", "COMPLETING"))
         text = (tmp_path / "n2.out").read_text()
         assert slurm.job(job)["ExitCode"] == "0:0", text
-        assert "goes on with the previous run of this name" in " ".join(text.split())
+        assert "resumes the previous run of this name" in " ".join(text.split())
         slurm.start_node("n1")
     after = done()
     assert len(after) == SHARDS

@@ -101,7 +101,7 @@ def killed_and_started_again(work: Work, kills: int, seed: int) -> None:
         kill_all(run)
     with work.last() as run:
         assert run.finish() == 0, run.text() + run.logs()
-        assert "goes on with the previous run of this name (failed)" in " ".join(run.text().split())
+        assert "resumes the previous run of this name (failed)" in " ".join(run.text().split())
     work.check()
 
 

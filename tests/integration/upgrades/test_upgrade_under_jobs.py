@@ -104,7 +104,7 @@ def test_jobs_keep_their_seamark_through_an_upgrade_unless_they_move_to_a_node_w
     assert paused(moving, 25) == before[moving]
     node = made.status()["coordinator"]["members"]["moving"][1]["node"]
     made.command("drain", node, "--reason", "a drill")
-    wait_for("the reason", lambda: "has another Seamark than this job began with" in moving.text())
+    wait_for("the reason", lambda: "Seamark code than this job started with" in moving.text())
     wait_for("the old ranks to end", lambda: not any(map(lives, before[moving])))
     finish(moving, changed=True)
     wait_for("the copies to be removed", lambda: not list(made.state.glob("agents/*/jobs/*.code")))

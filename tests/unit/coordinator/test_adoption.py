@@ -104,7 +104,7 @@ def test_a_rank_that_ended_and_was_not_replaced_has_finished() -> None:
 
 
 @pytest.mark.parametrize(
-    ("state", "words"), [("RUNNING", "it ended after the copy"), ("PENDING", "may have run since")]
+    ("state", "words"), [("RUNNING", "the job ended after that backup"), ("PENDING", "may have run since")]
 )
 def test_a_job_that_no_node_has_gets_a_final_state_that_says_why(state: State, words: str) -> None:
     found = ended_unseen(record(state, books="/share"), ", and b did not answer", 9.0, {"a"})

@@ -131,7 +131,7 @@ def test_three_faults_replace_the_processes_and_the_fourth_ends_the_job(causes: 
     training = Training()
     assert training.until_given_up(*causes, steps=3) == 4
     assert (training.job.state, training.job.generation) == ("FAILED", 1)
-    assert training.job.result == f"4 faults without getting further, also in new processes; first cause: {named}"
+    assert training.job.result == f"4 faults without progress, also in new processes; first cause: {named}"
 
 
 def test_the_traceback_of_the_first_exception_is_shown() -> None:
@@ -244,7 +244,7 @@ def test_a_fault_that_repeats_in_a_job_that_gets_further_is_named_in_a_notice() 
     for step in (1, 2, 3):
         assert training.job.notice == ""
         training.fail(raised(), saved_step=10 * step)
-    assert "comes again and again: rank 1 raised TypeError: no, at t.py:7 in train." in training.job.notice
+    assert "keeps recurring: rank 1 raised TypeError: no, at t.py:7 in train." in training.job.notice
 
 
 def test_the_status_says_when_ranks_only_restart() -> None:

@@ -136,7 +136,7 @@ def test_no_new_rank_gets_the_slots_of_a_job_that_is_left_alone() -> None:
     assert "job" not in head.core.jobs
     (shown,) = head.core.status(head.now, 1).jobs
     assert (shown.job, shown.state, shown.alive) == ("job", "RUNNING", 2)
-    assert "a, b have different states of it" in shown.notice
+    assert "a, b disagree on the job's submission or generation" in shown.notice
     assert "seamark cancel job" in shown.notice
     assert {node.node: node.used for node in head.core.status(head.now, 1).nodes} == {"a": 1, "b": 1}
     head.send("user", SubmitJob(1, job_spec("other", nproc_per_node=2), "o"))
@@ -183,7 +183,7 @@ def test_requests_are_deferred_while_the_nodes_are_asked() -> None:
     assert head.send("user", SubmitJob(1, job_spec("new"), "n")) == [], "the command asks again"
     assert head.send("user", FollowJob(2, "unknown")) == []
     (status,) = sent(head.send("user", FollowJob(3, "job")), JobStatus)
-    assert (status.state, status.sentence) == ("RUNNING", "asks the nodes whether it runs")
+    assert (status.state, status.sentence) == ("RUNNING", "asks the nodes whether the job is still running")
     exited = WorkerExited(4, "job", 0, "job/0", "i", 0, False, True, False, "", "/log", [], 0)
     assert head.send("a", exited) == [], "the agent repeats it until the job is taken over"
     head.hello("a")

@@ -56,7 +56,7 @@ def test_another_seamark_restarts_all_ranks_once_with_new_keepers_and_costs_no_r
     bench = begun("a", "a")
     assert report(bench, "n1", asks="b") == []
     assert [order.final for order in bench.told(StopWorkers)] == [True, True]
-    assert "node n1 has another Seamark than this job began with" in bench.job.notes[0]
+    assert "node n1 has different Seamark code than this job started with" in bench.job.notes[0]
     assert report(bench, "n1", asks="b") == []
     assert bench.said == []
     bench.all_stopped()

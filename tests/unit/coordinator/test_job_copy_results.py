@@ -39,7 +39,7 @@ def test_a_shared_suite_refuses_to_write_copies_for_a_guest() -> None:
     (answer,) = Coordinator(1).handle(0.0, b"o", SubmitJob(1, SPEC, "a", books="/books"), "user-7")
     assert isinstance(answer, Send)
     assert isinstance(answer.message, Refused)
-    assert answer.message.reason.startswith("--books: a shared suite writes no copies")
+    assert answer.message.reason.startswith("--books: a shared cluster writes no copies")
 
 
 def test_a_job_is_shown_as_ended_only_after_its_last_copy() -> None:

@@ -249,7 +249,7 @@ def test_min_healthy_counts_nodes_or_ranks(group: str, restarted: bool) -> None:
     bench = wide(2, policy="min-healthy", worker_group=group)
     bench.exit(0, 1)
     assert bench.job.state == "RUNNING"
-    assert ("1 worker group goes on" if group == "node" else "3 worker groups go on") in bench.job.sentence
+    assert ("1 worker group continues" if group == "node" else "3 worker groups continue") in bench.job.sentence
     bench.exit(3, 1)
     assert bench.job.state == ("RESTARTING" if restarted else "RUNNING")
     assert bench.job.process_restarts == int(restarted)

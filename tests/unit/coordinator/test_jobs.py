@@ -639,7 +639,7 @@ def test_the_exit_of_one_rank_on_a_draining_node_leaves_the_others_alive() -> No
     [
         ({"name": "n" * 181}, "180 bytes at most"),
         ({"argv": ["x" * (8 << 20)]}, "are allowed"),
-        ({"min_nodes": 1_000, "max_nodes": 1_000, "nproc_per_node": 100}, "100,000 ranks of this job are more than"),
+        ({"min_nodes": 1_000, "max_nodes": 1_000, "nproc_per_node": 100}, "(world size 100,000) of this job are more"),
     ],
 )
 def test_a_job_whose_roster_does_not_fit_into_a_message_is_refused(change: dict[str, Any], why: str) -> None:
@@ -677,8 +677,10 @@ def test_the_status_names_ranks_that_have_finished() -> None:
 
 
 def test_a_starting_job_says_whether_it_waits_for_the_import_of_torch() -> None:
-    assert Bench(preload=["numpy", "torch"]).job.sentence == "starts the keepers (they import torch) and the store"
-    assert Bench(preload=[]).job.sentence == "starts the keepers and the store"
+    assert Bench(preload=["numpy", "torch"]).job.sentence == (
+        "starts the fork servers (they import torch) and the TCPStore"
+    )
+    assert Bench(preload=[]).job.sentence == "starts the fork servers and the TCPStore"
 
 
 def test_a_job_that_may_use_only_some_nodes_names_them_while_it_waits() -> None:

@@ -51,7 +51,7 @@ def lines_of(bench: Bench, command: str = "") -> list[str]:
 
 LAST = TrainingReport("/d", 20, 21)
 NONE = "no finished step is lost"
-OPEN = "13 finished steps are lost: the last save, of step 20, was not completed"
+OPEN = "13 finished steps are lost: the emergency checkpoint of step 20 was not completed"
 
 
 @pytest.mark.parametrize(
@@ -69,7 +69,7 @@ OPEN = "13 finished steps are lost: the last save, of step 20, was not completed
     ],
 )
 def test_the_lines_name_the_step_the_loss_and_the_command(reports: list[Report], step: int, loss: str) -> None:
-    expected = [f"the newest state on the disk is step {step} in /d", loss, f"{GOES_ON}: seamark run t.py"]
+    expected = [f"the newest saved state is step {step} in /d", loss, f"{GOES_ON}: seamark run t.py"]
     assert lines_of(stopping([*begins(), *reports]), "seamark run t.py") == expected
 
 
@@ -80,7 +80,7 @@ def test_each_training_counts_its_own_steps() -> None:
 
 def test_a_training_without_a_directory_loses_all_steps() -> None:
     lines = lines_of(stopping([TrainingReport(""), ends(7)]))
-    assert lines == [NOTHING_KNOWN, "7 finished steps are lost: the training has no directory"]
+    assert lines == [NOTHING_KNOWN, "7 finished steps are lost: the run has no checkpoint directory"]
 
 
 def test_a_job_without_steps_says_nothing() -> None:
@@ -90,7 +90,7 @@ def test_a_job_without_steps_says_nothing() -> None:
 def test_a_success_that_has_removed_its_directory_has_lost_nothing() -> None:
     bench = stopping([*begins(), SaveReport("/d", -1, found=True), ends(30)])
     bench.job.outcome = "SUCCEEDED"
-    assert lines_of(bench) == ["Seamark keeps no state of this job on the disk"]
+    assert lines_of(bench) == ["Seamark keeps no saved state of this job"]
 
 
 def test_a_save_counts_when_the_job_is_back_in_the_queue() -> None:

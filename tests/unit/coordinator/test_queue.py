@@ -26,7 +26,7 @@ def test_a_small_job_does_not_take_the_slots_that_an_earlier_one_waits_for() -> 
     submit(bench, "large", nproc_per_node=8)
     submit(bench, "small")
     assert started(bench) == ["job"]
-    assert bench.core.jobs["small"].sentence == "waits for its turn, after large"
+    assert bench.core.jobs["small"].sentence == "waits in the queue behind large"
     cancel(bench, "job")
     assert started(bench) == ["large"]
     cancel(bench, "large")

@@ -60,7 +60,7 @@ def test_the_job_of_another_user_waits_for_its_turn() -> None:
     assert submit(core, "a", ALICE, nproc_per_node=3)[1]
     assert submit(core, "b", ALICE, nproc_per_node=2)[1] == []
     assert submit(core, "c", BOB, nproc_per_node=1)[1] == []
-    assert core.jobs["c"].sentence == "waits for its turn, after b"
+    assert core.jobs["c"].sentence == "waits in the queue behind b"
 
 
 def test_a_job_that_could_never_run_is_refused_with_the_cure() -> None:

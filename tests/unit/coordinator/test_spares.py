@@ -232,7 +232,7 @@ def test_agents_of_earlier_releases_get_no_new_message_and_still_get_the_ranks()
 def test_a_drain_lets_the_ranks_stay_until_the_next_node_is_ready() -> None:
     bench = Cluster(free=2)
     assert bench.drain("n1") == (
-        "job job: ranks 2, 3 move to n3 as soon as that has imported the job's modules; the job trains until then"
+        "job job: ranks 2, 3 move to n3 once that node has imported the job's modules; the job trains until then"
     )
     assert bench.sent(KeepWarm).keys() == {"n3"}
     assert not bench.ordered("move")
@@ -285,9 +285,9 @@ NOWHERE = "have nowhere to go, because no other node has 2 free slots: the job"
 @pytest.mark.parametrize(
     ("free", "changes", "sentence"),
     [
-        (0, {}, f"{NOWHERE} stands still until one has, or until seamark undrain n1"),
-        (0, {"min_nodes": 1}, f"{NOWHERE} goes on with 1 node"),
-        (1, {"min_nodes": 1, "policy": "min-healthy"}, "end, and the job goes on with 1 node (--restart-policy"),
+        (0, {}, f"{NOWHERE} is paused until one has, or until seamark undrain n1"),
+        (0, {"min_nodes": 1}, f"{NOWHERE} continues with 1 node"),
+        (1, {"min_nodes": 1, "policy": "min-healthy"}, "end, and the job continues with 1 node (--restart-policy"),
         (1, {"env": {"SEAMARK_WARM_NODES": "0"}}, "move to n2"),
     ],
 )

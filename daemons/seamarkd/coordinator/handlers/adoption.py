@@ -1,7 +1,7 @@
-"""What becomes of a job after the coordinator was restored from a copy: pure rules.
+"""Pure rules that decide what happens to each job after the coordinator is restored from a backup.
 
-The copy may be older than the end of one job and the start of another, so the nodes decide what runs. A job is taken
-over only if all that they say fits together. Otherwise it is left alone, because a wrong roster would end its ranks.
+Jobs may have ended or started since the backup, so the nodes are the authority on what is running. A job is adopted
+only if all their reports agree. Otherwise it is left unmanaged, because a wrong roster would kill its ranks.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ SETTLE_TIME = 10.0
 PATIENCE = 30.0
 """Seconds after which a job that runs is taken over without the nodes that are still missing."""
 ABSENCE_PATIENCE = 300.0
-"""Seconds after which a job that no node has told of counts as ended, although nodes are missing."""
+"""Seconds after which a job that no node has reported counts as ended, even if some nodes have not answered."""
 ENDED_UNSEEN = "no node has it any more"
-"""Start of the result of a job whose end the copy does not have."""
+"""Prefix of the result of a job whose end is not recorded in the backup."""
 
 
 class OpenJob(Struct):
-    """A job that is not decided yet, or left alone.
+    """A job that a restored coordinator has not decided on yet, or has left unmanaged.
 
-    ``record``, ``incidents`` and ``shards`` are those of the copy, if it has the job.
+    ``record``, ``incidents`` and ``shards`` come from the backup, if it contains the job.
     """
 
     since: float
@@ -38,16 +38,16 @@ class OpenJob(Struct):
     incidents: list[Incident] = field(default_factory=list)
     shards: SavedShards | None = None
     rosters: dict[str, Roster] = field(default_factory=dict)
-    """By node: what its agent has told."""
+    """The roster that each node's agent has reported."""
     mute: dict[str, set[str]] = field(default_factory=dict)
-    """By node: members whose agent can't tell the roster."""
+    """Running members by node, for nodes whose agent is too old to report a roster."""
     user: str = ""
     left_alone: str = ""
     """Why the coordinator does not control this job."""
 
 
 class Decision(NamedTuple):
-    """What becomes of the job, and why, as a part of a sentence."""
+    """The decision about a job after a restore, with its reason as a sentence fragment."""
 
     kind: Literal["wait", "adopt", "ended", "leave"]
     why: str = ""
@@ -59,15 +59,15 @@ def newest_roster(job: OpenJob) -> Roster | None:
 
 
 def decide(job: OpenJob, heard: Set[str], waited: float) -> Decision:
-    """What becomes of the job.
+    """Decides whether to adopt the job, mark it as ended, leave it unmanaged, or wait for more reports.
 
     Args:
         job: what the copy and the nodes say about it.
-        heard: the nodes that have told all their jobs.
-        waited: seconds since the coordinator began to ask, or since the first node told of the job if that was later.
+        heard: the nodes that have reported all their jobs.
+        waited: seconds since the coordinator began to ask, or since the first node reported the job if that was later.
     """
     if waited < SETTLE_TIME:
-        return Decision("wait", "asks the nodes whether it runs")
+        return Decision("wait", "asks the nodes whether the job is still running")
     newest = newest_roster(job)
     missing = sorted(_nodes_of(newest, job.record) - heard)
     runs = bool(present_members(job))
@@ -82,12 +82,12 @@ def decide(job: OpenJob, heard: Set[str], waited: float) -> Decision:
         (roster.submission, roster.generation) != (newest.submission, newest.generation)
         for roster in job.rosters.values()
     ):
-        return Decision("leave", f"{listed(sorted(job.rosters))} have different states of it")
+        return Decision("leave", f"{listed(sorted(job.rosters))} disagree on the job's submission or generation")
     places = {slot.member: slot.node for slot in newest.slots}
     if any(places.get(member) != node for node, roster in job.rosters.items() for member in roster.present):
         return Decision("leave", f"some of its ranks run on other nodes than {listed(sorted(job.rosters))} agree on")
     if any(roster.spec != newest.spec for roster in job.rosters.values()):
-        return Decision("leave", f"{listed(sorted(job.rosters))} have different programs for it")
+        return Decision("leave", f"{listed(sorted(job.rosters))} disagree on the job's command or options")
     if newest.policy == "min-healthy" and _gone(job, newest):
         return Decision("leave", "it is not known which of its ranks have finished and which have failed")
     return Decision("adopt")
@@ -106,22 +106,26 @@ def _gone(job: OpenJob, newest: Roster) -> list[str]:
 
 
 def present_members(job: OpenJob) -> set[str]:
-    """The members that have a worker, as far as the nodes have told."""
+    """Returns the members that have a running worker, according to the nodes' reports."""
     return {member for roster in job.rosters.values() for member in roster.present}.union(*job.mute.values())
 
 
 def assigned_gpus(job: OpenJob) -> dict[str, list[str]]:
-    """The job's GPUs by node. Each node is believed about its own, because an older agent tells none at all."""
+    """Returns the job's GPUs by node.
+
+    Each node's report is used for its own GPUs only, because older agents report no GPUs.
+    """
     known = newest_roster(job) or job.record
     told = {node: roster.gpus[node] for node, roster in job.rosters.items() if node in roster.gpus}
     return (known.gpus if known is not None else {}) | told
 
 
 def adopted(job: OpenJob, now: float) -> JobRecord:
-    """The record with which the coordinator goes on. A rank that has ended without a replacement has finished.
+    """Builds the record under which the coordinator adopts a job.
 
-    The program of a job that the copy has is that of the copy. Another job runs only on the nodes that told of it: a
-    node's key does not allow to start programs on other nodes.
+    A rank that exited without a replacement counts as finished. If the backup contains the job, its command comes from
+    the backup. Any other job is restricted to the nodes that reported it, because a node's key does not authorize
+    starting programs on other nodes.
     """
     newest = newest_roster(job)
     if newest is None:
@@ -177,11 +181,14 @@ def adopted(job: OpenJob, now: float) -> JobRecord:
 
 
 def ended_unseen(record: JobRecord, why: str, now: float, leftovers: Set[str]) -> JobRecord:
-    """The final record of a job that no node has. ``leftovers`` are nodes that may have a keeper or a store of it."""
+    """Builds the final record of a job that no node is running.
+
+    ``leftovers`` are nodes that may still have its fork server or TCPStore.
+    """
     what = (
-        "it waited when the copy was made from which the coordinator was restored, and may have run since"
+        "the coordinator was restored from a backup in which the job was still queued; it may have run since"
         if record.state == "PENDING"
-        else "it ended after the copy was made from which the coordinator was restored, or was lost with its nodes"
+        else "the coordinator was restored from a backup; the job ended after that backup, or was lost with its nodes"
     )
     result = f"{ENDED_UNSEEN}{why}: {what}. If it has not done its work, submit it again"
     return replace(

@@ -1,6 +1,6 @@
 """Handles workers that have ended and nodes that are lost: asks the policy, and carries out its verdict.
 
-``policy.py`` has the table. Restarts are charged to the job's budget here, and a job that gets no further is given
+``policy.py`` has the table. Restarts are charged to the job's budget here, and a job that makes no progress is given
 up (``restart_limits.py``).
 """
 
@@ -38,7 +38,7 @@ class Failures:
         self._lifecycle = lifecycle
 
     def worker_ended(self, now: float, job: Job, report: WorkerExited) -> list[Effect]:
-        """A worker of the present generation has ended on its own."""
+        """Handles the exit of a current-generation worker that was not ordered to stop."""
         rank = report.member.rpartition("/")[2]
         # On a draining node, exit code 0 may only mean that the worker was asked to end.
         nothing_left = job.spec.independent and job.shards is not None and job.shards.finished
@@ -64,7 +64,7 @@ class Failures:
             if process is None or process.incarnation != report.replacement:
                 # Otherwise this report is late, and the replacement runs already.
                 job.sentence = f"rank {rank} {how}; a replacement joins"
-            # Independent ranks each meet a mistake of the script alone. With the wrapper, the other ranks go on.
+            # Independent ranks each hit a script error on their own. With the wrapper, the other ranks continue.
             if job.spec.independent and (hopeless := _can_not_start(now, job, report)):
                 return self._lifecycle.end(now, job, "FAILED", f"rank {rank} {how}, {hopeless}")
             return [persist(job)]
@@ -81,32 +81,32 @@ class Failures:
         return self._apply_policy(now, job, "worker-failed", why, asked=report.status in TERMINATED)
 
     def loop_hangs(self, now: float, job: Job, why: str) -> list[Effect]:
-        """The ranks hang outside of the wrapper, so only new processes help."""
+        """Restarts all workers after a hang outside the wrapper, where an in-process restart is not possible."""
         job.hangs = True
         return self.charged_restart(now, job, why)
 
     def progressed(self, now: float, job: Job, at: float = math.inf) -> list[Effect]:
-        """Forgets faults and restarts before a checkpoint, which was made ``at`` this time or now."""
+        """Records a checkpoint made at time ``at`` (default: now). Earlier faults and restarts no longer count."""
         job.progress.saved(job.progress.run_at(at, run_of(job, job.iteration)))
         return self.renew_budget(now, job, at)
 
     def renew_budget(self, now: float, job: Job, before: float) -> list[Effect]:
-        """Forgets the restarts before this time, and tells the nodes."""
+        """Refunds the restarts charged before the time ``before``, and sends the nodes their new allowance."""
         if job.budget.renew(before) and job.state == "RUNNING":
             return self._cluster.update_nodes(now, job)
         return []
 
     def tick(self, now: float, job: Job) -> list[Effect]:
-        """An hour without a fault counts as progress of a running job that shows none."""
+        """Treats an hour without a fault as progress, for a running job that does not report progress."""
         began = max(job.generation_started_at, job.iteration_started_at, *job.budget.spent[-1:])
         return self.progressed(now, job) if job.progress.shows_nothing and now - began >= LONG_RUN else []
 
     def if_no_further(self, now: float, job: Job) -> list[Effect]:
-        """Replaces all processes, or ends the job, if its restarts get no further."""
+        """Replaces all processes, or ends the job, if it keeps restarting without making progress."""
         match job.progress.verdict(now, job.generation) if job.state == "RUNNING" else "go-on":
             case "replace":
                 cause, job.log_tail = first_cause(job)
-                return self.charged_restart(now, job, f"restarts in process get no further: {cause}")
+                return self.charged_restart(now, job, f"in-process restarts make no progress: {cause}")
             case "end":
                 return self.end_unless_checkpointed(now, job, no_further(job))
             case _:
@@ -134,7 +134,10 @@ class Failures:
         return self.end_unless_checkpointed(now, job, f"{why}, and {tried}{first}")
 
     def start_interrupted(self, now: float, job: Job, why: str) -> list[Effect]:
-        """An unexpected exception of a daemon concerns this job. A job that runs or stops does not depend on it."""
+        """Retries or fails a job's start after an unexpected exception in a daemon.
+
+        A job that is past its start, or is stopping, is not affected.
+        """
         if job.state == "STARTING" and job.generation > 0:
             # The job has started before, so another try may succeed.
             return self.charged_restart(now, job, why)
@@ -153,15 +156,16 @@ class Failures:
         if not job.spec.max_restarts or not job.spec.checkpoint_dir:
             return self._lifecycle.end(now, job, "FAILED", result)
         job.provisional_result = result
-        return self._lifecycle.restart(now, job, f"{result}; ends, unless there is a new checkpoint")
+        return self._lifecycle.restart(now, job, f"{result}; the job fails unless a new checkpoint is found")
 
     def node_lost(
         self, now: float, job: Job, node: str, drains: str = "", *, cut_off: str = "", charged: bool = True
     ) -> list[Effect]:
-        """A node of the job is lost, or will be because it ``drains`` for this reason.
+        """Handles a job's loss of a node, or its upcoming loss if ``drains`` gives a reason for draining.
 
-        ``cut_off`` is a sentence about a node that lives, but can't reach the others. ``charged`` tells whether a
-        restart of all workers counts for ``--max-restarts``; that after ``cut_off`` does not.
+        ``cut_off`` explains the loss of a node that is alive, such as one that can't reach the others. ``charged`` says
+        whether a restart of all workers counts against ``--max-restarts``. It never counts after a drain or with
+        ``cut_off``.
         """
         if job.state == "STARTING" and node not in self._cluster.nodes and now < self._cluster.settles_at:
             # This coordinator has just started, and the node's agent may not have found it yet.
@@ -184,7 +188,7 @@ class Failures:
         return [*effects, *self._without_node(now, job, node, members, why, charged=charged, asked=bool(draining))]
 
     def host_rebooted(self, now: float, job: Job, node: str) -> list[Effect]:
-        """The node is back without the job's processes. The job is not charged for the power loss of its host."""
+        """Handles a node that has rebooted and lost the job's processes, without charging the job a restart."""
         if job.spec.policy != "min-healthy":
             return self.node_lost(now, job, node, charged=False)
         if job.state != "RUNNING":
@@ -238,14 +242,14 @@ class Failures:
                 return self._lifecycle.fill(now, job, why)
             case "restart":
                 if job.spec.policy == "min-healthy":
-                    why += f"; {groups} {'is' if is_one else 'are'} well, fewer than {health.groups_needed}"
+                    why += f"; {groups} {'is' if is_one else 'are'} healthy, fewer than {health.groups_needed}"
                 drains = self._cluster.drains(job)
                 fault = not (asked or drains)
                 if charged and not drains:
                     return self.charged_restart(now, job, why, notice=unwrapped(job), after_fault=fault)
                 return self._lifecycle.restart(now, job, f"{why}; all workers are restarted", after_fault=fault)
             case _:
-                job.sentence = f"{why}; {groups} {'goes' if is_one else 'go'} on" if why else job.sentence
+                job.sentence = f"{why}; {groups} {'continues' if is_one else 'continue'}" if why else job.sentence
                 return [persist(job)]
 
 

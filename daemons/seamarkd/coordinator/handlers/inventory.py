@@ -1,4 +1,4 @@
-"""After the coordinator was restored from a copy: asks the nodes which jobs run, and gives each job a state.
+"""Finds out which jobs are running after the coordinator is restored from a backup, by asking the nodes.
 
 Jobs that are not decided yet, or left alone, are not among the cluster's jobs, so no other part acts on them. Their
 slots are reserved. Reports about undecided jobs get no acknowledgement, so the agents repeat them until the job is
@@ -81,18 +81,18 @@ class Inventory:
         self._ended_in_copy: set[str] = set()
         """Submissions that had ended in the copy. A newer job may have their name."""
         self._unseen: dict[str, OpenJob] = {}
-        """Jobs that count as ended because no node had them. A node may still come with one."""
+        """Jobs marked as ended because no node reported them. A late node may still report such a job."""
 
     def begin(self, now: float, *, first: bool = True) -> None:
-        """The database was once a copy: from now on, nodes are asked for their jobs.
+        """Starts asking nodes for their jobs, because the database was restored from a backup.
 
-        ``first``: no coordinator has asked yet. Later ones take new jobs at once.
+        ``first`` is true if no coordinator has asked since the restore. Later coordinators accept new jobs immediately.
         """
         self._cluster.asks_for_jobs = True
         self._began, self._is_first = now, first
 
     def keep(self, now: float, record: JobRecord, incidents: list[Incident]) -> None:
-        """Keeps a job of the copy until it is decided."""
+        """Holds a job from the backup until the nodes' reports show whether it is still running."""
         if record.state in ENDED:
             self._ended_in_copy.add(record.submission)
             return
@@ -101,12 +101,15 @@ class Inventory:
     # --- what the nodes tell ---------------------------------------------------------------------------------
 
     def has_asked(self, node: str) -> bool:
-        """Whether this node was asked for its jobs and has not told all yet. No other node may send a roster."""
+        """Whether this node was asked for its jobs and has not finished reporting.
+
+        Only such nodes may send a roster.
+        """
         known = self._cluster.nodes.get(node)
         return self._cluster.asks_for_jobs and known is not None and not known.told_jobs
 
     def told(self, now: float, route: bytes, roster: Roster) -> list[Effect]:
-        """An agent tells a job of its node."""
+        """Records an agent's report of a job on its node."""
         node = self._cluster.node_at(route)
         if node is None or not self.has_asked(node):
             return []
@@ -122,7 +125,7 @@ class Inventory:
         return []
 
     def _is_new(self, known: Job, roster: Roster) -> bool:
-        """Whether a node runs a job that does not run as far as the copy tells."""
+        """Whether the roster shows running ranks for a job that the coordinator has as queued or ended."""
         if not roster.present:
             return False
         if known.state == "PENDING":
@@ -134,7 +137,7 @@ class Inventory:
         )
 
     def _unknown(self, now: float, known: Job | None, roster: Roster, user: str) -> OpenJob:
-        """A job of which a node is the first to tell, with what the copy has of it."""
+        """Returns the ``OpenJob`` for a job that is reported for the first time, with any data from the backup."""
         unseen = self._unseen.pop(roster.job, None)
         if unseen is not None and unseen.record is not None and unseen.record.submission == roster.submission:
             unseen.since = now
@@ -145,7 +148,10 @@ class Inventory:
         return OpenJob(now, user=user)
 
     def _end_other_ranks(self, known: Job, node: str, roster: Roster) -> list[Effect]:
-        """A node that was away has ranks of a job that runs elsewhere or was submitted again. No rank may run twice."""
+        """Stops stale ranks on a returning node, so that no rank runs twice.
+
+        They belong to a job that now runs elsewhere or was resubmitted.
+        """
         same = (roster.submission, roster.generation) == (known.submission, known.generation)
         has_place = known.state not in ENDED and any(slot.node == node for slot in known.slots)
         if same or not roster.present or has_place:
@@ -154,7 +160,7 @@ class Inventory:
         return self._cluster.stop_leftovers(known, node)
 
     def _started(self, now: float, route: bytes, report: WorkerStarted) -> None:
-        """An agent of an older release tells no rosters, but repeats which workers run."""
+        """Records a running worker from an older agent, which reports its workers but no rosters."""
         node = self._cluster.node_at(route)
         if node is None or not self._cluster.has_told(now, node) or self._cluster.nodes[node].told_jobs:
             return
@@ -165,7 +171,7 @@ class Inventory:
     # --- what others ask -------------------------------------------------------------------------------------
 
     def concerns(self, now: float, message: Message, name: str) -> bool:
-        """Whether a message about the job with this name is for ``handle``.
+        """Whether a message about job ``name`` must go to ``Inventory.handle`` instead of the usual handler.
 
         A job that has ended in the copy may run again: a command that follows it must not get the earlier result.
         """
@@ -177,11 +183,11 @@ class Inventory:
         return self.asks(now) and (known is None or (known.state in ENDED and isinstance(message, FollowJob | StopJob)))
 
     def asks(self, now: float) -> bool:
-        """Whether any job may still turn up, so that no new one begins."""
+        """Whether the coordinator is still waiting for nodes to report jobs. No new job is accepted until then."""
         return self._is_first and now < self._began + SETTLE_TIME
 
     def handle(self, now: float, route: bytes, message: Any) -> list[Effect]:
-        """Answers a message about such a job. A sender without an answer asks again."""
+        """Handles a message about an undecided or unmanaged job. Senders that get no answer retry."""
         if isinstance(message, WorkerStarted):
             self._started(now, route, message)
         job = self.jobs.get(message.job)
@@ -202,7 +208,7 @@ class Inventory:
         return []
 
     def _exited(self, name: str, job: OpenJob, member: str) -> None:
-        """A rank of a job that is left alone has ended."""
+        """Removes an exited rank from an unmanaged job."""
         for node, roster in job.rosters.items():
             job.rosters[node] = replace(roster, present=[name for name in roster.present if name != member])
         for members in job.mute.values():
@@ -210,7 +216,7 @@ class Inventory:
         self._put(name, job)
 
     def _stop(self, now: float, route: bytes, job: OpenJob, request: StopJob) -> list[Effect]:
-        """A user ends a job that may run on its nodes."""
+        """Cancels an undecided or unmanaged job, which may still be running on its nodes."""
         if newest_roster(job) is None and job.record is None:
             order = StopWorkers(0, request.job, 0, STOP_GRACE, final=True)
             stops = [effect for node in job.mute for effect in self._cluster.to_node(node, order)]
@@ -221,12 +227,12 @@ class Inventory:
         return [*ended, Send(route, status(taken, now, request.request))]
 
     def foreign(self, guest: str, message: Message) -> bool:
-        """Whether a request of a guest of a shared suite is about another user's job."""
+        """Whether a request of a guest of a shared cluster is about another user's job."""
         job = self.jobs.get(getattr(message, "job", ""))
         return job is not None and isinstance(message, OF_USERS) and job.user != guest
 
     def statuses(self, now: float) -> list[JobStatus]:
-        """The jobs for ``seamark status``."""
+        """Returns the status of each undecided or unmanaged job, for ``seamark status``."""
         return [replace(self._status(now, name, job, 0), log_tail=[]) for name, job in self.jobs.items()]
 
     def _status(self, now: float, name: str, job: OpenJob, request: int) -> JobStatus:
@@ -289,7 +295,9 @@ class Inventory:
     def _adopt(self, now: float, name: str, job: OpenJob) -> list[Effect]:
         taken = self._take(now, name, job, adopted(job, now))
         known = job.record is not None and job.record.submission == taken.submission
-        log.info("the nodes run this job, and the coordinator goes on with it", extra={"job": name, "in_copy": known})
+        log.info(
+            "the nodes run this job, and the coordinator has taken control of it", extra={"job": name, "in_copy": known}
+        )
         # The nodes report their workers when they introduce themselves, and get the roster.
         self._nodes.ask_again({slot.node for slot in taken.slots} | {taken.store_node})
         ask = ToLighthouse(SnapshotRequest(self._cluster.next_request(), name))
@@ -306,7 +314,7 @@ class Inventory:
         job.shards = None
         ended = self._take(now, name, job, ended_unseen(record, why, now, job.rosters.keys()))
         log.warning("no node has this job, so it has ended", extra={"job": name})
-        # A keeper or a TCPStore may be left.
+        # A fork server or a TCPStore may be left.
         stops = [effect for node in sorted(job.rosters) for effect in self._cluster.stop_leftovers(ended, node)]
         return [persist(ended), *stops]
 
@@ -317,7 +325,7 @@ class Inventory:
         self._reserve(name)
 
     def _reserve(self, name: str) -> None:
-        """Keeps the slots and GPUs of a job from others while it is open."""
+        """Reserves the slots and GPUs of an undecided or unmanaged job, or releases them once it is decided."""
         job = self.jobs.get(name)
         places: dict[str, int] = {}
         self._cluster.reserved_gpus.pop(name, None)

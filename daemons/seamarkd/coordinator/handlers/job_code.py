@@ -13,14 +13,14 @@ from seamarkd.coordinator.model.restart_limits import Run
 
 
 class CodeReports:
-    """Lets a node's ranks join a job, or restarts the job with new keepers; and tells the user of changed files."""
+    """Admits a node's ranks to a job or restarts the job with new fork servers, and warns about changed files."""
 
     def __init__(self, cluster: Cluster, lifecycle: Lifecycle) -> None:
         self._cluster = cluster
         self._lifecycle = lifecycle
 
     def reported(self, now: float, job: Job, report: JobCode) -> list[Effect]:
-        """A report counts only from a node that has ranks of the present generation."""
+        """Handles a node's report of the code it runs. Ignored unless the node has ranks of the current generation."""
         if report.generation != job.generation or report.node not in slots_by_node(job) or job.new_keepers:
             return []
         before = len(job.notes), len(job.code)
@@ -51,7 +51,10 @@ class CodeReports:
         return self._cluster.to_node(report.node, CodeAccepted(report.job, report.asks))
 
     def _restart(self, now: float, job: Job, why: str) -> list[Effect]:
-        """The job is not charged for an upgrade, nor for earlier faults, which mixed releases may have caused."""
+        """Restarts the job on the installed Seamark, and resets its restart budget.
+
+        Neither the upgrade nor earlier faults are charged, because mixed releases may have caused those faults.
+        """
         job.budget.renew()
         job.progress.got_further(Run(job.generation + 1, 0))
         add_note(job.notes, why)

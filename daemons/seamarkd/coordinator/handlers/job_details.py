@@ -12,11 +12,11 @@ from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.job import Job, slots_by_node
 
 HOLDERS = 8
-"""Jobs in the answer, those with the most slots first."""
+"""Maximum number of slot-holding jobs listed for a queued job. Jobs with the most slots come first."""
 
 
 EXPLAINED = 50
-"""Waiting jobs for which the holders are looked up, in the order of their submission."""
+"""Maximum number of queued jobs whose slot holders are looked up, in submission order."""
 
 
 def details_of_all(cluster: Cluster, now: float) -> dict[str, JobDetails]:
@@ -32,7 +32,7 @@ def _details(job: Job) -> JobDetails:
 
 
 def _finished(job: Job) -> list[str]:
-    """The members that have a slot, but need none any more."""
+    """Returns the finished or discarded members that still hold a slot."""
     done = job.finished | job.discarded if job.state not in ENDED else set()
     return [slot.member for slot in job.slots if slot.member in done] if done else []
 
@@ -49,7 +49,7 @@ def _sizes(cluster: Cluster, job: Job) -> dict[str, int]:
 
 def _holders(cluster: Cluster, job: Job, lacks: Collection[str]) -> list[SlotHolder]:
     """The jobs that use slots of these nodes, those with the most slots first."""
-    # The nodes of a shared suite are all on one host, and share its slots.
+    # The nodes of a shared cluster are all on one host, and share its slots.
     is_shared = any(node.user for node in cluster.nodes.values())
     holders = [
         SlotHolder(other.spec.name, count, other.placed_at)

@@ -93,7 +93,7 @@ TRANSITIONS: dict[State, dict[Event, State]] = {
     "ABORTED": {},
     "CANCELLED": {},
 }
-"""By state and event: the next state."""
+"""The job state machine: maps a state and an event to the next state."""
 
 
 def change_state(job: Job, event: Event, cause: str) -> None:
@@ -150,7 +150,7 @@ class Lifecycle:
             in_turn, earlier = free_in_turn(cluster, now, job, free)
             slots = place(job.spec, in_turn, cluster.links)
             if slots is None:
-                job.sentence = f"waits for its turn, after {listed(earlier)}"
+                job.sentence = f"waits in the queue behind {listed(earlier)}"
                 return []
         before = set(slots_by_node(job))
         if slots is None:
@@ -188,24 +188,24 @@ class Lifecycle:
             return [*effects, *self._start_generation(now, job)]
         job.store, job.store_node = StoreAddress(), ""
         imports = " (they import torch)" if "torch" in job.spec.preload else ""
-        job.sentence = f"starts the keepers{imports} and the store"
+        job.sentence = f"starts the fork servers{imports} and the TCPStore"
         job.request = cluster.next_request()
         prepare = [effect for node in nodes for effect in self.prepare(job, node)]
         return [*effects, persist(job), *prepare, *cluster.notify_followers(job)]
 
     def _take_nodes(self, job: Job, nodes: Collection[str]) -> None:
-        """The job has got slots on these nodes. A warm keeper there is its own from now on."""
+        """Assigns the job GPUs on nodes where it just got slots, and takes over its warm fork servers there."""
         assign(self._cluster, job, nodes)
         if job.warm.keys() & nodes:
             job.warm = {node: state for node, state in job.warm.items() if node not in nodes}
             job.warm_review_at = -1.0
 
     def prepare(self, job: Job, node: str) -> list[Effect]:
-        """Tells a node to start the job's keeper. The first node of the job also starts the TCPStore."""
+        """Tells a node to start the job's fork server. The first node of the job also starts the TCPStore."""
         return self._cluster.to_node(node, PrepareJob(job.request, job.spec, store=node == job.slots[0].node))
 
     def store_ready(self, now: float, job: Job, report: StoreReady) -> list[Effect]:
-        """The job's TCPStore listens, so the workers can start."""
+        """Starts the workers once the job's TCPStore is listening."""
         if job.state != "STARTING":
             return []
         job.next_store_node = ""
@@ -237,9 +237,10 @@ class Lifecycle:
         return [persist(job), *released, *self._cluster.announce(now, job), *self._cluster.notify_followers(job)]
 
     def run_if_all_started(self, job: Job) -> list[Effect]:
-        """A job that starts runs once each slot has a process: the last one has started, or its node is lost.
+        """Moves a starting job to RUNNING once every slot has a process.
 
-        For a job that runs, this notes that the ranks which have moved are started.
+        That happens when the last worker starts, or when its node is lost. For a running job, records that the moved
+        ranks have started.
         """
         if job.state == "RUNNING" and job.started_placement < job.placement and _moved_ranks_run(job):
             job.started_placement = job.placement
@@ -289,7 +290,7 @@ class Lifecycle:
                 return []
 
     def fill(self, now: float, job: Job, why: str) -> list[Effect]:
-        """Gives ranks without a slot one on another node. The workers that live restart in process.
+        """Places ranks that have no slot on other nodes. The surviving workers restart in process.
 
         The lighthouse is also told when no node has room, so that it stops waiting for these ranks.
         """
@@ -333,7 +334,10 @@ class Lifecycle:
         return self._stop_workers(now, job, final=True)
 
     def suspend_all(self, now: float) -> list[Effect]:
-        """The coordinator's host shuts down: workers save a checkpoint, and the next coordinator starts them again."""
+        """Stops all active jobs because the coordinator's host is shutting down.
+
+        Workers save a checkpoint, and the next coordinator restarts them.
+        """
         effects: list[Effect] = []
         for job in self._cluster.jobs.values():
             if job.state in ("STARTING", "RUNNING", "RESTARTING"):
@@ -370,12 +374,15 @@ class Lifecycle:
         return [*effects, *cluster.notify_followers(job)]
 
     def _may_answer(self, now: float, node: str) -> bool:
-        """False for a lost node. A coordinator that has just started may not have heard from all others yet."""
+        """Whether the node may still answer: it is registered, or this coordinator has only just started."""
         return node in self._cluster.nodes or now < self._cluster.settles_at
 
     @staticmethod
     def stop_order(job: Job) -> StopWorkers:
-        """The order to the nodes of a job that stops or restarts. A repeated order is the same."""
+        """Builds the ``StopWorkers`` order for a job that is stopping or restarting.
+
+        Repeated calls give the same order.
+        """
         ends = job.state == "STOPPING"
         abort = job.result if ends and job.outcome == "ABORTED" else ""
         return StopWorkers(
@@ -390,7 +397,7 @@ class Lifecycle:
         )
 
     def workers_stopped(self, now: float, route: bytes, report: WorkersStopped) -> list[Effect]:
-        """A node has stopped its workers of a job."""
+        """Handles a node's confirmation that it has stopped a job's workers."""
         job = self._cluster.jobs.get(report.job)
         if job is None:
             return []
@@ -447,7 +454,10 @@ class Lifecycle:
         return self.start(now, job)
 
     def _close_incident(self, now: float, job: Job) -> bool:
-        """All workers are gone. If no incident says why, this makes one. False if it was closed before."""
+        """Closes the incident after all workers have exited, creating one if none explains the restart.
+
+        Returns False if the incident was already closed.
+        """
         cause = root_cause(now, job, job.interruption) if job.interruption is not None else None
         job.interruption, incidents = None, job.incidents
         is_missing = not incidents.is_open and (cause is not None or incidents.ended_generation < job.generation)
@@ -514,7 +524,7 @@ def _moved_ranks_run(job: Job) -> bool:
 
 
 def _may_write(job: Job) -> bool:
-    """Whether the present stop may have to write the job's newest snapshot from the memory of its hosts."""
+    """Whether the current stop may have to write the job's newest snapshot from the memory of its hosts."""
     is_final = job.state == "STOPPING" or job.new_keepers
     return is_final and job.outcome != "SUCCEEDED" and bool(job.tracked or job.trainings or job.disks)
 
@@ -533,7 +543,7 @@ LAST_COPY_TIMEOUT = 20.0
 
 
 class CopyResults:
-    """Handles the results of the copies of all jobs."""
+    """Handles the results of copying job records to their ``--books`` directories."""
 
     def __init__(self, cluster: Cluster, lifecycle: Lifecycle) -> None:
         self._cluster = cluster
@@ -559,7 +569,7 @@ class CopyResults:
         return self._cluster.notify_followers(job)
 
     def tick(self, now: float) -> list[Effect]:
-        """Gives up last copies that take too long."""
+        """Stops waiting for the final copy of an ended job after ``LAST_COPY_TIMEOUT`` seconds."""
         effects: list[Effect] = []
         for job in self._cluster.jobs.values():
             if job.copying_since >= 0 and now - job.copying_since > LAST_COPY_TIMEOUT:

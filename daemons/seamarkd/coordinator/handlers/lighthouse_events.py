@@ -53,11 +53,11 @@ from seamarkd.coordinator.model.node_states import begins_fault
 from seamarkd.coordinator.model.restart_limits import Fault
 
 SAME_FAULTS_SHOWN = 3
-"""Equal faults in a row after which the user is told."""
+"""Number of identical consecutive faults after which the user is warned."""
 MOST_MISSED = 20
-"""Restarts in process that get an incident afterwards, if their events were lost with a lighthouse."""
+"""Maximum number of incidents created retroactively for in-process restarts whose lighthouse events were lost."""
 WAITING_SHOWN = 3.0
-"""Seconds of waiting for a quorum after which the job's sentence says so."""
+"""Seconds of waiting for a quorum after which the job's status line shows the wait."""
 STORE_UNREACHABLE = "StoreUnreachableError"
 """The exception of a rank that finds no TCPStore; part of the text of the failure's cause."""
 STORE_PATIENCE = 45.0
@@ -138,7 +138,10 @@ class LighthouseEvents:
         return effects
 
     def _in_order(self, now: float, job: Job, event: Event) -> list[Effect]:
-        """Order matters: a quorum closes the incident of the failure before it."""
+        """Handles an event in sequence, or requests a snapshot if events are missing.
+
+        Order matters, because a quorum closes the incident of the preceding failure.
+        """
         position = self._cursor.position(event.job)
         if event.sequence <= position:
             return []
@@ -167,7 +170,10 @@ class LighthouseEvents:
         return effects
 
     def _event(self, now: float, job: Job, event: Event) -> list[Effect]:
-        """Events of replica groups change nothing here, because no roster lists them."""
+        """Applies one lighthouse event to the job.
+
+        Events of replica groups are ignored, because no roster lists them.
+        """
         if (event.epoch, event.sequence) <= job.last_event or _is_unannounced(job):
             return []
         job.last_event = (event.epoch, event.sequence)
@@ -228,7 +234,7 @@ class LighthouseEvents:
             who = "the store" if failure.rank < 0 else f"rank {failure.rank}"
             job.sentence = f"restarts: {who} {failure.kind} ({first_line(failure.cause.text)})"
             if is_bad_step(failure.cause):
-                job.sentence = f"goes back after a bad step: {bad_step_in(failure.cause.text)}"
+                job.sentence = f"rolls back after a bad step: {bad_step_in(failure.cause.text)}"
             elif failure.cause.kind == "joined":
                 job.sentence = f"restarts in process: {first_line(failure.cause.text)}"
             elif hangs_with_its_job(failure):
@@ -237,7 +243,7 @@ class LighthouseEvents:
         return released
 
     def _loop_hangs(self, now: float, job: Job, event: FailureEvent) -> list[Effect]:
-        """A hang outside of the wrapper. It is published again and again until its processes have ended."""
+        """Handles a hang outside the wrapper. The lighthouse republishes it until the processes have exited."""
         failure = event.failure
         process = job.processes.get(failure.member)
         if job.state != "RUNNING" or process is None or process.incarnation != failure.incarnation:
@@ -257,7 +263,7 @@ class LighthouseEvents:
         in_process = event.restarts - job.restarts
         if job.generation:
             # The lighthouse also counts each new generation, whose incident is closed already. The iteration says how
-            # often the present processes can have restarted.
+            # often the current processes can have restarted.
             in_process = min(in_process, event.iteration % SESSION_STRIDE)
         for _ in range(min(in_process - has_incident, MOST_MISSED)):
             for cause in causes_in_process(now, job):
@@ -280,7 +286,10 @@ class LighthouseEvents:
         return [persist(job), *self._cluster.notify_followers(job)]
 
     def _fault_is_over(self, now: float, job: Job) -> None:
-        """Only now it is known which failure has caused the others, and which rank the others had waited for."""
+        """Counts the fault that a quorum has just closed, and warns if it keeps recurring.
+
+        The root cause, and the rank that blocked the others, are not known any earlier.
+        """
         incident = job.incidents.incidents[-1]
         if hangs_with_its_job(incident.failures[0]):
             self._history.faulted(now, incident.failures[0].node, job.spec.name, incident.failures[0])
@@ -294,12 +303,12 @@ class LighthouseEvents:
             and not job.new_keepers
         ):
             job.notice = (
-                f"the same fault comes again and again: {cause_of(incident, job.spec.cwd)}. If restarts don't help, "
+                f"the same fault keeps recurring: {cause_of(incident, job.spec.cwd)}. If restarts don't help, "
                 f"end the job with seamark cancel {job.spec.name}, or use RetryController(max_iterations=N)"
             )
 
     def _waiting(self, now: float, beat: EventBeat) -> list[Effect]:
-        """The lighthouse says in its beat which quorums wait, and for what."""
+        """Updates jobs from the lighthouse's heartbeat, which says which quorums are waiting and why."""
         effects: list[Effect] = []
         for name, job in self._cluster.jobs.items():
             reason = beat.waiting.get(name, "") if job.state == "RUNNING" else ""
@@ -326,14 +335,14 @@ class LighthouseEvents:
         return effects
 
     def _restart_without_store(self, now: float, job: Job, why: str) -> list[Effect]:
-        """The next start asks for a new store. The restart is charged, because the cause may persist."""
+        """Restarts all workers with a new TCPStore. The restart is charged, because the cause may persist."""
         job.next_store_node = job.store_node
         job.store_missing_since = -1.0
         return self._failures.charged_restart(now, job, why)
 
 
 def _is_unannounced(job: Job) -> bool:
-    """The lighthouse does not know this job yet: its events are about an earlier job of the same name."""
+    """Whether the lighthouse has yet to learn of the job, so that its events concern an earlier job of that name."""
     return job.generation < 0
 
 

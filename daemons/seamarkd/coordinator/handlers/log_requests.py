@@ -1,4 +1,4 @@
-"""Passes questions about the logs of a job on to the agents of its nodes, and their answers back.
+"""Forwards requests for a job's logs to the agents on its nodes, and relays their answers.
 
 An agent reads only the log directory of the job. The coordinator asks an agent only about jobs of its own user, and
 limits how much is read in a second, so that logs delay no other message.
@@ -21,15 +21,14 @@ BYTES_PER_SECOND = 16 << 20
 """The rate limit for forwarding logs, shared by all logs."""
 BURST = 1 << 20
 PATIENCE = 0.9
-"""Seconds after which a repeated question gets an answer without the nodes that are silent. Who asks repeats a question
-after a second."""
+"""Seconds after which a retried request is answered without the silent nodes. Clients retry after one second."""
 OPEN = 1_000
-"""Questions that wait for an answer. The oldest are forgotten first; who still waits asks again."""
+"""Maximum number of pending requests. The oldest are dropped first, and their clients retry."""
 FIRST_RELEASE = "its agent has release 0.1.0, which can't show its logs to other hosts: upgrade it"
 
 
 class Listing(Struct):
-    """A question for the logs on all nodes of a job."""
+    """A pending request to list the logs on all nodes of a job."""
 
     route: bytes
     request: int
@@ -39,11 +38,11 @@ class Listing(Struct):
     """Nodes that have not answered yet."""
     missing: dict[str, str]
     files: dict[str, RankLog] = field(default_factory=dict)
-    """By their identity: several nodes may have the same directory."""
+    """The log files, keyed by file identity because several nodes may share a directory."""
 
 
 class Reading(Struct):
-    """A question for a piece of a log."""
+    """A pending request for a chunk of a log."""
 
     route: bytes
     request: int
@@ -51,13 +50,13 @@ class Reading(Struct):
 
 
 class LogRequests:
-    """All questions about logs that wait for an agent."""
+    """Forwards log requests to agents and tracks them until they are answered."""
 
     def __init__(self, cluster: Cluster, history: NodeHistory) -> None:
         self._cluster = cluster
         self._history = history
         self._open: dict[int, Listing | Reading] = {}
-        """By the number of the question to the agents."""
+        """Pending requests, keyed by the request number sent to the agents."""
         self._room = float(BURST)
         self._filled_at = 0.0
 
@@ -99,7 +98,7 @@ class LogRequests:
         return self._cluster.to_node(node, replace(question, request=number, place=""))
 
     def answered(self, now: float, route: bytes, answer: LogList | LogPiece) -> list[Effect]:
-        """An agent has answered. Only the agent that was asked can."""
+        """Relays an agent's answer to the client. Answers from agents that were not asked are ignored."""
         known, node = self._open.get(answer.request), self._cluster.nodes.get(answer.node)
         if known is None or node is None or node.route != route:
             return []
@@ -141,7 +140,7 @@ class LogRequests:
         return "" if node.software else FIRST_RELEASE
 
     def _pause(self, now: float, size: int) -> float:
-        """Seconds until so many bytes may be read; 0.0 if they may be read now, and count from then on."""
+        """Applies the rate limit: returns the seconds to wait for ``size`` bytes, or charges them and returns 0.0."""
         self._room = min(float(BURST), self._room + (now - self._filled_at) * BYTES_PER_SECOND)
         self._filled_at = now
         if self._room < size:

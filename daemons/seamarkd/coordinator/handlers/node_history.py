@@ -33,17 +33,20 @@ from seamarkd.coordinator.model.quarantine import KEPT_FOR, SIGNS_KEPT, Sign, Tr
 log = logging.getLogger(__name__)
 
 SILENT = "sends no heartbeat"
-SHUT_DOWN = "the suite was shut down"
+SHUT_DOWN = "the cluster was shut down"
 LATE = 5.0
-"""If there are more seconds between two updates, this daemon was stopped, and can't know which nodes were silent."""
+"""A gap between updates longer than this many seconds means that this daemon was paused.
+
+It then can't know which nodes were silent.
+"""
 MANY = 0.3
-"""If a greater part of the nodes is silent at once, they may be cut off together, or start again after a power cut."""
+"""Fraction of silent nodes above which a common cause is assumed, such as a network partition or power cut."""
 MANY_SILENT = 300.0
-"""Seconds that they have to come back."""
+"""Seconds that nodes have to come back when more than the fraction ``MANY`` are silent at once."""
 LEFT_SHOWN = DAY
 """Seconds for which a node that has left is shown."""
 LISTED = 1_000
-"""Absent nodes in one answer, the lost ones first."""
+"""Maximum number of absent nodes in one answer. Lost nodes come first."""
 EVENTS_KEPT = 50
 LONGEST_EVENT = 400
 
@@ -64,20 +67,20 @@ class NodeHistory:
         self.is_urgent = False
         self._cluster = cluster
         self._heard: dict[str, float] = {}
-        """When each node was heard last. If it is absent: when that was found out."""
+        """When each node was last heard from or, for an absent node, when its absence was detected."""
         self._updated_at = self._awake_since = -math.inf
         self._unsaved: set[str] = set()
         self._released = False
 
     @property
     def unix_offset(self) -> float:
-        """Unix time minus the time that the methods get."""
+        """The offset that converts the ``now`` arguments to Unix time."""
         return self._cluster.unix_offset
 
     # --- changes -------------------------------------------------------------------------------------------
 
     def update(self, now: float) -> None:
-        """Takes the present state of all nodes. This has to happen every second."""
+        """Updates the records from the current state of all nodes. Must be called every second."""
         if self._released:
             return
         if now - self._updated_at > LATE:
@@ -120,7 +123,7 @@ class NodeHistory:
                 self._put(name, replace(record, signs=[sign for sign in record.signs if sign.at >= since]))
 
     def lost(self, now: float, name: str, job: str) -> None:
-        """The lighthouse reports that a node was lost with ranks of this job."""
+        """Marks a node as lost after the lighthouse has reported its loss with ranks of ``job``."""
         if name not in self.records:
             self.update(now)  # the node may have come a moment ago
         if self.is_present(name):
@@ -136,7 +139,7 @@ class NodeHistory:
             self.faulted(at, name)
 
     def faulted(self, now: float, name: str, job: str = "", failure: Failure | None = None) -> None:
-        """The node had a fault, or a rank of this job had this one."""
+        """Counts a fault against a node, and adds an event if ``failure`` gives the rank failure behind it."""
         record = self.records.get(name)
         if record is not None and record.state not in LEAVING:
             self._put(name, replace(record, faults=with_fault(record.faults, now + self.unix_offset)))
@@ -144,7 +147,7 @@ class NodeHistory:
                 self.add_event(now, name, "fault", first_line(failure.cause.text), job, failure.rank)
 
     def add_event(self, now: float, name: str, kind: str, text: str, job: str = "", rank: int = -1) -> None:
-        """Adds to what has happened to a node; see ``NodeEvent``."""
+        """Appends a ``NodeEvent`` to the node's history."""
         if (record := self.records.get(name)) is not None:
             event = NodeEvent(now + self.unix_offset, kind, shortened(text, LONGEST_EVENT), job, rank)
             self._put(name, replace(record, events=[*record.events, event][-EVENTS_KEPT:]))
@@ -152,12 +155,12 @@ class NodeHistory:
     # --- quarantine ----------------------------------------------------------------------------------------
 
     def add_sign(self, name: str, sign: Sign) -> None:
-        """A known node had a fault that may come from its hardware."""
+        """Records a possible hardware fault for a known node."""
         record = self.records[name]
         self._put(name, replace(record, signs=[*record.signs, sign][-SIGNS_KEPT:]))
 
     def excuse(self, name: str, job: str) -> None:
-        """The signs of the job with this submission on a known node have come from its script."""
+        """Attributes a job's possible hardware faults on a known node to its script. ``job`` is the submission id."""
         record = self.records[name]
         signs = [replace(sign, is_excused=True) if sign.job == job else sign for sign in record.signs]
         self._put(name, replace(record, signs=signs))
@@ -171,7 +174,7 @@ class NodeHistory:
         self.update(now)
 
     def set_trial(self, name: str, trial: Trial) -> None:
-        """The trial of a known node begins, or goes on like this."""
+        """Starts or updates the trial of a known node."""
         self._put(name, replace(self.records[name], trial=trial))
         self.is_urgent = True
 
@@ -191,7 +194,7 @@ class NodeHistory:
     # --- records -------------------------------------------------------------------------------------------
 
     def release(self, now: float) -> None:
-        """The suite is shut down. The next coordinator misses none of the nodes that are here now."""
+        """Marks present nodes as left at cluster shutdown, so that the next coordinator does not report them lost."""
         for name in [name for name in self.records if self.is_present(name)]:
             record = self.records[name]
             self._change(name, now, "left", record.reason or SHUT_DOWN, record.slots, record.address)
@@ -224,7 +227,7 @@ class NodeHistory:
             self._index(name, record)
 
     def _index(self, name: str, record: NodeRecord) -> None:
-        """Keeps what placement and the trials need of a record where they find it without a search."""
+        """Updates the cluster's lookup tables of quarantined, suspect and on-trial nodes from a node's record."""
         cluster = self._cluster
         for index in (cluster.quarantined, cluster.suspects, cluster.trials):
             index.pop(name, None)
@@ -238,7 +241,7 @@ class NodeHistory:
     # --- the database --------------------------------------------------------------------------------------
 
     def restore(self, records: Mapping[str, NodeRecord]) -> None:
-        """Takes the records from the database."""
+        """Restores the node records that were loaded from the database."""
         self.records.update(records)
         for name, record in records.items():
             self._index(name, record)
@@ -256,7 +259,7 @@ class NodeHistory:
         return changed
 
     def not_saved(self, names: Mapping[str, object]) -> None:
-        """The database did not take these records: the next call of ``take_unsaved`` returns them again."""
+        """Marks records as unsaved after a failed write, so that ``take_unsaved`` returns them again."""
         self._unsaved |= names.keys()
 
     # --- questions -----------------------------------------------------------------------------------------
@@ -274,7 +277,7 @@ class NodeHistory:
         return name in self.records and self.records[name].state in ABSENT
 
     def lost_slots(self) -> dict[str, int]:
-        """By lost node, how many slots it had."""
+        """Returns the number of slots that each lost node had."""
         return {name: record.slots for name, record in self.records.items() if record.state == "lost"}
 
     def described(self, now: float, status: NodeStatus) -> NodeStatus:

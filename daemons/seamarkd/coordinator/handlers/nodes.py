@@ -1,4 +1,4 @@
-"""Nodes: how they introduce themselves, beat, drain and leave, and which orders each gets about its jobs."""
+"""Handles node registration, heartbeats, draining and removal, and sends each node the orders for its jobs."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ from seamarkd.coordinator.model.job import Job, slots_by_node
 from seamarkd.coordinator.model.name_claims import NameClaims, in_use
 
 SILENT_KEPT = 3_600.0
-"""Seconds without a beat after which a node without a job is forgotten. If it beats again, it is a new node."""
+"""Seconds without a heartbeat after which an idle node is forgotten. If it returns, it counts as a new node."""
 MANY_NODES = 100
 INTRODUCTIONS_PER_SECOND = 200
-"""Nodes that are asked per second to introduce themselves again. Each introduction costs a millisecond."""
+"""Maximum number of nodes asked to register again per second. Each registration costs a millisecond."""
 PLACING_PAUSE = 1e-4
-"""With many nodes: seconds per node between two searches for free slots that a new node starts."""
+"""In a large cluster, the minimum interval between placements triggered by new nodes, in seconds per node."""
 UNBROKEN = 0.75
-"""Most seconds between two beats of an agent whose connection did not break. It beats every half second."""
+"""Longest gap between heartbeats, in seconds, that does not suggest a reconnect. Agents send two per second."""
 
 
 class Nodes:
@@ -62,7 +62,7 @@ class Nodes:
         self._history = history
         self.spares = Spares(cluster)
         self._drain_orders: dict[str, DrainNode] = {}
-        """By node: the user's order to drain or to serve again, until the node does it."""
+        """Pending drain or undrain orders by node, kept until the node complies."""
         self._slots_used_at = -math.inf
         self._reconnected: set[str] = set()
         """Nodes that may have a new connection and were not yet asked to introduce themselves."""
@@ -70,7 +70,7 @@ class Nodes:
         self._claims = NameClaims()
 
     def hello(self, now: float, route: bytes, hello: NodeHello, guest: str = "") -> list[Effect]:
-        """An agent introduces its node: the node is new, or the agent or this coordinator was restarted."""
+        """Registers a node. Its agent sends this when the node is new, or after the agent or coordinator restarts."""
         cluster = self._cluster
         before = cluster.nodes.get(hello.node)
         verdict = self._claims.decide(now, hello.node, before, route, hello.address)
@@ -119,7 +119,7 @@ class Nodes:
         return effects
 
     def _use_free_slots(self, now: float) -> list[Effect]:
-        """When many nodes arrive at once, the next tick places the jobs, not each arrival."""
+        """Places jobs on free slots, or leaves that to the next tick when many nodes register at once."""
         count = len(self._cluster.nodes)
         if count >= MANY_NODES and now - self._slots_used_at < count * PLACING_PAUSE:
             return []
@@ -166,7 +166,10 @@ class Nodes:
         self._reconnected |= self._cluster.nodes.keys() & set(nodes)
 
     def _may_ask(self, now: float) -> bool:
-        """Limits introductions: if this daemon was late, a thousand nodes may seem to have been disconnected."""
+        """Whether the rate limit allows asking another node to register again.
+
+        If this daemon was delayed, a thousand nodes may appear to have reconnected at once.
+        """
         at = max(self._asked_at, now - 1.0) + 1.0 / INTRODUCTIONS_PER_SECOND
         if at > now:
             return False
@@ -188,7 +191,7 @@ class Nodes:
         return drained
 
     def drain(self, now: float, route: bytes, order: DrainNode) -> list[Effect]:
-        """A user drains a node, or lets it serve again."""
+        """Handles a user's request to drain or undrain a node."""
         node = self._cluster.nodes.get(order.node)
         if node is None:
             known = listed(sorted(self._cluster.nodes)) or "none"
@@ -199,7 +202,7 @@ class Nodes:
         return [Send(node.route, order), *prepare, Send(route, Acknowledged(order.request, outlook))]
 
     def forget(self, now: float, route: bytes, request: ForgetNode) -> list[Effect]:
-        """A user says that a lost node will not come back."""
+        """Handles a user's request to forget a lost node that will not come back."""
         cluster, history = self._cluster, self._history
         history.update(now)
         name, node = request.node, cluster.nodes.get(request.node)
@@ -228,7 +231,7 @@ class Nodes:
         return self._cluster.to_node(node, order)
 
     def refusals(self, now: float, route: bytes, report: NodeRefusals) -> list[Effect]:
-        """An agent reports which requests of its workers it has refused."""
+        """Records an agent's counts of the worker requests that it has refused."""
         node = self._cluster.nodes.get(report.node)
         if node is not None:
             node.refused = report.refused

@@ -1,4 +1,4 @@
-"""The step times of jobs: takes the ranks' reports, has ``model.pace`` judge them, and answers questions about them."""
+"""Collects the ranks' step times, looks for stragglers with ``model.pace``, and answers queries about step times."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from seamarkd.coordinator.model.job import Job
 from seamarkd.coordinator.model.pace import LASTING
 
 JUDGE_INTERVAL = 0.25
-"""Least seconds between two comparisons of a job's ranks. A thousand nodes may report in each second."""
+"""Minimum seconds between two comparisons of a job's ranks. A thousand nodes may report every second."""
 
 
 class Paces:
@@ -34,7 +34,7 @@ class Paces:
         self._leave = leave
 
     def reported(self, now: float, job: Job, report: JobProgress) -> list[Effect]:
-        """Takes the measured steps of one node's ranks."""
+        """Records the step times that one node has measured for its ranks."""
         if not report.times or job.state != "RUNNING":
             return []
         date, pace = now + self._cluster.unix_offset, job.pace
@@ -47,7 +47,7 @@ class Paces:
         return self._judge(now, job)
 
     def tick(self, now: float) -> list[Effect]:
-        """Judges the reports that came too soon after others, and drops the ranks of jobs that have ended."""
+        """Evaluates reports deferred by ``JUDGE_INTERVAL``, and drops the per-rank data of ended jobs."""
         effects: list[Effect] = []
         for job in self._cluster.jobs.values():
             if job.state in ENDED:
@@ -67,7 +67,7 @@ class Paces:
         return self._leave(now, job, found.node, f"{evidence}, for {after:g} s")
 
     def answer(self, now: float, route: bytes, job: Job, request: PaceRequest) -> list[Effect]:
-        """The step times of a job, and its command line."""
+        """Answers a ``PaceRequest`` with the job's step times and command line."""
         pace, spec = job.pace, job.spec
         # The module before a command is Seamark's own, which starts it.
         words = spec.argv[1:] if COMMAND in spec.env else ["-m", *spec.argv] if spec.module else spec.argv

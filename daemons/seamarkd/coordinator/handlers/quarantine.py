@@ -41,16 +41,16 @@ from seamarkd.coordinator.model.placement import place
 from seamarkd.coordinator.model.quarantine import REPEATS, Case, Sign, Trial, decide, is_confirmed, period, span_of
 
 CHECKED_WITHIN = 300.0
-"""Seconds after a fault in which a check that fails is taken for its cause. Older agents check once a minute."""
+"""Seconds after a fault within which a failed health check is taken as its cause. Older agents check once a minute."""
 SAME_FAULT = 60.0
-"""Seconds within which the signs of several ranks in one iteration are one fault of their host."""
+"""Seconds within which hardware symptoms of several ranks in one iteration count as a single host fault."""
 LONGEST_DRAIN_REASON = 200
 
 Drain = Callable[[float, bytes, DrainNode], list[Effect]]
 
 
 class Source(NamedTuple):
-    """Where a sign has come from. ``process`` is empty if the process has told it, and goes on."""
+    """The origin of a possible hardware fault. ``process`` is empty if the process reported it and keeps running."""
 
     job: str
     generation: int
@@ -75,16 +75,19 @@ class Quarantine:
         self._stores = stores
         self._drain = drain
         self._checking: dict[str, tuple[float, Job]] = {}
-        """By node: when a fault of which job has made its health checks run."""
+        """The time and job of the fault that triggered each node's health checks."""
         self._counted: dict[str, tuple[float, Source]] = {}
-        """By node: its last sign."""
+        """The time and origin of the last possible hardware fault counted for each node."""
         self._ended: dict[str, tuple[float, Source]] = {}
-        """By job: the last of its processes that has failed by itself."""
+        """The time and origin of each job's last process failure that was not caused by a peer."""
 
     # --- what happens ----------------------------------------------------------------------------------------
 
     def exited(self, now: float, job: Job, report: WorkerExited) -> list[Effect]:
-        """A worker of the present generation has ended. This comes before the job's policy, which may end the job."""
+        """Checks the exit of a current-generation worker for signs of a hardware fault.
+
+        Call it before applying the restart policy, which may end the job.
+        """
         slot = _slot_of(job, report.member)
         if slot is None or report.node not in ("", slot.node):
             return []
@@ -100,7 +103,7 @@ class Quarantine:
         return self._sign(now, job, slot, text, source) if text else []
 
     def failed(self, now: float, job: Job, failure: Failure) -> list[Effect]:
-        """The lighthouse has published a failure. How a process has ended is known only from ``exited``."""
+        """Checks a failure from the lighthouse for signs of a hardware fault. ``exited`` handles process exits."""
         slot = _slot_of(job, failure.member)
         if failure.kind != "faulted" or slot is None or slot.node != failure.node or job.state != "RUNNING":
             return []
@@ -113,7 +116,7 @@ class Quarantine:
         return [*judged, *(self.move(now, job, slot.node) if leaves else [])]
 
     def reported(self, now: float, job: Job, report: SharedState) -> list[Effect]:
-        """A worker has seen something that points to its host."""
+        """Handles a worker's own report of a hardware fault on its host."""
         slot, process = _slot_of(job, report.member), job.processes.get(report.member)
         if slot is None or process is None or process.incarnation != report.incarnation:
             return []
@@ -123,7 +126,7 @@ class Quarantine:
         return [*self._sign(now, job, slot, text, source), *self._drain_if_possible(now, slot.node)]
 
     def leave(self, now: float, job: Job, node: str, evidence: str) -> list[Effect]:
-        """Moves a job off a node for a reason that needs no repetition, within the same limits and with a trial."""
+        """Moves a job off a node on a single piece of evidence. The usual quarantine limits and trial still apply."""
         slot = next((slot for slot in job.slots if slot.node == node), None)
         if slot is None or node in self._cluster.quarantined or not self._can_move(now, job, node):
             return []
@@ -131,7 +134,7 @@ class Quarantine:
         return [*self._judge(now, job, node, sign, repeats=1), *self._drain_if_possible(now, node)]
 
     def checked(self, now: float, node: str) -> list[Effect]:
-        """An agent has told whether its checks pass."""
+        """Quarantines a node whose health check fails shortly after a fault, if the quarantine rules allow it."""
         known = self._cluster.nodes.get(node)
         if known is None or known.unhealthy in ("", UNCHECKED) or node not in self._checking:
             return []
@@ -146,7 +149,7 @@ class Quarantine:
         return self._quarantine(now, job, node, evidence, None)
 
     def undrained(self, now: float, node: str) -> None:
-        """An operator says that the node is well."""
+        """Clears a node's quarantine, trial and evidence after ``seamark undrain``."""
         self._checking.pop(node, None)
         self._history.clear(now, node, "by seamark undrain", keep=False)
 
@@ -251,7 +254,7 @@ class Quarantine:
         return [persist(job), *self._cluster.notify_followers(job)] if add_note(job.notes, note) else []
 
     def follow_trials(self, now: float, failing: Job | None = None) -> None:
-        """Notes which jobs run without their host, and ends the trials that are over."""
+        """Starts timing a trial once its job runs without the suspect node, and concludes trials that are over."""
         history, at = self._history, now + self._cluster.unix_offset
         for node, trial in list(self._cluster.trials.items()):
             job = self._cluster.jobs.get(trial.name)
@@ -274,7 +277,10 @@ class Quarantine:
                 self._confirm(now, node, trial)
 
     def _is_needed(self, job: Job, node: str, trial: Trial) -> bool:
-        """A job does not stand still for a host that others may use, or for a trial that has not begun."""
+        """Whether a node's trial must be abandoned because the job can't run without the node.
+
+        A job is not stalled for a node that other jobs may use, or for a trial that has not started.
+        """
         if node in self._cluster.quarantined:
             return not trial.began and job.state == "PENDING"
         return len(job.slots) < job.spec.min_ranks
@@ -294,7 +300,7 @@ class Quarantine:
         cluster = self._cluster
         is_unsaved = (job.tracked or job.wrapped) and has_progressed(job) and not job.checkpoint and not job.disks
         if len(slots_by_node(job)) == 1 and is_unsaved and len(job.progress.faults) < REPEATS - 1:
-            # Its state may be only in this host's memory, and it still gets further.
+            # Its state may be only in this host's memory, and it is still making progress.
             return False
         free = cluster.free(now, job)
         doubted = {node, *cluster.quarantined, *cluster.trials}
@@ -302,7 +308,7 @@ class Quarantine:
         return place(job.spec, others, cluster.links) is not None
 
     def excuses(self, now: float, job: Job, node: str) -> bool:
-        """Whether the job is to leave this node. Then it gets back the restarts that it has spent there."""
+        """Returns whether the job should leave this node and, if so, refunds the restarts that it spent there."""
         if node not in self._cluster.avoided(job) or node not in slots_by_node(job):
             return False
         if not self._can_move(now, job, node):
@@ -314,7 +320,10 @@ class Quarantine:
         return True
 
     def move(self, now: float, job: Job, node: str, ended: WorkerExited | None = None) -> list[Effect]:
-        """Takes the ranks off a node after a fault, if the others go on. A restart of all avoids the node by itself."""
+        """Moves ranks off a node after a fault, if the other ranks keep running.
+
+        A restart of all workers needs no move, because placement avoids the node.
+        """
         joinable = job.spec.policy == "replace" and (job.wrapped or job.spec.independent)
         if job.state != "RUNNING" or not joinable or node not in slots_by_node(job):
             return []
@@ -333,7 +342,7 @@ class Quarantine:
         return effects
 
     def _losses(self, now: float, job: Job, node: str, why: str, ended: WorkerExited | None) -> list[MemberLost]:
-        """The reports by which the lighthouse gives up the job's processes on a node."""
+        """Builds the ``MemberLost`` reports that make the lighthouse drop the job's processes on a node."""
         slots = [slot for slot in job.slots if slot.node == node and slot.member not in job.finished]
         found = [
             (slot.member, job.processes[slot.member].incarnation) for slot in slots if slot.member in job.processes
@@ -358,7 +367,11 @@ class Quarantine:
         ]
 
     def _drain_if_possible(self, now: float, node: str) -> list[Effect]:
-        """A drain moves all jobs of a node, so each needs room. Jobs that work there are not disturbed for nothing."""
+        """Drains a quarantined node if all of its jobs have room elsewhere.
+
+        To avoid disturbing healthy jobs, the node must be on trial for one of them or, without a trial, fail its health
+        checks.
+        """
         cluster = self._cluster
         if node not in cluster.quarantined or not cluster.beats(now, node) or cluster.nodes[node].draining:
             return []
@@ -375,7 +388,7 @@ class Quarantine:
         return self._order(now, DrainNode(0, node, reason))
 
     def _order(self, now: float, order: DrainNode) -> list[Effect]:
-        """Gives an order as an operator would, without the answer to the operator."""
+        """Issues a drain or undrain order as an operator would, and drops the reply meant for the operator."""
         return [effect for effect in self._drain(now, b"", order) if not isinstance(effect, Send) or effect.to]
 
 
@@ -384,7 +397,10 @@ def _slot_of(job: Job, member: str) -> Slot | None:
 
 
 def _is_same_fault(first: Source, second: Source) -> bool:
-    """One fault of a host may hit several of its ranks, and an exception may then end its process too."""
+    """Whether two reports stem from one host fault.
+
+    A fault may hit several ranks, and an exception may be followed by the exit of its process.
+    """
     is_same_run = first[:3] == second[:3]
     return is_same_run and (first.rank != second.rank or first.process == second.process != "")
 

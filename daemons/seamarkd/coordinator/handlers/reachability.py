@@ -46,22 +46,25 @@ log = logging.getLogger(__name__)
 PATIENCE = 8.0
 """Seconds that the agents have to answer. They need three if a node can't be reached."""
 PAUSE = 5.0
-"""Seconds between two questions about one job."""
+"""Minimum seconds between two rounds of probes for one job."""
 RECHECK = 10.0
 """Seconds between two probes of the links that are broken."""
 HEARD = 1.5
-"""A node that has not answered counts as alive if its last beat is not older. It beats every half second."""
+"""Maximum heartbeat age, in seconds, at which a node that has not answered a probe request counts as alive.
+
+Nodes send a heartbeat every half second.
+"""
 FIREWALL = (
     ". Nothing shows that this is no firewall which blocks the ports of the agents, so no rank is moved: allow TCP "
     "connections between all nodes (docs/operate/hosts.md, Ports)"
 )
-"""The end of a notice."""
+"""Suffix of the notice shown when a firewall could explain the failed probes."""
 SPARES = 4
-"""Free nodes that are probed too, to see which of two nodes has the fault."""
+"""Maximum number of free nodes that are also probed, to tell which end of a broken link is at fault."""
 
 
 class Question(Struct):
-    """A question to several agents.
+    """One round of connectivity probes, sent to several agents.
 
     Attributes:
         job: the job that had a fault; empty if only the broken links are probed again.
@@ -88,13 +91,13 @@ class Reachability:
         self._failures = failures
         self._stores = stores
         self._questions: dict[int, Question] = {}
-        """By request number."""
+        """Pending probe rounds, by request number."""
         self._recheck_at = math.inf
         self._worked: set[Link] = set()
         """Links that were found to work in both directions."""
 
     def failed(self, now: float, job: Job, failure: Failure) -> list[Effect]:
-        """A rank had a fault. If a broken link may be the cause, asks the job's nodes whether they reach each other."""
+        """Probes connectivity between the job's nodes if a broken link may have caused a rank's failure."""
         cluster = self._cluster
         nodes = _nodes_of(cluster, job)
         runs = job.state in ("STARTING", "RUNNING", "RESTARTING") and not job.spec.independent
@@ -117,7 +120,7 @@ class Reachability:
         ]
 
     def answered(self, now: float, route: bytes, report: NodesProbed) -> list[Effect]:
-        """An agent says which nodes it can't reach."""
+        """Records which nodes an agent can't reach, and concludes the round once all agents have answered."""
         question = self._questions.get(report.request)
         if question is None or report.node not in question.silent:
             return []
@@ -129,7 +132,7 @@ class Reachability:
         return [] if question.silent else self._conclude(now, report.request)
 
     def tick(self, now: float) -> list[Effect]:
-        """Gives up missing answers, and probes broken links again."""
+        """Concludes probe rounds that have timed out, and probes broken links again."""
         cluster = self._cluster
         late = [request for request, question in self._questions.items() if now >= question.until]
         effects = [effect for request in late for effect in self._conclude(now, request)]
@@ -201,7 +204,7 @@ class Reachability:
         return [*effects, *([] if node in slots_by_node(job) else cluster.stop_leftovers(job, node))]
 
     def _report(self, job: Job, failure: Failure) -> MemberLost:
-        """Tells the lighthouse of the loss, so that it interrupts the other ranks."""
+        """Builds the ``MemberLost`` report that makes the lighthouse interrupt the other ranks."""
         return MemberLost(
             request=self._cluster.next_request(),
             job=job.spec.name,
@@ -217,7 +220,7 @@ class Reachability:
 
 
 def _nodes_of(cluster: Cluster, job: Job) -> list[str]:
-    """The nodes that the job needs, that of its TCPStore first."""
+    """Returns the registered nodes that the job uses, starting with the node of its TCPStore."""
     return [node for node in dict.fromkeys([job.store_node, *slots_by_node(job)]) if node in cluster.nodes]
 
 

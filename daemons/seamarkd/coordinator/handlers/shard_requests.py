@@ -1,7 +1,7 @@
 """Passes requests and events about shards to the right job, and the answers to the right nodes.
 
-The coordinator knows nodes and processes; ``shards.py`` knows consumers and leases. This file connects them. It refuses
-requests of a process that was replaced or whose node was lost.
+The coordinator knows nodes and processes; ``shards/service.py`` knows consumers and leases. This file connects them. It
+refuses requests of a process that was replaced or whose node was lost.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ from seamarkd.coordinator.shards.service import Answer, JobShards
 
 DECISION_LIMIT = 1_000
 OWN_FAULTS = frozenset({"exception", "hang", "stuck"})
-"""Causes of a fault that are the worker's own. Its process goes on, but its present shard has failed."""
+"""Fault causes attributed to the worker itself. Its process survives, but its current shard has failed."""
 
 
 class IdGenerator:
-    """Gives rising ids that are never used again.
+    """Generates increasing ids that are never reused.
 
     Args:
         epoch: of the coordinator's start. Later epochs have higher ids.
@@ -62,19 +62,22 @@ class IdGenerator:
         return self._last
 
     def skip_past(self, known: int, first: int) -> None:
-        """Goes on in a later epoch than that of an id of another coordinator, which may still give ids."""
+        """Jumps to an epoch after that of ``known`` if this id is ahead.
+
+        It comes from another coordinator, which may still be issuing ids.
+        """
         if known > self._last:
             self._last = ((known >> self.SHIFT) + 1 << self.SHIFT) + first
 
 
 class ShardRequests:
-    """The shards of all jobs.
+    """Routes shard requests and worker events to each job's ``JobShards``.
 
     Args:
         epoch: of the coordinator's start.
-        jobs, nodes: those of the coordinator. ``Job.shards`` is set here.
+        jobs, nodes: the coordinator's jobs and nodes. ``Job.shards`` is set here.
         rng: draws the jitter of back-offs and the first ids.
-        unix_offset: returns Unix time minus the time that the methods get.
+        unix_offset: returns the offset that converts the ``now`` arguments to Unix time.
     """
 
     def __init__(
@@ -94,7 +97,7 @@ class ShardRequests:
         """Why no shard may be leased now."""
 
     def of(self, job: Job) -> JobShards:
-        """The shards of a job."""
+        """Returns the job's ``JobShards``, creating it on first use."""
         if job.shards is None:
             config, patterns = _options(job.spec)
             job.shards = JobShards(
@@ -138,7 +141,7 @@ class ShardRequests:
         return self.hold or ("the job ends" if job.state == "STOPPING" else "")
 
     def handle(self, now: float, route: bytes, request: ShardRequest) -> list[Effect]:
-        """A request of a consumer, forwarded by its agent."""
+        """Handles a consumer's shard request, forwarded by its agent."""
         job = self._jobs.get(request.job)
         if job is None or job.state in ENDED:
             why = f"there is no job named {request.job}" if job is None else f"job {request.job} has ended"
@@ -162,7 +165,7 @@ class ShardRequests:
         return [persist(job), *effects]
 
     def failure_reported(self, now: float, job: Job, report: ReportFailure) -> list[Effect]:
-        """A worker reports its own failure."""
+        """Passes a worker's report of its own failure to the job's shard service."""
         self.of(job).failure_reported(report)
         return []
 
@@ -172,13 +175,13 @@ class ShardRequests:
         return [Send(route, select_decisions(now, request, decisions))]
 
     def started(self, now: float, job: Job, report: WorkerStarted) -> list[Effect]:
-        """A worker process runs."""
+        """Tells the job's shard service that a worker process is running."""
         if job.shards is None:
             return []
         return self._send(job, self.of(job).worker_alive(now, report.member, report.incarnation))
 
     def exited(self, now: float, job: Job, report: WorkerExited) -> list[Effect]:
-        """A worker process has ended."""
+        """Ends the leases of an exited worker, using the exit as evidence for classifying the failure."""
         if report.ordered or report.discarded:
             return self.lost(now, job, [report.incarnation], None)
         evidence = Evidence(
@@ -192,31 +195,31 @@ class ShardRequests:
         return self.lost(now, job, [report.incarnation], evidence)
 
     def faulted(self, now: float, job: Job, incarnation: str, cause: Cause) -> list[Effect]:
-        """A worker has left its function because of its own failure, and will enter it again."""
+        """Fails the current shard of a worker that restarts in process because of its own fault."""
         if job.shards is None or cause.communication or cause.kind not in OWN_FAULTS:
             return []
         evidence = Evidence(text=cause.text, timed_out=cause.kind != "exception")
         return self._send(job, self.of(job).failed(now, incarnation, evidence))
 
     def lost(self, now: float, job: Job, incarnations: Iterable[str], evidence: Evidence | None) -> list[Effect]:
-        """Workers have ended. Without ``evidence`` they were stopped."""
+        """Ends the leases of exited workers. ``evidence`` is None if they were stopped on purpose."""
         if job.shards is None:
             return []
         return self._send(job, self.of(job).lost(now, incarnations, evidence))
 
     def node_lost(self, now: float, job: Job, node: str, draining: str) -> list[Effect]:
-        """A node is lost with all its workers. ``draining`` says why it drained, if it did."""
+        """Ends the leases of all workers on a lost node. ``draining`` is the reason for its drain, if any."""
         if job.shards is None:
             return []
         evidence = Evidence(notice=draining, node_lost=not draining)
         return self.lost(now, job, job.shards.holders(node), evidence)
 
     def release_all(self, now: float, job: Job) -> list[Effect]:
-        """All workers were stopped for a restart."""
+        """Releases all leases of the job after its workers were stopped for a restart."""
         return [] if job.shards is None else self.lost(now, job, job.shards.holders(), None)
 
     def drain(self, node: str) -> list[Effect]:
-        """A node drains: its workers get no more shards."""
+        """Stops leasing shards to the workers of a draining node."""
         effects: list[Effect] = []
         for job in self._jobs.values():
             if job.shards is not None:

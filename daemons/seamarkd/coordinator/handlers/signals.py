@@ -12,7 +12,7 @@ from seamarkd.coordinator.model.effects import Effect
 from seamarkd.coordinator.model.job import Job
 
 SIGNALS_KEPT = 1_000
-"""The latest signals that are kept for repeated requests."""
+"""Number of recent signal deliveries that are remembered, to recognize retried requests."""
 
 
 class Delivery(Struct):
@@ -51,7 +51,7 @@ class Signals:
         return [effect for node in able for effect in cluster.to_node(node, order)]
 
     def answered(self, now: float, route: bytes, report: JobSignalled) -> list[Effect]:
-        """A node has signalled its ranks. The launcher gets its answer after the last node."""
+        """Records that a node has signalled its ranks, and answers the launcher once all nodes have done so."""
         delivery = self._deliveries.get(report.signal_id)
         if delivery is None or report.node not in delivery.waiting:
             return []

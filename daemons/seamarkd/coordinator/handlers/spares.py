@@ -25,17 +25,17 @@ REVIEW_INTERVAL = 15.0
 """Seconds between two searches for a job's warm nodes, and before the first: until then the job's own start needs the
 file system more, and a short job needs no spare."""
 REVIEWS_PER_TICK = 10
-"""Each search looks at all nodes."""
+"""Maximum number of jobs whose warm spares are reviewed per tick. Each review scans all nodes."""
 RETRY_AFTER = 300.0
-"""Seconds until a node on which a job's keeper has failed is tried again."""
+"""Seconds until a node on which a job's fork server has failed is tried again."""
 ASK_AGAIN = 10.0
-"""Seconds after which the question for a job's imports is repeated."""
+"""Seconds after which an unanswered request for a job's imports is sent again."""
 MOST_OUTLOOKS = 20
 ACTIVE = ("STARTING", "RUNNING", "RESTARTING")
 
 
 class Spares:
-    """The warm nodes of all jobs."""
+    """Manages the warm spare nodes of all jobs."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -47,11 +47,11 @@ class Spares:
         """By draining node: the jobs whose ranks wait for the order to move."""
 
     def introduced(self, node: str) -> None:
-        """A node has introduced itself. Its report follows."""
+        """Notes that a node has registered, so that its next ``WarmReport`` is treated as complete."""
         self._introduced.add(node)
 
     def reported(self, now: float, route: bytes, report: WarmReport) -> list[Effect]:
-        """An agent tells which jobs are warm on its node, and whose ranks stay while it drains."""
+        """Handles an agent's report of which jobs are warm on its node, and whose ranks stay while it drains."""
         cluster, name = self._cluster, report.node
         node = cluster.nodes.get(name)
         if node is None or node.route != route:
@@ -91,12 +91,12 @@ class Spares:
         return [*effects, *(self._move_staying(now) if report.jobs or report.staying else [])]
 
     def imports_told(self, now: float, job: Job, report: JobImports) -> list[Effect]:
-        """Passes on what the job's workers have imported."""
+        """Forwards the list of modules that the job's workers import to the warm spares that lack it."""
         lacking, job.lack_imports = _lacking_imports(job), set()
         return [effect for node in sorted(lacking) for effect in self._order(job, node, report.imports)]
 
     def tick(self, now: float) -> list[Effect]:
-        """Gives up the nodes that are not free any more, and looks for others."""
+        """Releases warm spares that are no longer free, and looks for replacements."""
         cluster = self._cluster
         used = cluster.used_slots() if any(job.warm for job in cluster.jobs.values()) else {}
         effects: list[Effect] = []
@@ -114,7 +114,10 @@ class Spares:
         return [*effects, *self._move_staying(now)]
 
     def drain_ordered(self, now: float, node: str) -> tuple[list[Effect], str]:
-        """A node is told to drain: prepares other nodes for its ranks. Also returns a line about each of its jobs."""
+        """Prepares other nodes for the ranks of a node that is about to drain.
+
+        Returns the effects, and a text with a line about each of the node's jobs.
+        """
         cluster = self._cluster
         effects: list[Effect] = []
         lines: list[str] = []
@@ -150,7 +153,10 @@ class Spares:
         return [name for name in slots_by_node(job) if name in nodes and nodes[name].draining]
 
     def _stays_warm(self, now: float, job: Job, name: str, used: dict[str, int]) -> bool:
-        """A quick check for each tick. ``_review`` asks whether the node is free in every respect."""
+        """Whether a node can remain a warm spare.
+
+        This is a cheap check for every tick; ``_review`` does the full one.
+        """
         if job.state not in ACTIVE or not self._is_able(name) or not self._cluster.beats(now, name):
             return False
         node = self._cluster.nodes[name]
@@ -158,7 +164,7 @@ class Spares:
         return has_room and not node.draining and not node.unhealthy and name not in self._cluster.quarantined
 
     def _review(self, now: float, job: Job, leaving: list[str]) -> list[Effect]:
-        """Makes the job's warm nodes as many as it wants, if there are enough."""
+        """Adds or releases warm spares until the job has the number it wants, as far as nodes are free."""
         cluster = self._cluster
         job.warm_review_at = now + REVIEW_INTERVAL
         job.warm_failures = {node: at for node, at in job.warm_failures.items() if now - at < RETRY_AFTER}
@@ -236,6 +242,6 @@ def _lacking_imports(job: Job) -> set[str]:
 
 
 def give_up(cluster: Cluster, job: Job, node: str) -> list[Effect]:
-    """Ends the job's keeper on a warm node."""
+    """Ends the job's fork server on a warm node."""
     del job.warm[node]
     return cluster.to_node(node, WarmOrder(job.spec.name, "give-up"))

@@ -18,13 +18,16 @@ MOVE_RETRY = 3.0
 
 
 class TcpStores:
-    """Checks and moves the stores of jobs that have started."""
+    """Checks the TCPStores of started jobs, and moves them to other nodes when needed."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
     def restored(self, now: float, job: Job) -> None:
-        """Tells the lighthouse the address again: the previous coordinator may have ended before it did so."""
+        """Schedules resending the TCPStore's address to the lighthouse after a coordinator restart.
+
+        The previous coordinator may have exited before sending it.
+        """
         job.store_lost_message = self._store_lost(now, job) if job.store_node else None
         job.store_check_at = now + NODE_SILENT
 
@@ -73,12 +76,15 @@ class TcpStores:
         return [*self._ask(job, job.next_store_node), *cluster.notify_followers(job)]
 
     def ended(self, now: float, job: Job) -> list[Effect]:
-        """The lighthouse was told that the store has ended. It waits for an address, also if it is the same again."""
+        """Requests a TCPStore after the lighthouse was told that the previous one has exited.
+
+        The lighthouse waits for an address, even if it turns out to be unchanged.
+        """
         job.store_lost_message = self._store_lost(now, job)
         return self.move(now, job)
 
     def ready(self, now: float, job: Job, report: StoreReady) -> list[Effect]:
-        """The node that was asked has a store: the same one as before, or a new one."""
+        """Handles a node's report that the TCPStore is ready, and announces the address if it is new."""
         cluster = self._cluster
         node, job.next_store_node = job.next_store_node, ""
         job.store_refusals.clear()
@@ -96,7 +102,7 @@ class TcpStores:
         return [persist(job), ToLighthouse(job.store_lost_message), *told, *cluster.notify_followers(job)]
 
     def refused(self, now: float, job: Job, report: PrepareFailed) -> list[Effect]:
-        """The node that was asked can't start a store."""
+        """Records that a node can't start the TCPStore, and tries the next node."""
         job.store_refusals[job.next_store_node] = report.reason
         return self.move(now, job)
 

@@ -1,7 +1,7 @@
-"""Losses of nodes that missed heartbeats can't show to the lighthouse, usually because it was lost with the node.
+"""Detects node losses that the lighthouse can't see from heartbeats, usually because it was lost with the node.
 
 A host that has rebooted says so itself. A host that stays away has 15 s to introduce itself to a new lighthouse, and
-its jobs stand still meanwhile. So the coordinator asks other nodes at once whether they reach it. In both cases the
+its jobs are stalled meanwhile. So the coordinator asks other nodes at once whether they reach it. In both cases the
 lighthouse is told, and publishes the loss like any other.
 """
 
@@ -32,13 +32,13 @@ from seamarkd.coordinator.model.interruptions import as_event
 from seamarkd.coordinator.model.job import Job, slots_by_node
 
 HEARD = 1.5
-"""Seconds after its last beat in which a node is not missing. It beats every half second."""
+"""Seconds without a heartbeat after which a node counts as missing. Nodes send one every half second."""
 WITNESSES = 3
-"""Hosts that are asked whether they reach a missing one."""
+"""Maximum number of hosts that are asked to probe a missing host."""
 
 
 class Search(Struct):
-    """A question to several agents: whether they reach a missing host, and each other.
+    """A request to several agents to probe a missing host and each other.
 
     Attributes:
         missing: the nodes of that host.
@@ -53,7 +53,7 @@ class Search(Struct):
 
 
 class UnseenLosses:
-    """Finds such losses, and tells the lighthouse."""
+    """Detects rebooted or missing hosts that the lighthouse has not noticed, and reports them to it."""
 
     def __init__(self, cluster: Cluster, failures: Failures, stores: TcpStores, history: NodeHistory) -> None:
         self._cluster = cluster
@@ -66,7 +66,7 @@ class UnseenLosses:
     # --- a host that has rebooted ----------------------------------------------------------------------------
 
     def rebooted(self, now: float, job: Job, node: str) -> list[Effect]:
-        """The node is back without the job's processes. This is one fault of this node."""
+        """Handles a node that has rebooted and lost the job's processes. This counts as one fault of the node."""
         lost = self._lose_workers(now, job, node) if job.state in ("RUNNING", "RESTARTING") else []
         # The node was asked for the store when it introduced itself. If it has answered, it has a new one.
         store_ended = node == job.store_node and job.next_store_node != ""
@@ -81,7 +81,10 @@ class UnseenLosses:
         return effects if job.state in (*ENDED, "STOPPING") else [*effects, *self._record(now, job, lost)]
 
     def found_empty(self, now: float, route: bytes, report: WorkersStopped) -> list[Effect]:
-        """A node knows nothing of a job that restarts. The other ranks may have ended because it lost its power."""
+        """Records a reboot when a node turns out not to know a restarting job.
+
+        The node's power loss may be the reason why the other ranks exited.
+        """
         job, node = self._cluster.jobs.get(report.job), self._cluster.node_at(route)
         if job is None or node is None or (job.state, job.request) != ("RESTARTING", report.request):
             return []
@@ -99,7 +102,10 @@ class UnseenLosses:
         return lost
 
     def _record(self, now: float, job: Job, lost: list[Slot]) -> list[Effect]:
-        """For a job that restarts. An event of the lighthouse could come after that, and look like another fault."""
+        """Adds the lost ranks directly to the incidents of a restarting job.
+
+        An event from the lighthouse could arrive after the restart and look like another fault.
+        """
         for slot in lost:
             event = as_event(job, _loss(now, job, slot))
             self._cluster.add_failure(now, job, event, alone=not job.nodes_to_stop)
@@ -108,11 +114,11 @@ class UnseenLosses:
     # --- a host that stays away ------------------------------------------------------------------------------
 
     def lighthouse_started(self, now: float) -> None:
-        """This coordinator has heard a lighthouse for the first time."""
+        """Starts the period of searching for missing hosts, when a new lighthouse is first heard from."""
         self._search_until, self._search = now + NODE_SILENT, None
 
     def tick(self, now: float) -> list[Effect]:
-        """Asks for a host that is missing. If several are, the network is the more likely cause."""
+        """Has other nodes probe a single missing host. If several are missing, the network is the more likely cause."""
         if now >= self._search_until:
             return []
         cluster, missing = self._cluster, self._missing(now)
@@ -133,7 +139,7 @@ class UnseenLosses:
         return [effect for name in sorted(witnesses) for effect in cluster.to_node(name, question)]
 
     def answered(self, now: float, report: NodesProbed) -> list[Effect]:
-        """An agent says which nodes it can't reach. The host is lost if all agree, and it is still missing."""
+        """Records a probe result, and reports the host as lost if all witnesses agree and it is still missing."""
         search = self._search
         if search is None or search.request != report.request or set(report.unreachable) != search.missing:
             return []

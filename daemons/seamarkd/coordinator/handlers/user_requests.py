@@ -50,11 +50,14 @@ from seamarkd.coordinator.shards.resume import PreviousRun, first_run, not_resum
 FOLLOW_FOR = 10.0
 """Seconds for which a follower gets changes of a job without asking again."""
 INCIDENTS_BYTES = MAX_BODY // 2
-"""Size of the incidents in one answer. If there are more, the oldest are left out."""
+"""Maximum bytes of incidents in one answer. The oldest incidents are left out first."""
 LISTED_TEXT = MAX_BODY // 8
-"""Characters of each of five texts in a list of all jobs. A message of this size takes milliseconds."""
+"""Characters allowed for each of the five text fields in the job list, summed over all jobs.
+
+A message of this size takes milliseconds.
+"""
 ENDED_KEPT = 1_000
-"""Ended jobs that are kept; the oldest are deleted first."""
+"""Maximum number of ended jobs that are kept. The oldest are deleted first."""
 
 Code = Literal["READ_ONLY", "NAME_TAKEN", "BAD_REQUEST", "NO_SLOTS"]
 
@@ -68,7 +71,7 @@ OF_THE_HOST = re.compile(
 
 
 class UserRequests:
-    """Answers users."""
+    """Handles users' requests to submit, follow, stop and inspect jobs."""
 
     def __init__(self, cluster: Cluster, shards: ShardRequests, lifecycle: Lifecycle, history: NodeHistory) -> None:
         self._cluster = cluster
@@ -85,7 +88,7 @@ class UserRequests:
     def begin(
         self, now: float, route: bytes, request: SubmitJob, earlier: PreviousRun | None, guest: str = ""
     ) -> list[Effect]:
-        """Begins the job after the previous run of its name was loaded from the database; None if there was none."""
+        """Creates and starts a submitted job. ``earlier`` is the previous run with the same name, or None."""
         if answer := self._answer_now(now, route, request, guest):
             return answer
         cluster, spec = self._cluster, request.spec
@@ -145,7 +148,7 @@ class UserRequests:
             # The coordinator would access the directory as its own user.
             return (
                 "BAD_REQUEST",
-                "--books: a shared suite writes no copies for guests: use seamark run --standalone",
+                "--books: a shared cluster writes no copies for guests: use seamark run --standalone",
             )
         if why := refusal(spec) or invalid_options(spec):
             return "BAD_REQUEST", why
@@ -161,7 +164,7 @@ class UserRequests:
         return [DeleteJob(name) for name in forgotten]
 
     def status(self, now: float, request: int) -> CoordinatorStatus:
-        """The nodes and jobs. The shell adds the fields about its process."""
+        """Returns the status of all nodes and jobs. The shell fills in the fields about the daemon's process."""
         cluster, history = self._cluster, self._history
         history.update(now)
         used, gpus = cluster.used_slots(), GpuUses(cluster)
@@ -187,7 +190,7 @@ class UserRequests:
         )
 
     def node_events(self, now: float, route: bytes, request: NodeEventsRequest) -> list[Effect]:
-        """What has happened to a node. Nodes of guests have no record."""
+        """Answers with a node's event history. Nodes of guests have no history."""
         self._history.update(now)
         record = self._history.records.get(request.node)
         if record is None and request.node not in self._cluster.nodes:
@@ -206,7 +209,10 @@ class UserRequests:
         return [Send(route, Incidents(request.request, request.job, found, dates))]
 
     def stop(self, now: float, route: bytes, job: Job, request: StopJob) -> list[Effect]:
-        """Ends a job. A repeated request can only skip the last save, and gives the nodes no more time."""
+        """Cancels a job.
+
+        A repeated request can only skip the emergency checkpoint, and does not extend the deadline.
+        """
         ends = job.state in ENDED or (job.state == "STOPPING" and job.outcome != "PENDING")
         effects = [] if ends else self._lifecycle.end(now, job, "CANCELLED", f"stopped: {request.reason}")
         grace = preemption_grace(job.spec.env, request.grace) if request.preempted else request.grace
@@ -252,7 +258,7 @@ def _with_grace(effect: Effect, grace: float) -> Effect:
 
 
 def _latest(incidents: list[Incident]) -> list[Incident]:
-    """As many incidents as fit into one answer, at least the last one."""
+    """Returns as many of the latest incidents as fit into one answer, and at least the last one."""
     room, first = INCIDENTS_BYTES, len(incidents)
     while first > 0 and (room := room - len(_encoded(incidents[first - 1]))) >= 0:
         first -= 1
@@ -274,7 +280,7 @@ def belongs_to(now: float, job: Job, request: SubmitJob) -> bool:
 
 
 def difference(job: JobSpec, command: JobSpec) -> str:
-    """What shows that a command is not for this job; empty if it may be the job's command on another host.
+    """Returns the option in which a command differs from the job's; empty if it may be the same job on another host.
 
     The hosts may have the same files in different directories. The text has no values, which may be secret.
     """
@@ -302,6 +308,9 @@ def _option(argument: str) -> tuple[str, str]:
 
 
 def _of_the_host(option: str, values: tuple[str, str], nodes: int) -> bool:
-    """Whether these are names, addresses or numbers of two hosts. ``--rank 8`` may also be the size of a matrix."""
+    """Whether an option's two values are per-host names, addresses or indices, which may differ.
+
+    A number must be below the node count, because ``--rank 8`` may also be the size of a matrix.
+    """
     numbers = [value for value in values if value.isdecimal()]
     return OF_THE_HOST.search(option) is not None and all(len(number) < 7 and int(number) < nodes for number in numbers)

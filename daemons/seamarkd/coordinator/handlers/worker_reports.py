@@ -1,6 +1,6 @@
 """Reports about workers: started, registered, exited, progressed, and requests to abort the job.
 
-A report counts once, for the present generation, and only from the node that has the worker's slot. ``failures.py``
+A report counts once, for the current generation, and only from the node that has the worker's slot. ``failures.py``
 decides what the end of a worker means for the job.
 """
 
@@ -40,7 +40,10 @@ from seamarkd.coordinator.model.saves import outage_note, present_disk, take_rep
 from seamarkd.coordinator.shards.classification import Evidence
 
 EXITS_KEPT = 1_000
-"""At least so many exits of a job are remembered, and two per rank: an agent repeats each until it is acknowledged."""
+"""Minimum number of exits remembered per job, to detect duplicates.
+
+Large jobs remember two per rank. An agent repeats each report until it is acknowledged.
+"""
 
 
 class WorkerReports:
@@ -56,7 +59,7 @@ class WorkerReports:
         self._lifecycle = lifecycle
 
     def started(self, now: float, route: bytes, report: WorkerStarted) -> list[Effect]:
-        """A worker process runs."""
+        """Records that a worker process has started."""
         effects: list[Effect] = [Send(route, Acknowledged(report.request))]
         job = self._cluster.jobs.get(report.job)
         if job is None or report.generation != job.generation or job.state not in ("STARTING", "RUNNING"):
@@ -85,7 +88,7 @@ class WorkerReports:
         return [*self._lifecycle.run_if_all_started(job), *effects, *self._cluster.notify_followers(job)]
 
     def registered(self, now: float, job: Job, report: WorkerRegistered) -> list[Effect]:
-        """A worker uses the restart wrapper."""
+        """Records that a worker uses the restart wrapper, and fails the job if its restart policy rules that out."""
         first, job.wrapped = not job.wrapped, True
         if job.spec.policy == "any-failed" and job.state != "STOPPING":
             return self._lifecycle.end(
@@ -101,7 +104,7 @@ class WorkerReports:
         return [persist(job), *(self._lifecycle.grow(now, job) if job.state == "RUNNING" else [])]
 
     def exited(self, now: float, route: bytes, report: WorkerExited) -> list[Effect]:
-        """A worker process has ended. The agent repeats the report until the consequences are durable."""
+        """Handles the exit of a worker process. The agent repeats the report until the consequences are durable."""
         acknowledged: list[Effect] = [Send(route, Acknowledged(report.request))]
         job = self._cluster.jobs.get(report.job)
         if job is not None:
@@ -140,7 +143,10 @@ class WorkerReports:
         ]
 
     def _exited_while_suspending(self, now: float, job: Job, report: WorkerExited) -> list[Effect]:
-        """The worker may have finished its work, which the exit code alone does not say."""
+        """Records whether a worker that exits during a suspension has aborted the job or finished its work.
+
+        The exit code alone does not show that it has finished.
+        """
         if report.status == ABORT_EXIT_CODE:
             rank = report.member.rpartition("/")[2]
             return self._abort_suspending(now, job, f"rank {rank} aborted the job (RestartAbort)")
@@ -156,7 +162,7 @@ class WorkerReports:
         return [persist(job)]
 
     def abort(self, now: float, job: Job, report: AbortJob) -> list[Effect]:
-        """A worker asks for the end of the whole job."""
+        """Aborts the whole job at a worker's request."""
         rank = report.member.rpartition("/")[2]
         result = f"rank {rank} asked for the end of the job: {report.reason}"
         if job.state == "STOPPING":
@@ -164,7 +170,7 @@ class WorkerReports:
         return self._lifecycle.end(now, job, "ABORTED", result)
 
     def progressed(self, now: float, job: Job, report: JobProgress) -> list[Effect]:
-        """Steps and checkpoints. The faults of a job are forgotten when it gets further."""
+        """Records reported steps and checkpoints. Progress resets the job's count of faults."""
         begins_tracking, job.tracked = report.tracked and not job.tracked, job.tracked or report.tracked
         _take_steps(now, now + self._cluster.unix_offset, job, report)
         checkpoint = max(report.checkpoint.values(), default=0)
@@ -184,7 +190,7 @@ class WorkerReports:
         return [*effects, *self._cluster.notify_followers(job)]
 
     def timeline(self, now: float, route: bytes, report: Timeline) -> list[Effect]:
-        """The times at which a worker went through the phases of an incident."""
+        """Records the times at which a worker went through the phases of an incident."""
         job = self._cluster.jobs.get(report.job)
         if job is None:
             return []
@@ -198,7 +204,7 @@ class WorkerReports:
         return [persist(job)]
 
     def _first_timeline(self, now: float, job: Job, report: Timeline) -> list[Effect]:
-        """A new process has restored its state, or has made its first step."""
+        """Records that a new process has restored its state or completed its first step."""
         cluster, date = self._cluster, now + self._cluster.unix_offset
         if report.stamps.state_source and report.stamps.first_step < 0 and not any(job.step.values()):
             job.last_step = report.stamps.step if report.stamps.step >= 0 else job.last_step
@@ -215,7 +221,7 @@ class WorkerReports:
         return [persist(job), *cluster.notify_followers(job)]
 
     def shared_state(self, now: float, job: Job, report: SharedState) -> list[Effect]:
-        """The workers have changed their shared state (``call.state_dict``), or have a note or a save to report."""
+        """Handles a change of the workers' shared state (``call.state_dict``), or a warning, save or hardware fault."""
         if report.hardware_fault:
             return self._quarantine.reported(now, job, report)
         if report.notice or (report.text and not report.version):
@@ -228,7 +234,7 @@ class WorkerReports:
 
 
 def _take_steps(now: float, date: float, job: Job, report: JobProgress) -> None:
-    """Takes the steps and snapshots of a report. ``date`` is the same moment as ``now`` in Unix time."""
+    """Records the steps and snapshots of a report. ``date`` is ``now`` in Unix time."""
     job.protection.set_between_loops(now, report.between_loops if report.step else job.protection.is_between_loops)
     if any(pings and pings != job.pings.get(member) for member, pings in report.step.items()):
         job.store_missing_since = -1.0
@@ -248,7 +254,7 @@ def _take_steps(now: float, date: float, job: Job, report: JobProgress) -> None:
 
 
 def _take_save(now: float, job: Job, text: str) -> bool:
-    """Takes a ``SaveReport`` or ``TrainingReport`` as JSON. Returns whether the job's record has changed."""
+    """Applies a ``SaveReport`` or ``TrainingReport`` given as JSON. Returns whether the job's record has changed."""
     with suppress(msgspec.DecodeError, RecursionError):
         training = msgspec.json.decode(text, type=TrainingReport)
         if training.saves < 0 and training.training != next(reversed(job.trainings), None):

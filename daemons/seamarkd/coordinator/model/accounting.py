@@ -1,7 +1,7 @@
-"""Divides the time of a job's ranks into classes. Pure: whatever happens, the classes add up to the time that passed.
+"""Pure accounting that splits the time of a job's ranks into categories, which always sum to the elapsed time.
 
 ``accounts.py`` decides what the ranks do at a moment, and tells it here. Time that passes is counted for that, and
-can be moved to another class later, for instance when a fault shows that the ranks stood still.
+can be moved to another class later, for instance when a fault shows that the ranks were stalled.
 
 The functions at the end say which incidents are faults, and what their records in the accounts contain.
 """
@@ -35,11 +35,11 @@ Doing: TypeAlias = Literal[
 """
 _CLASS_OF: dict[Doing, Doing] = {"blocked": "waiting"}
 _CHARGED = frozenset({"recovering", "blocked", "repeating"})
-"""This time is the cost of the latest fault."""
+"""The categories whose time is charged to the latest fault."""
 LONGEST_TEXT = 200
-"""Characters of a cause in a record. A record with a longer one could not be read again."""
+"""Maximum length of a cause in a record. A record with a longer cause could not be read back."""
 LONGEST_SILENCE = 30.0
-"""Seconds after which a silent node is surely found out."""
+"""Upper bound on the seconds that it takes to detect a silent node."""
 WORDS = {
     "store": "TCPStore lost",
     "node": "host lost",
@@ -56,19 +56,19 @@ class Day(Struct):
     """The rank-seconds of one day by class."""
 
     number: int
-    """Rises with each record of a run, so that none replaces another if the host's clock is set back.
+    """Sequence number of the day's record, so that no record overwrites another if the clock is set back.
 
-    The first is the Unix time: a run has a second account if the first was lost.
+    Numbering starts at the Unix time, because a run gets a second account if its first was lost.
     """
     began: float
-    """Unix time of its midnight."""
+    """Unix time of the midnight at which the day starts."""
     ends: float
     ranks: int = 0
     seconds: dict[Doing, float] = field(default_factory=dict)
 
 
 class TimeSheet(Struct):
-    """The time of one run of a job.
+    """The rank-seconds of one run of a job, by day and activity.
 
     Attributes:
         at: the monotonic time up to which everything is counted.
@@ -101,18 +101,18 @@ class TimeSheet(Struct):
             left -= part
 
     def change(self, doing: Mapping[Doing, int]) -> None:
-        """What the ranks do from now on. Call ``advance`` first."""
+        """Sets how many ranks are in each activity from now on. Call ``advance`` first."""
         self.doing = {what: count for what, count in doing.items() if count > 0}
         self.last_productive = self.doing.get("productive", self.last_productive)
 
     def clear_up(self, what: Doing) -> None:
-        """The unclear time was spent with this."""
+        """Reassigns all ``unclear`` time to the category ``what``."""
         for day in self.days:
             spent = day.seconds.pop("unclear", 0.0)
             self._add(day, what, spent)
 
     def move(self, seconds: float, to: Doing, source: Doing = "productive") -> float:
-        """Moves at most so many of the latest rank-seconds of one class to another. Returns how many it has moved."""
+        """Moves up to ``seconds`` of the latest rank-seconds from ``source`` to ``to``. Returns the amount moved."""
         left = seconds
         for day in reversed(self.days):
             part = min(left, day.seconds.get(source, 0.0))
@@ -124,7 +124,7 @@ class TimeSheet(Struct):
         return seconds - left
 
     def take_cost(self) -> float:
-        """What the latest fault has cost since the last call."""
+        """Returns the rank-seconds that the latest fault has cost since the previous call."""
         cost, self.cost = self.cost, 0.0
         return cost
 
@@ -160,12 +160,12 @@ class TimeSheet(Struct):
 
 
 class Outage(Struct):
-    """A time in which no coordinator heard of the steps of a job that computed. Its ranks may have been lost in it.
+    """A period in which no coordinator received the steps of a running job. Its ranks may have been lost meanwhile.
 
     Attributes:
-        began: up to then the last coordinator has counted the time.
-        ends: by then a loss is surely found out.
-        last_step_at: the ranks have computed until then; None if they have gone on since.
+        began: the time up to which the previous coordinator kept accounts.
+        ends: the time by which any loss has been detected.
+        last_step_at: the ranks have computed until then; None if they have made a step since.
     """
 
     began: float
@@ -174,13 +174,13 @@ class Outage(Struct):
 
 
 class Standstill(Struct):
-    """The time between the last step of a job and the moment ``at`` which its ranks were interrupted.
+    """The stall between a job's last step and the time ``at`` when its ranks were interrupted.
 
     It was counted as productive. How much of it was not depends on the cause and on the reports of the nodes, and both
     may come late.
 
     Attributes:
-        ranks: how many stood still.
+        ranks: the number of stalled ranks.
         since_step: seconds since the last step that this coordinator has heard of.
         moved: the rank-seconds that count as recovering so far.
     """
@@ -191,7 +191,7 @@ class Standstill(Struct):
     moved: float = 0.0
 
     def count(self, sheet: TimeSheet, outage: Outage | None, root: Failure | None) -> float:
-        """Corrects the sheet by what is known now, and returns the seconds of the standstill."""
+        """Corrects the time sheet with what is known now, and returns the length of the stall in seconds."""
         seconds = min(self.since_step, stood_still(root)) if root is not None else 0.0
         if outage is not None and outage.last_step_at is not None:
             seconds = max(seconds, min(self.at, outage.ends) - outage.last_step_at)
@@ -206,7 +206,7 @@ def midnight(unix: float) -> float:
 
 
 def next_midnight(began: float) -> float:
-    """The midnight after another one. A day may have 23 or 25 hours."""
+    """Returns the midnight that follows the midnight ``began``. A day may have 23 or 25 hours."""
     return midnight(began + timedelta(hours=36).total_seconds())
 
 
@@ -216,7 +216,7 @@ def is_fault(incident: Incident) -> bool:
 
 
 def described(fault: FaultCost, job: Job, root: Failure) -> FaultCost:
-    """The record with the present root cause of its incident. A better one may be reported late."""
+    """Returns ``fault`` updated with its incident's current root cause, which a late report may still change."""
     host = root.node or (job.store_node if root.cause.kind == "store" else "")
     cause, text = (shortened(words, LONGEST_TEXT) for words in (cause_word(root.cause), first_line(root.cause.text)))
     fault = replace(fault, is_planned=is_planned(root))
@@ -228,7 +228,7 @@ def described(fault: FaultCost, job: Job, root: Failure) -> FaultCost:
 
 
 def with_outcome(fault: FaultCost, job: Job, incident: Incident) -> FaultCost:
-    """The record with what the incident says about its time, the pause, the state and the repeated steps."""
+    """Returns ``fault`` updated with the incident's time, pause, state source and repeated steps."""
     sources, steps = state_sources(incident), repeated_steps(incident)
     if fault.count == 1:
         fault = replace(fault, at=job.incident_dates.get(incident.number, fault.at), pause=pause(incident))
@@ -239,7 +239,7 @@ def with_outcome(fault: FaultCost, job: Job, incident: Incident) -> FaultCost:
 
 
 def stood_still(root: Failure) -> float:
-    """For how many seconds at most the other ranks had waited for the one that failed, before this was found out."""
+    """Returns the maximum seconds that other ranks may have waited for the failed rank before the failure was seen."""
     if root.cause.kind == "hang":
         return math.inf
     return LONGEST_SILENCE if root.cause.kind in ("stuck", "heartbeat", "node") else 0.0

@@ -47,22 +47,30 @@ log = logging.getLogger(__name__)
 SAVE_INTERVAL = 60.0
 """Seconds after which all running jobs are stored again. A fault or the end of a job is stored at once."""
 STEPS_INTERVAL, STEPS_A_SECOND = 2.0, 50
-"""The last step of each training is stored after so many seconds, or so many of them in a second if there are many.
-After a power cut, nothing else tells how many steps are lost, and since when."""
+"""Minimum seconds between writes of the jobs' last steps, and the maximum number of jobs written per second.
+
+After a power cut, nothing else shows how many steps were lost, and since when.
+"""
 SINGLE_FAULTS = 1_000
-"""Faults of a run that have a record each. Later ones share the record of an equal fault, if there was one lately."""
+"""Number of faults per run that get their own record. Later faults share the record of a recent equal fault, if any."""
 LATEST = 8
-"""The latest faults of a job whose records may still change."""
+"""Number of a job's latest fault records that may still change."""
 STALE = 3.0
-"""Seconds after a restart in which reported steps may be from before. The ranks also tell their first step."""
+"""Seconds after a restart during which reported steps may predate it. Ranks report their first step separately."""
 PACER_SILENT = 5.0
-"""Seconds after which another rank tells the pace of a job."""
+"""Seconds without a step from the reference rank after which another rank is used to measure the step time."""
 LONGEST_RECOVERY = 600.0
-"""Seconds after a fault. Ranks that then still have made no step do something without steps, such as an evaluation."""
+"""Maximum seconds after a fault that count as recovery if no step follows.
+
+Beyond that, the ranks are assumed to do work without steps, such as an evaluation.
+"""
 LONGEST_GAP = 86_400.0
-"""Seconds without a coordinator that count after a boot of its host. Only Unix time tells them, and it may be wrong."""
+"""Maximum seconds of coordinator downtime that are accounted after a reboot.
+
+Only Unix time can measure the gap, and it may be wrong.
+"""
 OPEN = "open/"
-"""Before the name of a job in the key of its running account. All other keys begin with a digit."""
+"""Key prefix of a running job's account, followed by the job's name. All other keys start with a digit."""
 
 
 class JobAccount(Struct):
@@ -87,7 +95,7 @@ class JobAccount(Struct):
         saving: the seconds in which a member has saved checkpoints. Only one counts if the others wait for it.
         outage: the time before this coordinator began.
         apart: independent ranks that recover, with the incarnation that was lost.
-        last_step, last_step_date: those of a job with a training, whose own record is only stored when it changes.
+        last_step, last_step_date: a training job's last step and its Unix time; a step does not save the job's record.
     """
 
     job: str
@@ -122,7 +130,7 @@ class Accounts:
     """The accounts of all jobs that run.
 
     Attributes:
-        unix_offset: Unix time minus the time that the methods get.
+        unix_offset: the offset that converts the ``now`` arguments to Unix time.
         boot: identifies the boot of this host; the monotonic clock starts again with each.
     """
 
@@ -142,9 +150,9 @@ class Accounts:
     # --- what happens ----------------------------------------------------------------------------------------
 
     def look(self, now: float, job: Job, message: Message | None = None) -> None:
-        """Takes the present state of a job, after this message about it.
+        """Updates a job's account from its current state, after ``message`` was handled.
 
-        An error is logged: it must not cost the effects of the message.
+        Exceptions are logged and not raised, so that the message's effects are not lost.
         """
         try:
             self._look(now, job, message)
@@ -152,7 +160,7 @@ class Accounts:
             self._complain(now, job.spec.name)
 
     def _complain(self, now: float, job: str) -> None:
-        """Logs the present exception. It may come with each message, so one a minute is enough."""
+        """Logs the current exception at most once a minute, because it may recur with every message."""
         if now - self._complained_at >= SAVE_INTERVAL:
             self._complained_at = now
             log.exception("seamark report may show wrong times and costs for job %s", job)
@@ -199,13 +207,13 @@ class Accounts:
             account.sheet.change(doing(job, account))
 
     def tick(self, now: float, jobs: Mapping[str, Job]) -> None:
-        """Looks at all jobs."""
+        """Updates the accounts of all jobs."""
         for job in jobs.values():
             if job.state not in ENDED or job.spec.name in self._open_accounts or job.spec.name in self._kept:
                 self.look(now, job)
 
     def _first_step(self, job: Job, account: JobAccount, iteration: int, repeated: int) -> None:
-        """A rank has made its first step since the start or a fault."""
+        """Ends the start or recovery period when a rank completes its first step."""
         unanswered = job.incidents.unanswered if job.wrapped else -2
         if iteration <= unanswered or iteration < job.iteration:
             return  # of an iteration that a fault has ended
@@ -264,7 +272,11 @@ class Accounts:
                 self._first_step(job, account, job.iteration, -1)
 
     def _saved(self, job: Job, account: JobAccount, member: str, seconds: float) -> None:
-        """A rank has saved checkpoints for so many seconds since its start. The others wait for it."""
+        """Accounts a rank's checkpointing time.
+
+        ``seconds`` is its total since it started. Unless ranks are independent, the others are counted as waiting for
+        it.
+        """
         if not job.spec.independent and account.saving and member not in account.saving:
             if next(iter(account.saving)) in job.processes:
                 return
@@ -275,7 +287,10 @@ class Accounts:
         account.saving[member] = seconds
 
     def _works(self, job: Job, account: JobAccount, member: str) -> None:
-        """A rank has got a shard or made a step, or runs, if the job has neither. If it failed alone, it is back."""
+        """Marks an independent rank as recovered once its replacement is working.
+
+        That means it has leased a shard or made a step or, in a job with neither, has started.
+        """
         process = job.processes.get(member)
         if process is not None and account.apart.get(member, process.incarnation) != process.incarnation:
             del account.apart[member]
@@ -301,7 +316,10 @@ class Accounts:
         self._interrupt(now, job, account, key)
 
     def _count_unseen_pause(self, now: float, job: Job, account: JobAccount, key: str) -> None:
-        """A pause that began before this coordinator was counted as productive. The ranks know its length."""
+        """Reclassifies a pause that began before this coordinator started from productive to recovering.
+
+        The ranks report its length.
+        """
         seconds, outage = account.records[key].pause, account.outage
         if outage is None or key != account.charged or not seconds or now - seconds > outage.ends - LONGEST_SILENCE:
             return
@@ -335,7 +353,7 @@ class Accounts:
         return key
 
     def _interrupt(self, now: float, job: Job, account: JobAccount, fault: str) -> None:
-        """The ranks stop computing. The costs from now on are those of this fault; an empty text if there is none."""
+        """Marks the ranks as interrupted, and charges further costs to the record with the key ``fault``, if any."""
         if account.stepped:
             self._without_step(account)
         if account.charged or not account.interrupted:
@@ -351,7 +369,7 @@ class Accounts:
         account.sheet.to_repeat = 0.0
 
     def _without_step(self, account: JobAccount) -> None:
-        """The unclear time ends, and no rank has made a step in it."""
+        """Classifies a period of ``unclear`` time that ended without any step."""
         sheet = account.sheet
         unclear = sum(day.seconds.get("unclear", 0.0) for day in sheet.days)
         sheet.clear_up("productive")
@@ -368,7 +386,10 @@ class Accounts:
     # --- begin and end of an account -------------------------------------------------------------------------
 
     def _open(self, now: float, job: Job) -> JobAccount | None:
-        """The account of a job that is new, or whose last coordinator has ended. None if the job has ended too."""
+        """Opens the account of a new job, or resumes that of the previous coordinator.
+
+        Returns None for an ended job that has no account to resume.
+        """
         name, unix = job.spec.name, now + self.unix_offset
         account = self._kept.pop(name, None)
         if account is not None and account.run == _run(job):
@@ -392,7 +413,7 @@ class Accounts:
         return account
 
     def _resume(self, now: float, job: Job, account: JobAccount) -> None:
-        """Counts the time without a coordinator. The ranks did the same as before, until the contrary is known."""
+        """Accounts the coordinator's downtime, assuming until shown otherwise that the ranks kept doing the same."""
         sheet, unix, fault = account.sheet, now + self.unix_offset, ""
         same_clock = account.boot == self.boot and sheet.at <= now
         sheet.at = sheet.at if same_clock else now - min(LONGEST_GAP, max(0.0, unix - sheet.unix))
@@ -415,7 +436,7 @@ class Accounts:
             self._interrupt(now, job, account, fault)
 
     def _close(self, account: JobAccount) -> None:
-        """The job has ended."""
+        """Finalizes the account of an ended job and queues it for saving."""
         self._without_step(account)
         self._write(account)
         self._unsaved[OPEN + account.job] = None
@@ -425,7 +446,7 @@ class Accounts:
     # --- the database ----------------------------------------------------------------------------------------
 
     def restore(self, records: Mapping[str, bytes], jobs: Container[str]) -> None:
-        """Takes the running accounts of the last coordinator. Those of a newer release are left out.
+        """Restores the previous coordinator's open accounts, skipping unreadable ones from a newer release.
 
         Accounts of jobs that are not among ``jobs`` are deleted.
         """
@@ -449,7 +470,7 @@ class Accounts:
         return bool(self._stepped) and now - self._steps_saved_at >= interval
 
     def take_unsaved(self, now: float, *, all_jobs: bool = False) -> dict[str, bytes | None]:
-        """By key, the records to store; None for one to delete. ``all_jobs``: also of jobs that are not due."""
+        """Returns the records to store by key, with None for deletions. ``all_jobs`` includes jobs that are not due."""
         everything = all_jobs or now - self._saved_at >= SAVE_INTERVAL
         if everything:
             self._saved_at = now
@@ -472,7 +493,7 @@ class Accounts:
         return unsaved
 
     def not_saved(self, records: Mapping[str, bytes | None]) -> None:
-        """The database did not take these records: a later call of ``take_unsaved`` returns them again."""
+        """Requeues records after a failed write, so that ``take_unsaved`` returns them again."""
         self._unsaved = {**records, **self._unsaved}
 
     def _write(self, account: JobAccount) -> None:
@@ -483,7 +504,7 @@ class Accounts:
 
 
 def _count_standstill(job: Job, account: JobAccount) -> None:
-    """Counts the time before the present interruption in which the ranks stood still already."""
+    """Accounts the time for which the ranks were already stalled before the current interruption."""
     if account.standstill is None:
         return
     root = job.incidents.incidents[-1].failures[0] if account.charged else None
@@ -494,7 +515,10 @@ def _count_standstill(job: Job, account: JobAccount) -> None:
 
 
 def _repeated(job: Job, stamps: Stamps) -> int:
-    """The steps that the ranks repeat. A rank whose host has lost its memory knows only where it goes on."""
+    """Returns the number of steps that the ranks repeat.
+
+    A rank whose host lost its memory knows only the step it resumes from, so the incident is used in that case.
+    """
     if stamps.repeated_steps < 0 <= stamps.step and job.incidents.incidents:
         return repeated_steps(job.incidents.incidents[-1])
     return stamps.repeated_steps
@@ -513,7 +537,7 @@ def _changes_nothing(now: float, account: JobAccount, report: JobProgress) -> bo
 
 
 def doing(job: Job, account: JobAccount) -> dict[Doing, int]:
-    """What the ranks of a job do now, and how many of them."""
+    """Returns how many of the job's ranks are currently in each activity."""
     width = max(1, job.most_ranks, len(job.slots))
     stands: Doing = "blocked" if account.charged else "waiting"
     if job.state == "PENDING":
@@ -558,5 +582,5 @@ def _run(job: Job) -> str:
 
 
 def _moment(unix: float) -> str:
-    """A Unix time in a key: keys are sorted by time."""
+    """Formats a Unix time with leading zeros, so that keys sort by time."""
     return f"{int(unix):012d}"

@@ -42,7 +42,7 @@ ENDINGS = ("SUCCEEDED", "FAILED", "ABORTED", "CANCELLED")
 RECOVERY_LIMITS = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)
 COMMIT_LIMITS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0)
 NODE_SILENT = 10.0
-"""Seconds without a beat after which a node gets no new work, and the end of a job does not wait for it."""
+"""Seconds without a heartbeat after which a node gets no new work, and the end of a job does not wait for it."""
 ROSTER_RETRY = 0.5
 """Seconds after which a roster that the lighthouse has not acknowledged is sent again."""
 STOP_GRACE = 10.0
@@ -50,12 +50,15 @@ STOP_GRACE = 10.0
 SUSPENDED = "the coordinator's host shuts down"
 UNHEARD = "waits to hear from its nodes"
 MUTE_AFTER = 5.0
-"""Seconds after which an agent that was asked for its jobs is one of an older release, which can't tell them."""
+"""Seconds after which an agent that has not reported its jobs on request is assumed to be too old to do so."""
 REQUEST_SHIFT = 32
 
 
 class Counts:
-    """All numbers begin with 0, so that Prometheus sees the first rise."""
+    """Counters and histograms for the coordinator's metrics.
+
+    All start at 0, so that Prometheus sees the first increase.
+    """
 
     def __init__(self) -> None:
         self.faults = dict.fromkeys(FAULTS, 0)
@@ -68,9 +71,9 @@ class Counts:
         self.failed_commits = 0
 
     def failed(self, incident: Incident, failure: Failure) -> None:
-        """Counts the first failure of an incident that is a fault, so that there are as many as in the report.
+        """Counts at most one fault per incident, so that the metric agrees with ``seamark report``.
 
-        Errors that only say that a peer is gone are none, and neither are ranks that leave a node which drains.
+        Errors that only report a lost peer are not faults, and neither are ranks leaving a draining node.
         """
         if self._is_fault(failure) and sum(map(self._is_fault, incident.failures)) == 1:
             self.faults[failure.cause.kind] += 1
@@ -86,31 +89,31 @@ class Counts:
 
 
 class Node(Struct):
-    """A host whose agent has introduced itself."""
+    """A host whose agent has registered with the coordinator."""
 
     route: bytes
     slots: int
     last_beat: float
     address: str = ""
-    """Where other daemons see whether its host is up."""
+    """The address that other daemons probe to see whether the host is up."""
     draining: str = ""
     """Why the node drains: it gets no workers, and its workers leave."""
     unhealthy: str = ""
     """Why the node gets no workers, except replacements of its own."""
     software: str = ""
-    """The release of its agent; empty for release 0.1.0."""
+    """The release of the node's agent; empty for release 0.1.0."""
     user: str = ""
-    """The guest of a shared suite whose jobs it runs; empty for the suite's own user."""
+    """The guest of a shared cluster whose jobs the node runs; empty for the cluster's owner."""
     refused: dict[str, int] = field(default_factory=dict)
     """By reason: how many requests of workers its agent refused."""
     refused_at: dict[str, float] = field(default_factory=dict)
-    """By reason: when the latest of them was refused."""
+    """When the agent last refused a worker's request, by reason."""
     told_jobs: bool = False
     """Whether the node's agent has reported its jobs. Only a coordinator restored from a copy requests this."""
     introduced_at: float = 0.0
     gpus: NodeGpus | None = None
     problems: list[str] = field(default_factory=list)
-    """What is wrong there, by its agent's last beat."""
+    """The node's problems as of its agent's last heartbeat."""
 
 
 class Cluster:
@@ -121,11 +124,11 @@ class Cluster:
         self.nodes: dict[str, Node] = {}
         self.jobs: dict[str, Job] = {}
         self.unix_offset = 0.0
-        """Unix time minus the time that the rules get."""
+        """The offset that converts the ``now`` arguments to Unix time."""
         self.links: set[Link] = set()
         """Pairs of nodes that can't reach each other (``reachability.py``)."""
         self.quarantined: dict[str, str] = {}
-        """By node: the evidence against it (``handlers/quarantine.py``)."""
+        """The evidence against each quarantined node (``handlers/quarantine.py``)."""
         self.trials: dict[str, Trial] = {}
         """By node: the trial that has not ended yet (``quarantine.py``)."""
         self.suspects: dict[str, int] = {}
@@ -133,23 +136,23 @@ class Cluster:
         self.trouble = ""
         """Why the database can't be written now. New jobs are refused with this reason."""
         self.suspended = False
-        """The coordinator's host shuts down: no job is started."""
+        """Whether the coordinator's host is shutting down, in which case no job is started."""
         self.standalone = False
-        """There is one node, and no other will come."""
+        """Whether the cluster has a single node and no other can join."""
         self.expected: ExpectedHosts | None = None
         """Set if this coordinator serves one job, whose hosts a scheduler starts."""
         self.incarnation = ""
-        """Tells this start of such a coordinator from that on a replaced master."""
+        """Distinguishes this start of a single-job coordinator from the coordinator on a replaced master host."""
         self.started_at = 0.0
         """When this coordinator began to listen."""
         self.settles_at = 0.0
-        """Until then, a node that is silent may not have found this coordinator yet."""
+        """The time until which a silent node may simply not have found this coordinator yet."""
         self.asks_for_jobs = False
         """This coordinator was restored from a copy, so the nodes may run jobs that it does not know."""
         self.reserved: dict[str, dict[str, int]] = {}
         """By job and node: slots of jobs that this coordinator does not control (``inventory.py``)."""
         self.reserved_gpus: dict[str, list[GpuUse]] = {}
-        """By job: the GPUs that go with these slots."""
+        """The GPUs that belong to the slots in ``reserved``, by job."""
         self.counts = Counts()
         self._request = epoch << REQUEST_SHIFT
 
@@ -159,7 +162,7 @@ class Cluster:
         return self._request
 
     def beats(self, now: float, node: str) -> bool:
-        """Whether the node has sent a beat lately."""
+        """Whether the node has sent a heartbeat lately."""
         return node in self.nodes and now - self.nodes[node].last_beat < NODE_SILENT
 
     def node_at(self, route: bytes) -> str | None:
@@ -174,7 +177,7 @@ class Cluster:
         return not self.asks_for_jobs or known.told_jobs or now - known.introduced_at > MUTE_AFTER
 
     def serves(self, now: float, user: str) -> bool:
-        """Whether an agent of this user is connected; an empty name means the suite's own user."""
+        """Whether an agent of this user is connected; an empty name means the cluster's own user."""
         return any(node.user == user and self.beats(now, name) for name, node in self.nodes.items())
 
     def drains(self, job: Job) -> bool:
@@ -198,14 +201,18 @@ class Cluster:
         return [name for name, job in self.jobs.items() if job.state not in ENDED and node in slots_by_node(job)]
 
     def avoided(self, job: Job) -> set[str]:
-        """The nodes in quarantine. A job that makes a trial avoids all nodes on trial too, which would spoil it."""
+        """Returns the nodes that the job should avoid.
+
+        These are the quarantined nodes and, if the job is running a trial, all nodes on trial, which would confound its
+        result.
+        """
         has_trial = any(trial.job == job.submission for trial in self.trials.values())
         return {*self.quarantined, *(self.trials if has_trial else ())}
 
     def free(self, now: float, job: Job) -> dict[str, int]:
         """Slots that other jobs leave free, by node. The nodes that the job is on come first.
 
-        A job runs only on nodes of its own user. The nodes of a shared suite are all on one host and share its slots.
+        A job runs only on nodes of its own user. The nodes of a shared cluster are all on one host and share its slots.
         A job keeps a node that it avoids only if it is there already, and can't run without it.
         A command that starts its own ranks may use any GPU, so it shares no node with another job.
         """
@@ -260,7 +267,7 @@ class Cluster:
         return self.to_node(node, replace(order, succeeded=job.outcome == "SUCCEEDED"))
 
     def roster(self, now: float, job: Job) -> Roster:
-        """The present members of the job."""
+        """Builds the ``Roster`` message with the job's current members."""
         return Roster(
             request=self.next_request(),
             job=job.spec.name,

@@ -16,7 +16,7 @@ from seamarkd.coordinator.shards.records import SavedDataset, ShardChanges
 
 
 class ToLighthouse(Struct, frozen=True):
-    """Send to the lighthouse."""
+    """An effect that sends a message to the lighthouse."""
 
     message: Message
 
@@ -38,7 +38,7 @@ class LoadPreviousRun(Struct, frozen=True):
     to: bytes
     message: SubmitJob
     guest: str = ""
-    """The user of a shared suite who submits the job."""
+    """The user of a shared cluster who submits the job."""
 
 
 class DeleteJob(Struct, frozen=True):
@@ -78,5 +78,5 @@ def persist(job: Job, *, fresh: bool = False, kept: Iterable[SavedDataset] = ())
 
 
 def with_clock(change: Persist | DeleteJob, clock: HostClock) -> Persist | DeleteJob:
-    """The change, with the clock of its times in the record."""
+    """Returns ``change`` with ``clock`` recorded as the clock that its timestamps refer to."""
     return replace(change, record=replace(change.record, clock=clock)) if isinstance(change, Persist) else change

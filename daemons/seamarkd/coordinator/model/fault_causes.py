@@ -20,10 +20,10 @@ PLACES_NAMED = 3
 LINES_SHOWN = 20
 JOB_HANGS = "it hangs"
 NOT_THE_HOST = "the cause is the script or its data, not a host"
-"""The beginning of a note of the job."""
+"""Prefix of the job's note that attributes a fault to the script instead of a host."""
 _FRAME = re.compile(r'File "(.*)", line (\d+), in (.*)')
 _DUMPED = re.compile(r'File "(.*)", line (\d+) in (.*)')
-"""``faulthandler`` writes no comma there, and the innermost call first."""
+"""Matches a stack frame in a ``faulthandler`` dump, which has no comma before ``in`` and lists the innermost first."""
 
 
 def count_fault(now: float, job: Job) -> None:
@@ -42,7 +42,7 @@ def count_fault(now: float, job: Job) -> None:
 
 
 def first_cause(job: Job) -> tuple[str, list[str]]:
-    """The first fault since the job last got further, as a part of a sentence and with its lines; empty for none."""
+    """Returns a description and the log lines of the first fault since the job last made progress; empty if none."""
     faults = job.progress.faults
     if not faults:
         return "", []
@@ -58,23 +58,23 @@ def host_at_start(job: Job, node: str) -> str:
 
 
 def no_further(job: Job) -> str:
-    """The result of a job that is given up. The lines of its first cause become those that the user sees."""
+    """Returns the result of a job that fails for lack of progress, and sets its log tail to that of the first cause."""
     cause, job.log_tail = first_cause(job)
     faults = job.progress.faults
     also = ", also in new processes" if faults[0].run.generation < job.generation else ""
     cure = f"; if a line is only slow, {MORE_TIME}" if cause.startswith(JOB_HANGS) else ""
-    return f"{len(faults)} faults without getting further{also}; first cause: {cause}{cure}"
+    return f"{len(faults)} faults without progress{also}; first cause: {cause}{cure}"
 
 
 def with_findings(job: Job, result: str) -> str:
-    """The result of a job, which also says if a fault has followed its rank to another host."""
+    """Returns ``result``, extended by the note that a fault followed its rank to another host, if there is one."""
     return "; ".join([result, *[note for note in job.notes if note.startswith(NOT_THE_HOST)][:1]])
 
 
 def kind_of(incident: Incident, *, shows_progress: bool) -> Kind | None:
-    """None if the job is not to blame, as for a lost host.
+    """Classifies an incident for the restart limits. Returns None if the job is not to blame, as for a lost host.
 
-    A job that never shows its progress may well get further between two crashes, so it has all of ``--max-restarts``.
+    A job that never reports progress may still advance between two crashes, so it gets all of ``--max-restarts``.
     """
     cause = _root(incident).cause
     match cause.kind:
@@ -117,7 +117,7 @@ def _raised_on(incident: Incident) -> str:
 
 
 def _lines_of(incident: Incident) -> list[str]:
-    """The traceback, or the end of the log. That of a rank that hangs has only the stacks of its threads."""
+    """Returns the incident's traceback or log tail. Empty for a hang, whose log ends with only thread stacks."""
     cause = _root(incident).cause
     if cause.kind == "hang":
         return []
@@ -127,7 +127,7 @@ def _lines_of(incident: Incident) -> list[str]:
 
 
 def _root(incident: Incident) -> Failure:
-    """A rank that is replaced because it can't be interrupted has not caused the fault."""
+    """Returns the incident's root failure, skipping ranks that were only replaced for being uninterruptible."""
     return next((failure for failure in incident.failures if failure.cause.kind != "stuck"), incident.failures[0])
 
 

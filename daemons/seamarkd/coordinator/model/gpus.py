@@ -1,7 +1,7 @@
 """Which GPUs each job has on each of its nodes. Pure rules.
 
 An agent says which GPUs it has, and shows a job's ranks those that the roster names. The choice is made here, because
-the agents of a shared suite have the same GPUs and do not know each other. A job has its GPUs as long as it has slots
+the agents of a shared cluster have the same GPUs and do not know each other. A job has its GPUs as long as it has slots
 on their node, so nothing has to be given back.
 """
 
@@ -89,7 +89,7 @@ class GpuUses:
             self._jobs[self._place(use.node, use.gpu)].append(use.job)
 
     def _place(self, node: str, gpu: str) -> Place:
-        # The nodes of a shared suite are all on one host.
+        # The nodes of a shared cluster are all on one host.
         return "" if self._is_shared else node, gpu
 
     def jobs(self, node: str, gpu: str) -> list[str]:

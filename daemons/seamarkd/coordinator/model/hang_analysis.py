@@ -63,7 +63,10 @@ def _odd_ranks(told: Iterable[Whereabouts]) -> list[int]:
 
 
 def _missed(report: Whereabouts, names: Mapping[str, Mapping[int, str]]) -> MissedCollective | None:
-    """The first collective that other ranks have joined and this rank has not. ``names``: by group and number."""
+    """Returns the first collective that other ranks have joined and this rank has not.
+
+    ``names`` holds the names of collectives by process group and sequence number.
+    """
     for group, last in (report.joined or {}).items():
         if max(names[group]) > last.number:
             return MissedCollective(group, last.number + 1, names[group].get(last.number + 1, ""))
@@ -102,7 +105,7 @@ def explain_hang(
         if ranks[0] not in missing:
             lines.append(f"{who} {be} {place}")
         elif missed is None and told[ranks[0]].waits_in and told[ranks[0]].joined is not None:
-            lines.append(f"{who} {have} made another call than the others: {it} {be} {place}")
+            lines.append(f"{who} {have} made a different call than the others: {it} {be} {place}")
         elif missed is None:
             lines.append(f"{who} {be} waited for: {it} {be} {place}")
         else:

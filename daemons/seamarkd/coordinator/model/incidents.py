@@ -28,13 +28,13 @@ from seamarkd.common.worker_exits import exit_cause
 from seamarkd.coordinator.model.hang_analysis import blocking_ranks, explain_hang
 
 KEPT = 1_000
-"""Incidents kept in memory for each job. Their numbers go on rising."""
+"""Maximum number of incidents kept in memory per job. Incident numbers keep increasing."""
 RECENT = 64
-"""The latest incidents, to which a late report may belong."""
+"""Number of recent incidents that a late report is matched against."""
 EXPLAIN_INTERVAL = 100
-"""With many ranks, a hang is explained again after so many more reports."""
+"""In a job with many ranks, the number of further reports after which a hang is analyzed again."""
 _NUMBERS = re.compile(r"0x[0-9a-f]+|\d+")
-"""Process ids and addresses differ between equal faults."""
+"""Matches numbers such as process ids and addresses, which differ between otherwise identical faults."""
 
 
 class IncidentLog:
@@ -46,7 +46,7 @@ class IncidentLog:
         self._open = last is not None and last.next_iteration < 0 and not last.closed
         self._exits: dict[str, WorkerExited] = {}
         self._starts: dict[str, WorkerStarted] = {}
-        """By the incarnation that was replaced: the replacement."""
+        """The start report of each replacement, keyed by the incarnation that it replaces."""
         self._whereabouts: dict[int, dict[int, Whereabouts]] = {}
         """By iteration and rank: where the rank was when a hang ended the iteration."""
         self._told_by: dict[tuple[int, int], tuple[str, str, str]] = {}
@@ -151,7 +151,7 @@ class IncidentLog:
         return True
 
     def answered(self, event: QuorumEvent) -> bool:
-        """A quorum closes the open incident. False if none is open."""
+        """Closes the open incident with the quorum that followed it. Returns False if no incident is open."""
         if not self._open:
             return False
         self._open = False
@@ -167,9 +167,9 @@ class IncidentLog:
         return True
 
     def restarted(self, generation: int, step: int = -1, date: float = -1.0) -> bool:
-        """A restart of all workers closes the open incident, because no quorum follows it. False if none is open.
+        """Closes the open incident on a restart of all workers, since no quorum will. Returns False if none is open.
 
-        The workers of this generation have finished so many steps, the last one at this Unix time.
+        ``step`` is the last step that the workers of ``generation`` completed, and ``date`` is its Unix time.
         """
         # All hangs outside of the wrapper have the iteration -1.
         self._whereabouts.pop(-1, None)
@@ -181,7 +181,7 @@ class IncidentLog:
         return True
 
     def stood_still(self, seconds: float) -> None:
-        """The ranks had made no step for so long before the latest incident. It counts if its cause was found late."""
+        """Records how long the ranks were stalled before the latest incident, if its cause was detected late."""
         incident = self.incidents[-1]
         if incident.failures[0].detector in FOUND_LATE and incident.standstill != seconds:
             self.incidents[-1] = replace(incident, standstill=seconds)
@@ -295,7 +295,7 @@ class IncidentLog:
         return False
 
     def _blamed(self, failure: Failure, awaited: Collection[int]) -> Failure:
-        """The failure with a rank that the others wait for, if the whole job hangs."""
+        """Returns ``failure``, reattributed to a rank that blocks the others if the whole job hangs."""
         found = [self._told_by[failure.iteration, rank] for rank in sorted(awaited)]
         if not hangs_with_its_job(failure) or not found or any(failure.member == member for member, _, _ in found):
             return failure
@@ -309,7 +309,7 @@ class IncidentLog:
         return range(last, max(-1, last - RECENT), -1)
 
     def _continues(self, failure: Failure) -> bool:
-        """Whether another rank was lost with the node of the latest incident."""
+        """Whether ``failure`` is the loss of a further rank on the node that was lost in the latest incident."""
         known = self.incidents[-1].failures if self.incidents else []
         same = any(other.cause.kind == failure.cause.kind == "node" and other.node == failure.node for other in known)
         return same and all(other.member != failure.member for other in known)
@@ -361,7 +361,7 @@ def _with_text(failure: Failure, lines: list[str]) -> Failure:
 
 
 def _way(failure: Failure) -> tuple[int, str, str]:
-    """What equal faults have in common. For a hang of the job that is the place at which the others wait."""
+    """Returns a signature for recognizing repeated faults. For a job-wide hang, it uses the location of the hang."""
     lines = failure.cause.text.splitlines()
     return (
         failure.rank,

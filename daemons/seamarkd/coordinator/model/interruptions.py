@@ -13,8 +13,8 @@ from seamarkd.common.worker_exits import exit_cause
 from seamarkd.coordinator.model.incidents import RECENT
 from seamarkd.coordinator.model.job import Job
 
-FORGOTTEN = "all workers are restarted; the coordinator that has ordered this did not store why"
-UNPUBLISHED = "the ranks have restarted in process; the lighthouse has ended before it told why"
+FORGOTTEN = "all workers are restarted; the previous coordinator did not record the cause"
+UNPUBLISHED = "the ranks have restarted in process; the lighthouse exited before it reported the cause"
 
 
 def cause_of_restart(now: float, job: Job, sentence: str, *, drains: bool = False) -> Failure:
@@ -37,7 +37,7 @@ def cause_of_restart(now: float, job: Job, sentence: str, *, drains: bool = Fals
 
 
 def root_cause(now: float, job: Job, first: Failure) -> Failure:
-    """The failure that was reported first. If it only says that a peer is gone, the exit of that peer instead."""
+    """Returns ``first``, the first reported failure, or the peer's exit if ``first`` only reports a lost peer."""
     if not follows_from_peer(first.cause):
         return first
     nodes = {slot.member: slot.node for slot in job.slots}
@@ -50,7 +50,10 @@ def root_cause(now: float, job: Job, first: Failure) -> Failure:
 
 
 def causes_in_process(now: float, job: Job) -> list[Failure]:
-    """What may have caused a restart in process whose events were lost: a replaced process, or else something else."""
+    """Returns candidate causes of an in-process restart whose events were lost.
+
+    Replaced processes come first, followed by a generic cause.
+    """
     # Only the recent incidents are searched for a failure, so an older exit would seem new.
     latest = job.incidents.exits(job.generation)[-RECENT // 2 :]
     replaced = [_of_exit(now, job, one) for one in latest if one.replacement]
@@ -58,13 +61,16 @@ def causes_in_process(now: float, job: Job) -> list[Failure]:
 
 
 def of_whole_job(now: float, job: Job, sentence: str) -> Failure:
-    """A restart for which no rank is to blame. Earlier releases know the kind ``joined``, and print only its text."""
+    """Builds the ``Failure`` for a restart that no rank caused.
+
+    It uses the kind ``joined``, which earlier releases know and for which they print only the text.
+    """
     cause, incarnation = Cause(kind="joined", text=sentence), f"restart {job.incidents.count + 1}"
     return Failure("faulted", job.spec.name, incarnation, -1, "", job.iteration, cause, -1.0, now, now, COORDINATOR)
 
 
 def as_event(job: Job, failure: Failure) -> FailureEvent:
-    """A failure that no lighthouse has published, in the form that the incidents take."""
+    """Wraps a failure that no lighthouse has published in a ``FailureEvent``, for the incident log."""
     return FailureEvent(job.spec.name, RANKS, 0, 0, failure)
 
 

@@ -41,13 +41,13 @@ State = Literal[
     "PENDING", "STARTING", "RUNNING", "RESTARTING", "STOPPING", "SUCCEEDED", "FAILED", "ABORTED", "CANCELLED"
 ]
 FRUITLESS_SHOWN = 3
-"""Restarts without a step in between after which the sentence says so."""
+"""Number of restarts without a step in between after which the status line reports them."""
 FRUITLESS_WINDOW = 300.0
-"""Seconds within which these restarts happen."""
+"""The window, in seconds, within which restarts count towards ``FRUITLESS_SHOWN``."""
 STEP_REPORTED = 2.0
 """Seconds within which the agents report a step. A restart that is more recent may have followed one."""
 WAITING_LONG = 10.0
-"""Seconds after which the sentence says that the ranks wait."""
+"""Seconds of waiting for a quorum after which the status line reports a lack of progress."""
 NOT_ENDED = -1.0
 """``ended_at`` of a job that has not ended. A job that ended before the host booted has another negative time."""
 _RECORD_ONLY = ("spent", "copied_at", "unconfirmed", "clock")
@@ -140,9 +140,9 @@ class Process(Struct):
     alive: bool
     node: str = ""
     forked_at: float = 0.0
-    """By the clock of the worker's host."""
+    """When the process was forked, on the clock of the worker's host."""
     started_at: float = 0.0
-    """When the coordinator heard of it."""
+    """When the coordinator learned that the process had started."""
     route: bytes = b""
     """The route to the agent that last reported this process. It changes each time an agent starts."""
 
@@ -155,9 +155,9 @@ class Job(Struct):
     submitted_at: float
     submission: str = ""
     user: str = ""
-    """The guest of a shared suite who submitted the job; empty for the suite's own user."""
+    """The guest of a shared cluster who submitted the job; empty for the cluster's own user."""
     submitter: str = ""
-    """The login name that the command of the user has told."""
+    """The login name reported by the command that submitted the job."""
     began_at: float = -1.0
     """Unix time of the submission; -1 for a job of an older release."""
     placed_at: float = -1.0
@@ -177,23 +177,23 @@ class Job(Struct):
     sentence: str = "waits for nodes"
     notice: str = ""
     notes: list[str] = field(default_factory=list)
-    """What the ranks have told the user; see ``notes.py``."""
+    """Warnings and other notes about the job for the user; see ``notes.py``."""
     disks: Disks = field(default_factory=dict)
     trainings: Trainings = field(default_factory=dict)
     code: list[str] = field(default_factory=list)
     """The digests of Seamark with which ranks may start; see ``job_code.py``."""
     code_generation: int = -1
-    """The generation that has brought them."""
+    """The generation in which the digests in ``code`` were accepted."""
     new_keepers: bool = False
-    """The present restart also ends the keepers and the TCPStore, so that all ranks get the installed Seamark."""
+    """The present restart also ends the fork servers and the TCPStore, so that all ranks get the installed Seamark."""
     sources: Sources = field(default_factory=Sources)
     pace: JobPace = field(default_factory=JobPace)
     incomplete_saves: Incomplete = field(default_factory=dict)
     slots: list[Slot] = field(default_factory=list)
     gpus: dict[str, list[str]] = field(default_factory=dict)
-    """By node: the GPUs that were assigned to it (``gpus.py``). They count only where it has slots."""
+    """The job's assigned GPUs by node (``gpus.py``). An entry counts only while the job has slots on that node."""
     shared_gpus: str = ""
-    """Says which of its GPUs other jobs have too; empty if there is none."""
+    """A warning that names the GPUs which the job shares with other jobs; empty if it shares none."""
     store: StoreAddress = field(default_factory=StoreAddress)
     master_addr: str = ""
     master_port: int = 0
@@ -210,7 +210,7 @@ class Job(Struct):
     """Members that were lost and are not replaced."""
     placement: int = 0
     started_placement: int = 0
-    """The workers of all slots up to this placement were started. A node that knows nothing of them has rebooted."""
+    """The latest placement whose workers have all started. A node that does not know these workers has rebooted."""
     most_ranks: int = 0
     """The largest number of ranks in this generation."""
     last_event: tuple[int, int] = (0, 0)
@@ -222,19 +222,19 @@ class Job(Struct):
     nodes_to_stop: set[str] = field(default_factory=set)
     """Nodes that have not yet stopped their workers."""
     failed_starts: int = 0
-    """Starts in a row that ended soon and without a step."""
+    """Number of consecutive starts that failed quickly and without a step."""
     restart_at: float = 0.0
-    """When the pause between such starts ends."""
+    """When the back-off after failed starts ends."""
     pings: dict[str, int] = field(default_factory=dict)
     """By member: how often its process has called ``ping()``."""
     step: dict[str, int] = field(default_factory=dict)
-    """By member: its committed steps if it has told them, otherwise its pings."""
+    """Each member's committed steps if the job reports them, and otherwise its number of pings."""
     last_step: int = 0
-    """The highest of these in the latest report. It stays through a restart, until the ranks tell another one."""
+    """The highest step in the latest report. It is kept across a restart until the ranks report another."""
     last_step_date: float = -1.0
     """Unix time of the latest report with a new step; -1 before the first."""
     commits_steps: bool = False
-    """A rank has told a step of its training, so pings don't count as steps."""
+    """Whether a rank has reported a committed training step. If so, pings don't count as steps."""
     protection: JobProtection = field(default_factory=JobProtection)
     interruption: Failure | None = None
     """Why all workers are being restarted, until that has its incident (``interruptions.py``)."""
@@ -244,7 +244,7 @@ class Job(Struct):
     tracked: bool = False
     """The script uses ``seamark.track``, so its state is in the memory of its hosts."""
     after_fault: bool = False
-    """A fault has caused the present restart, and no rank could finish a step any more."""
+    """A fault has caused the current restart, and no rank could finish a step any more."""
     hangs: bool = False
     """The workers of this generation are stopped because of a hang."""
     state_version: int = 0
@@ -256,7 +256,7 @@ class Job(Struct):
     store_refusals: dict[str, str] = field(default_factory=dict)
     store_check_at: float = 0.0
     store_lost_message: StoreLost | None = None
-    """Repeated until the lighthouse has acknowledged it."""
+    """The ``StoreLost`` message that is resent until the lighthouse acknowledges it."""
     store_missing_since: float = -1.0
     """When a rank first found no TCPStore since the last step; negative if none did."""
     queued_since: float = -1.0
@@ -264,7 +264,7 @@ class Job(Struct):
     waiting_since: float = -1.0
     """Since when the ranks wait for a quorum; negative if they don't."""
     waiting_reason: str = ""
-    """The lighthouse's reason for this wait, if ``sentence`` shows it."""
+    """The lighthouse's reason why the ranks wait for a quorum, if ``sentence`` shows it."""
     last_step_at: float = 0.0
     probed_at: float = -math.inf
     """When the job's nodes were last asked whether they reach each other."""
@@ -285,7 +285,7 @@ class Job(Struct):
     inputs: dict[str, str] = field(default_factory=dict)
     """By data set: a fingerprint of its inputs."""
     unopened: dict[str, bool] = field(default_factory=dict)
-    """Data sets of the previous run that no rank has opened yet; see ``JobShards.unopened``."""
+    """Data sets of the previous run that no rank has opened yet; see ``PreviousDatasets.unopened``."""
     books: str = ""
     """The directory of ``--books``, which gets copies of the job's part of the database; empty for none."""
     previous_runs: list[str] = field(default_factory=list)
@@ -298,9 +298,9 @@ class Job(Struct):
     only_on: list[str] = field(default_factory=list)
     """The nodes that may run the job; empty for all. See ``adoption.adopted``."""
     warm: dict[str, Literal["ordered", "starting", "ready"]] = field(default_factory=dict)
-    """The free nodes that have its keeper, or were asked to start one; see ``spares.py``."""
+    """The job's warm spares: free nodes that run its fork server or were asked to start it; see ``spares.py``."""
     warm_failures: dict[str, float] = field(default_factory=dict)
-    """By node: when a warm keeper has failed there."""
+    """By node: when a warm fork server has failed there."""
     warm_review_at: float = -1.0
     """When warm nodes are looked for again; negative before the job's first tick."""
     lack_imports: set[str] = field(default_factory=set)
@@ -338,7 +338,7 @@ def _copy(value: Any) -> Any:
 
 
 def on_clock(record: JobRecord, clock: HostClock) -> JobRecord:
-    """The record with its times on this clock. A record that does not name its clock keeps its times."""
+    """Returns the record with its timestamps converted to ``clock``, or unchanged if it names no clock."""
     ahead = clock.ahead_of(record.clock) if record.clock is not None else 0.0
     if ahead == 0.0:
         return record
@@ -368,12 +368,16 @@ def restored(now: float, record: JobRecord, incidents: list[Incident]) -> Job:
 
 
 def without_environment(spec: JobSpec) -> JobSpec:
-    """The specification of an ended job. Its environment may have secrets, and no worker needs it any more."""
+    """Returns an ended job's spec without its environment, which may contain secrets and is no longer needed."""
     return replace(spec, env={})
 
 
 def _of_this_boot(now: float, at: float) -> float:
-    """A time in the past. Times from before a reboot may be ahead of the clock; they are moved and keep their order."""
+    """Maps a timestamp into the past.
+
+    Timestamps from before a reboot may be ahead of the clock; they are moved to just before ``now`` and keep their
+    order.
+    """
     return at if at <= now else now - 1.0 / (1.0 + math.log1p(at - now))
 
 
@@ -415,13 +419,16 @@ def status(job: Job, now: float, request: int = 0) -> JobStatus:
 
 
 def still_for(job: Job, now: float) -> float:
-    """See ``JobStatus.still_for``. Independent ranks may wait for shards, and finished ones make no steps."""
+    """Returns the seconds for which the job has been stalled; see ``JobStatus.still_for``.
+
+    Returns 0 if no steps are expected: independent ranks may wait for shards, and finished ranks make no steps.
+    """
     expects_steps = job.state == "RUNNING" and not (job.finished or job.completed or job.spec.independent)
     return job.protection.still_for(now) if expects_steps else 0.0
 
 
 def protection(job: Job, now: float) -> Protection | None:
-    """How safe the job's steps are; None if it has no ranks."""
+    """Summarizes the job's snapshots, checkpoints and warm spare; None if the job has not started or has ended."""
     if job.state in ENDED or job.generation < 0:
         return None
     spare = max(job.warm, key=lambda node: job.warm[node] == "ready", default="")
@@ -485,7 +492,7 @@ def members(job: Job) -> list[MemberStatus]:
 
 
 def highest_step(job: Job) -> int:
-    """The step of the rank that is furthest. During a restart, and after the job's end, that of the last report."""
+    """Returns the highest step of any rank. During a restart and after the job ends, the last report is used."""
     return max([job.last_step, *job.step.values()])
 
 
@@ -498,7 +505,7 @@ def has_progressed(job: Job) -> bool:
 
 
 def run_of(job: Job, iteration: int) -> Run:
-    """The run with this iteration, in the present generation."""
+    """The run with this iteration, in the current generation."""
     return Run(job.generation, max(iteration, 0) if job.wrapped else 0)
 
 

@@ -17,11 +17,11 @@ MIXED = (
 )
 OTHER_CODE = "so ranks may run different code"
 MOST_FILE_NOTES = 10
-"""A job whose files are edited often must not use up the room for notes."""
+"""Maximum number of notes about changed files, so that frequent edits don't crowd out other notes."""
 
 
 class Sources(Struct):
-    """What the nodes have reported of the user's files."""
+    """The digests of the user's source files, as reported by the nodes."""
 
     first: dict[str, tuple[str, str]] = field(default_factory=dict)
     """By the file's name: the first digest, and the node that reported it."""
@@ -36,10 +36,10 @@ def may_join(digest: str, accepted: Collection[str], *, first_start: bool) -> bo
 
 
 def other_seamark(report: JobCode) -> str:
-    """Why a job restarts whose node may not join."""
+    """Returns the reason for restarting a job because a node has different Seamark code."""
     if report.running:
         return f"Seamark was upgraded on node {report.node}, and this job has no copy of its own there: {NEW_SEAMARK}"
-    return f"node {report.node} has another Seamark than this job began with: {NEW_SEAMARK}"
+    return f"node {report.node} has different Seamark code than this job started with: {NEW_SEAMARK}"
 
 
 def without_copy(report: JobCode) -> str:
@@ -51,7 +51,7 @@ def without_copy(report: JobCode) -> str:
 
 
 def file_notes(sources: Sources, report: JobCode) -> list[str]:
-    """Takes the digests of a report into ``sources``. Returns notes about differing files that no note has named."""
+    """Merges a report's digests into ``sources``. Returns notes about differing files that were not reported before."""
     if sources.notes >= MOST_FILE_NOTES:
         return []
     differing: dict[str, list[str]] = {report.node: list(report.changed)}

@@ -16,9 +16,9 @@ from seamark.protocol.messages import Cause
 Link: TypeAlias = tuple[str, str]
 """Two nodes, in alphabetical order."""
 ALL_PAIRS = 32
-"""Nodes of a job up to which each agent probes all others."""
+"""Maximum number of nodes for which every agent probes every other node."""
 MOST_LEAVING = 4
-"""Nodes up to which the smallest set is searched for. Beyond it, a small one will do."""
+"""Largest set of nodes to drop that is searched for exactly. Larger sets are chosen greedily."""
 
 
 def link(first: str, other: str) -> Link:
@@ -88,7 +88,7 @@ def leaving(nodes: Sequence[str], links: Collection[Link]) -> set[str]:
 
 
 def _without(pairs: Sequence[Link], size: int) -> set[str] | None:
-    """At most ``size`` nodes that contain one of each pair, if possible the first one; None if there are no such."""
+    """Returns a vertex cover of ``pairs`` with at most ``size`` nodes, or None. Prefers the first node of a pair."""
     if not pairs:
         return set()
     for node in pairs[0] if size else ():
@@ -108,7 +108,7 @@ def connected(nodes: Sequence[str], links: Collection[Link], staying: Collection
 
 
 def far_ends(links: Collection[Link]) -> dict[str, list[str]]:
-    """By node: the nodes at the other ends of its links."""
+    """Returns the adjacency lists of ``links``: for each node, the nodes at the other ends."""
     found: dict[str, list[str]] = {}
     for first, other in sorted(links):
         found.setdefault(first, []).append(other)
@@ -117,8 +117,7 @@ def far_ends(links: Collection[Link]) -> dict[str, list[str]]:
 
 
 def unreachable(links: Collection[Link], among: Collection[str] | None = None) -> dict[str, str]:
-    """By node: which others (``among`` these) it can't reach, as the end of a sentence. Nodes that reach all are left
-    out."""
+    """Maps each node with a broken link to the phrase "can't reach ...", naming only peers in ``among`` if given."""
     found = {
         node: [other for other in others if among is None or other in among] for node, others in far_ends(links).items()
     }

@@ -1,4 +1,4 @@
-"""Which host has a node's name, if the agents of two hosts introduce themselves with it.
+"""Decides which host gets a node name when agents on two hosts register with it.
 
 An agent on the same host as the last one is its successor, and gets the name at once. An agent on another host is a
 clone, or a replacement with a new address. So it waits until the holder of the name has either sent another heartbeat
@@ -16,25 +16,25 @@ from seamark.protocol.interfaces import host_of
 from seamarkd.coordinator.model.cluster import Node
 
 HELD = 2.0
-"""Seconds after its last beat for which a node keeps its name. It beats every half second."""
+"""Seconds after its last heartbeat for which a node keeps its name. Nodes send two heartbeats per second."""
 HELD_AGAINST_REFUSED = 30.0
 """Seconds after its last heartbeat for which a node keeps its name against a previously refused host.
 
 systemd keeps restarting the refused agent, which must not get the name while the holder's agent restarts.
 """
 IN_FLIGHT = 0.5
-"""Seconds after a claim in which a beat proves nothing: an agent that has ended may have sent it before."""
+"""Seconds after a claim during which a heartbeat of the holder proves nothing, as it may have been in flight."""
 SHOWN = 300.0
-"""Seconds for which a refusal is a problem of the node."""
+"""Seconds for which a refused claim is listed among the node's problems."""
 
 
 class Claim(Struct):
-    """An agent asks for a name that an agent on another host has."""
+    """An agent's request for a node name that an agent on another host holds."""
 
     route: bytes
     since: float
     refused: bool = False
-    """This agent was refused, or an earlier one of its host."""
+    """Whether this agent, or an earlier agent on its host, was refused."""
 
 
 class NameClaims:
@@ -46,7 +46,10 @@ class NameClaims:
     def decide(
         self, now: float, name: str, holder: Node | None, route: bytes, address: str
     ) -> Literal["accept", "wait", "refuse"]:
-        """What to do with the agent at this ``route`` and ``address``. One that waits introduces itself again."""
+        """Decides whether the agent at ``route`` and ``address`` gets the name.
+
+        An agent that must wait registers again.
+        """
         host = host_of(address)
         claim = self._claims.get(name, {}).pop(host, Claim(route, now))
         held = HELD_AGAINST_REFUSED if claim.refused else HELD

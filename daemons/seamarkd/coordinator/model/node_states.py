@@ -23,9 +23,9 @@ ABSENT = frozenset({"lost", "left"})
 LEAVING = frozenset({"draining", "drained"})
 DAY = 86_400.0
 DAYS_COUNTED = 7
-"""Today and the days before it whose faults are counted. Days begin at midnight UTC."""
+"""Number of days, including today, over which faults are counted. Days start at midnight UTC."""
 NO_FAULTS = frozenset({"left", "discarded", "joined", "injected"})
-"""Causes without a fault."""
+"""Kinds of causes that don't count as faults."""
 DRAIN_FOR_QUARANTINE = "it is in quarantine: "
 """The beginning of the reason for a drain that the coordinator has ordered."""
 
@@ -39,20 +39,20 @@ class NodeRecord(Struct, frozen=True):
     """Unix time of the last change of the state."""
     slots: int = 0
     faults: dict[int, int] = {}
-    """By day since 1970."""
+    """Number of faults per day, keyed by days since 1970."""
     address: str = ""
-    """Where other nodes see whether its host is up."""
+    """The address that other nodes probe to see whether the host is up."""
     quarantine: str = ""
     """The evidence for which the node is in quarantine, whatever its state; empty if it is not."""
     trial: Trial | None = None
     signs: list[Sign] = []
     """The node's most recent failures that may have been caused by hardware, oldest first."""
     events: list[NodeEvent] = []
-    """The latest things that have happened to it, the oldest first."""
+    """The node's most recent events, oldest first."""
 
 
 def present_state(draining: str, unhealthy: str, used: int, cut_off: str = "", quarantine: str = "") -> tuple[str, str]:
-    """State and reason of a node that beats, of which so many slots are used.
+    """Returns the state and reason of a live node with ``used`` slots in use.
 
     ``cut_off`` says which other nodes it can't reach. It stays up, because it can run jobs without them.
     """
@@ -71,7 +71,7 @@ def absent_state(before: NodeRecord, reason: str) -> tuple[str, str]:
 
 
 def with_fault(faults: dict[int, int], at: float) -> dict[int, int]:
-    """The faults by day with one more at this Unix time, without those of days that no longer count."""
+    """Returns the daily fault counts with a fault added at Unix time ``at``, and with expired days dropped."""
     today = int(at // DAY)
     recent = {day: count for day, count in faults.items() if day > today - DAYS_COUNTED}
     return recent | {today: recent.get(today, 0) + 1}
@@ -83,10 +83,10 @@ def recent_faults(faults: dict[int, int], at: float) -> int:
 
 
 def begins_fault(incident: Incident, failure: Failure) -> bool:
-    """Whether this new failure of an incident is a fault of its node. An incident is one fault at most for each node.
+    """Whether a new failure counts as a fault of its node. An incident counts at most once per node.
 
-    Errors that only say that a peer is gone are none, nor are those of the script. The loss of a node counts once,
-    and not for each of its jobs.
+    Script errors and errors that only report a lost peer don't count. The loss of a node is counted once elsewhere, not
+    for each of its jobs.
     """
     return (
         _is_fault(failure) and sum(other.node == failure.node and _is_fault(other) for other in incident.failures) == 1

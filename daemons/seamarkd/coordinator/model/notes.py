@@ -1,4 +1,4 @@
-"""What the ranks of a job have told the user (``seamark._worker.notices``)."""
+"""The bounded list of notes that a job shows to the user (see ``seamark._worker.notices``)."""
 
 from __future__ import annotations
 

@@ -17,19 +17,19 @@ from msgspec.structs import replace
 from seamark.protocol.messages import CurvePoint, Move, Slot, Slowness, StepTime
 
 RECENT = 10
-"""Measured steps that show the present."""
+"""Number of latest measured steps that represent a rank's current speed."""
 PAST, LEAST_PAST = 60, 5
 PAST_INTERVAL = 10.0
-"""Once the past is full, it takes a step only after so many seconds, so that it reaches back ten minutes."""
+"""Seconds between samples added to the baseline once it is full, so that it reaches back ten minutes."""
 LONGER, STILL_LONGER = 1.25, 1.15
-"""The factors at which a report begins and ends."""
+"""Slowdown factors above which a slowdown is first reported, and above which it stays reported."""
 WORTH_TELLING = 0.1
-"""The least share of a step that the others have to wait."""
+"""Minimum fraction of a step that the other ranks must wait before a straggler is reported."""
 LARGE = 1.4
 LASTING = 300.0
-"""A host is suspect if its rank has slowed down by the factor LARGE more than the others, for so many seconds."""
+"""Seconds for which a rank must have slowed down ``LARGE`` times more than its peers before its host is suspected."""
 NEW_PACE_AFTER = 3_600.0
-"""Seconds after which a job that has become slower on all ranks, as with longer sequences, has a new usual pace."""
+"""Seconds after which a slowdown of all ranks, as with longer sequences, becomes the new baseline."""
 PEERS = 32
 """The number of ranks sampled to represent the other ranks of a large job."""
 POINTS = 240
@@ -50,7 +50,7 @@ def is_longer(recent: Sequence[float], reference: Sequence[float], *, was: bool 
 
 
 class Series:
-    """The latest values of one time, and earlier ones."""
+    """The recent samples of one duration, and earlier samples as a baseline."""
 
     def __init__(self) -> None:
         self.recent: deque[float] = deque(maxlen=RECENT)
@@ -66,13 +66,13 @@ class Series:
 
     @property
     def growth(self) -> float:
-        """The present as a multiple of the past; 1 without a past."""
+        """The ratio of the recent median to the baseline median; 1 if there is no baseline yet."""
         usual = median(self.past) if len(self.past) >= LEAST_PAST else 0.0
         return self.now / usual if usual else 1.0
 
 
 class RankPace:
-    """The times of one rank. Its past stays when it moves to another node."""
+    """The step and compute times of one rank. Its baseline is kept when it moves to another node."""
 
     def __init__(self, slot: Slot) -> None:
         self.slot = slot
@@ -98,7 +98,7 @@ class RankPace:
 
 
 class Curve:
-    """A value over the whole time of a job, in a bounded number of points. Then neighbours are joined."""
+    """A time series over a job's whole lifetime. Adjacent points are merged to keep at most ``POINTS`` of them."""
 
     def __init__(self) -> None:
         self._width = 1.0
@@ -125,7 +125,7 @@ class Curve:
 
 
 class JobPace:
-    """The times of a job's ranks, and what follows from them. All times are Unix times.
+    """Tracks the step times of a job's ranks and detects slowdowns and stragglers. Timestamps are Unix times.
 
     Attributes:
         slowness, judged_at: the result and time of the last `judge`.
@@ -144,7 +144,10 @@ class JobPace:
         self._large_since = 0.0
 
     def place(self, now: float, slots: Sequence[Slot]) -> None:
-        """Notes where the ranks are. With another number of ranks, each has other work, so their past is dropped."""
+        """Records where the ranks run.
+
+        Baselines are dropped if the set of ranks changes, because the work per rank does.
+        """
         if nodes := {slot.node for slot in self.slots}:
             self.moves += [Move(now, node) for node in dict.fromkeys(slot.node for slot in slots) if node not in nodes]
         self.slots = list(slots)
@@ -155,7 +158,7 @@ class JobPace:
                 self.ranks[slot.member].move(slot)
 
     def add(self, now: float, member: str, times: Iterable[StepTime]) -> None:
-        """Takes measured steps of a rank."""
+        """Adds a rank's measured step times."""
         if member not in self.ranks:
             return
         found, self.has_news = self.slowness, True
@@ -181,11 +184,15 @@ class JobPace:
         return found
 
     def suspect_again_later(self, now: float) -> None:
-        """The suspicion has been acted on. If the slowness goes on, it has to last for as long again."""
+        """Restarts the timer for suspecting a host, after the previous suspicion was acted on."""
         self._large_since = now
 
     def _compare(self, ranks: list[RankPace]) -> Slowness | None:
-        """``host_is_suspect`` says here only that the slowness is large."""
+        """Compares the slowest rank with its peers and its own baseline; None if nothing is slow.
+
+        In the result, ``host_is_suspect`` only means that the slowdown is large. ``judge`` checks how long it has
+        lasted.
+        """
         before = self.slowness or Slowness(0.0)
         slowest = max(ranks, key=lambda rank: rank.compute.now)
         step, compute, slot = slowest.step, slowest.compute, slowest.slot

@@ -98,7 +98,7 @@ def waits_for(
         spec: the job.
         free_slots: number of free slots by node.
         links: pairs of nodes that can't reach each other.
-        agent_away: a guest of a shared suite has to start an agent.
+        agent_away: a guest of a shared cluster has to start an agent.
         out_of_use: by node with enough slots: why it takes no workers.
         in_use: which jobs use the slots that would be enough.
         missing: which hosts a scheduler has not started yet. It replaces the count of free slots.
@@ -134,27 +134,27 @@ def larger_than(spec: JobSpec, slots: Mapping[str, int]) -> str:
 
 
 def beyond_a_guest(spec: JobSpec, slots: Mapping[str, int]) -> str:
-    """Why the job of a guest of a shared suite could never run on the guest's node; empty if it could."""
+    """Why the job of a guest of a shared cluster could never run on the guest's node; empty if it could."""
     if not slots:
-        return "you have no agent in this suite to run your jobs: start it with seamark up"
+        return "you have no agent in this cluster to run your jobs: start it with seamark up"
     if spec.min_nodes > 1:
-        return f"--nnodes {spec.min_nodes}: a shared suite runs on one host; write --nnodes 1"
+        return f"--nnodes {spec.min_nodes}: a shared cluster runs on one host; write --nnodes 1"
     return ""
 
 
 def refusal(spec: JobSpec) -> str | None:
     """Why this job is refused on any cluster, and what the user can do; None if it is not."""
     if not spec.name.isprintable():
-        return f"--name {spec.name!a}: a job's name is printable text"
+        return f"--name {spec.name!a}: a job's name must be printable text"
     if len(spec.name.encode()) > MAX_JOB_NAME:
-        return f"--name {spec.name[:40]}...: a job's name has {MAX_JOB_NAME} bytes at most"
+        return f"--name {spec.name[:40]}...: a job's name may have {MAX_JOB_NAME} bytes at most"
     if spec.max_nodes < spec.min_nodes:
         return f"--nnodes {spec.min_nodes}:{spec.max_nodes}: the maximum is below the minimum; write MIN:MAX"
     return _too_large(spec)
 
 
 def _too_large(spec: JobSpec) -> str | None:
-    """The job's roster has to fit into one message."""
+    """Returns an error if the job's roster would not fit into one message, and otherwise None."""
     ranks = spec.min_ranks * (SLOT_BYTES + len(spec.name.encode()))
     try:
         if len(encode(PrepareJob(0, spec, store=True))[1]) + ranks <= MAX_BODY:
@@ -162,6 +162,6 @@ def _too_large(spec: JobSpec) -> str | None:
     except UnsendableError as error:
         return str(error)
     return (
-        f"the arguments, the environment and {spec.min_ranks:,} ranks of this job are more than the {MAX_BODY:,} bytes "
-        "of a message to its nodes: put file names into a file"
+        f"the arguments, environment and rank list (world size {spec.min_ranks:,}) of this job are more than the "
+        f"{MAX_BODY:,} bytes of a message to its nodes: put file names into a file"
     )

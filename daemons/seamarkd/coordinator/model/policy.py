@@ -39,9 +39,11 @@ from seamark.protocol.messages import Policy
 
 PolicyEvent = Literal["worker-failed", "worker-discarded", "worker-finished", "node-lost", "node-new"]
 Verdict = Literal["go-on", "fill", "grow", "restart", "succeed", "fail"]
-"""``restart`` and ``grow`` restart all workers. Only ``restart`` is charged to ``--max-restarts``.
+"""What a restart policy decides to do with a job.
 
-``grow`` is a verdict on ``node-new`` alone. On that event, all verdicts but ``fill`` and ``grow`` mean ``go-on``."""
+``restart`` and ``grow`` restart all workers, and only ``restart`` is charged to ``--max-restarts``. ``grow`` occurs
+only for ``node-new``. For that event, all verdicts except ``fill`` and ``grow`` mean ``go-on``.
+"""
 
 
 class JobHealth(Struct, frozen=True):

@@ -1,7 +1,7 @@
-"""What a fault would cost a job, now and over time, and whether it stands still. Pure.
+"""Pure tracking of how much work a fault would cost a job, now and over time, and whether the job has stalled.
 
-Rank 0 tells which snapshots are kept, and the ranks that save tell what is on the disk. The age of a step counts from
-the first report that has it, so the clocks of the hosts play no part.
+Rank 0 reports which snapshots exist, and the saving ranks report their checkpoints. The age of a step is measured from
+the first report that contains it, so the hosts' clocks don't matter.
 """
 
 from __future__ import annotations
@@ -19,13 +19,18 @@ from seamarkd.coordinator.model.pace import Curve
 from seamarkd.coordinator.model.saves import Disk
 
 STILL_AFTER = 30.0
-"""Seconds without a step after which a job stands still. By default it counts as hanging after twice as many."""
+"""Seconds without a step after which a job counts as stalled. The default hang timeout is twice as long."""
 LONGER_THAN_EVER = 1.5
-"""A job that has gone on after a long gap, such as an evaluation, stands still only after this multiple of it."""
+"""A job counts as stalled only after this multiple of its longest earlier gap between steps, such as an evaluation."""
 LATE_AFTER, LATE_FACTOR, LATE_STEPS = 120.0, 5, 5
-"""Snapshots have stopped if the last one is so many seconds, usual intervals and steps old."""
-NO_ROOM = "it takes no snapshots, because a host has no memory for them: each fault goes back to the disk"
-NO_COPIES = "no other host gets its snapshots, because one has too little memory: a lost host goes back to the disk"
+"""Thresholds that the last snapshot's age must all exceed before snapshots count as stopped.
+
+They are in seconds, in usual snapshot intervals, and in steps.
+"""
+NO_ROOM = "it takes no snapshots, because a host has no memory for them: each fault rolls back to a checkpoint"
+NO_COPIES = (
+    "no other host gets its snapshots, because one has too little memory: losing a host rolls back to a checkpoint"
+)
 
 
 class JobProtection:
@@ -42,23 +47,26 @@ class JobProtection:
         self.is_between_loops = False
         self._report: SnapshotReport | None = None
         self._since: dict[str, tuple[int, float]] = {}
-        """By place: its step, and when that was first reported."""
+        """For each storage location, the step that it holds and when that step was first reported."""
         self._reported_at = self._longest_gap = 0.0
         self._stepped_at: float | None = None
         self._has_stepped = False
-        """Until then nothing says how long the first step takes, which may compile the model."""
+        """Whether a step has completed. No stall is reported earlier, because the first step may compile the model."""
 
     def interrupted(self) -> None:
-        """The ranks begin again, and no step is expected until they have their state."""
+        """Pauses stall detection while the ranks restart and restore their state."""
         self._stepped_at = None
 
     def forget_snapshots(self) -> None:
-        """They may be lost with a host, or belong to an earlier training."""
+        """Forgets the in-memory snapshots, which may have been lost with a host or belong to an earlier run."""
         self._report = None
         self._since = {place: since for place, since in self._since.items() if place == ON_DISK}
 
     def restored(self, now: float, step: int, *, is_from_memory: bool) -> None:
-        """New processes have their state. The time until their first step is a gap like any other."""
+        """Records that new processes have restored their state.
+
+        The time until their first step counts as a normal gap.
+        """
         self._stepped_at = now if self._stepped_at is None else self._stepped_at
         if is_from_memory and self._report is None:
             self._report, self._reported_at = SnapshotReport(step, in_memory=step), now
@@ -67,28 +75,28 @@ class JobProtection:
             self.forget_snapshots()
 
     def stepped(self, now: float) -> None:
-        """The ranks have made steps."""
+        """Records that the ranks have completed steps, and updates the longest gap between steps."""
         if self._stepped_at is not None:
             self._longest_gap = max(self._longest_gap, now - self._stepped_at)
         self._stepped_at, self._has_stepped = now, True
 
     def set_between_loops(self, now: float, is_between: bool) -> None:
-        """The time outside of the loops is no gap between steps."""
+        """Records whether the script is outside its training loops. That time does not count as a gap between steps."""
         if self.is_between_loops and self._stepped_at is not None:
             self._stepped_at = now
         self.is_between_loops = is_between
 
     def still_for(self, now: float) -> float:
-        """See ``JobStatus.still_for``."""
+        """Returns the seconds since the last step if the job is stalled, else 0; see ``JobStatus.still_for``."""
         gap = 0.0 if self._stepped_at is None or self.is_between_loops else now - self._stepped_at
         return gap if self._has_stepped and gap > max(STILL_AFTER, LONGER_THAN_EVER * self._longest_gap) else 0.0
 
     def saved(self, now: float, step: int) -> None:
-        """This job has written the step to the disk."""
+        """Records that this job has saved a checkpoint of ``step``."""
         self._note(now, ON_DISK, step)
 
     def take(self, now: float, date: float, report: SnapshotReport, disk: Disk, *, has_spare: bool) -> None:
-        """Takes the report of rank 0. ``date`` is the same moment as ``now`` in Unix time."""
+        """Records rank 0's snapshot report. ``date`` is ``now`` in Unix time."""
         self._report, self._reported_at = report, now
         self._note(now, IN_MEMORY, report.in_memory)
         self._note(now, ON_OTHER_HOST, report.on_other_host)
@@ -101,7 +109,7 @@ class JobProtection:
         self.warm_spare.add(date, has_spare)
 
     def summary(self, now: float, disk: Disk) -> Protection:
-        """All but the spare."""
+        """Returns the job's ``Protection`` status. The caller fills in the warm spare and the directory."""
         kept = {
             place: KeptStep(step, self._age(now, place, step)) for place, step in self._steps(disk).items() if step >= 0
         }
@@ -132,5 +140,5 @@ class JobProtection:
         interval = report.seconds / report.share if report.share else 0.0
         behind, waited = report.step - max(report.in_memory, 0), self._reported_at - self._since[IN_MEMORY][1]
         if behind > LATE_STEPS and waited > max(LATE_AFTER, LATE_FACTOR * interval):
-            return "its snapshots have stopped, although it makes steps: the log of rank 0 may say why"
+            return "its snapshots have stopped, although training continues: the log of rank 0 may say why"
         return NO_COPIES if report.wants_copies and not report.has_room_for_copies else ""

@@ -1,8 +1,8 @@
-"""Whether a host is bad, or the script that fails on it. Pure: ``decide`` gives a verdict on each new sign.
+"""Pure rules that decide whether a host or the script is to blame for faults that look like hardware errors.
 
-``common/hardware_signs.py`` says what a sign is. Signs alone don't tell a bad host from a script that crashes on one
-rank. So the job first makes a *trial*: it moves the rank, and other jobs may go on using the host. The fault then
-follows the rank, or stays with the host.
+Such a fault is a *sign* (``common/hardware_signs.py``), and ``decide`` gives a verdict on each new one. Signs alone
+don't tell a bad host from a script that crashes on one rank. So the job first makes a *trial*: it moves the rank, and
+other jobs may keep using the host. The fault then follows the rank, or stays with the host.
 
 | after a sign of a job on a host | verdict |
 |---|---|
@@ -11,7 +11,7 @@ follows the rank, or stays with the host.
 | the rank has left hosts on trial | the script's; clear these hosts |
 | the job could not leave a host on trial, and its other hosts now have as many signs | the same |
 | the sign has followed this rank before | the script's |
-| the host is on trial | quarantine; the trial goes on |
+| the host is on trial | quarantine; the trial continues |
 | the host has three signs, and stands out from the job's other hosts | trial |
 | ... and other jobs had three there, or no script causes the sign, or the job can't move now | quarantine, on trial |
 | otherwise | watch: the host is chosen last |
@@ -31,15 +31,18 @@ from typing import Literal, NamedTuple
 from msgspec import Struct
 
 REPEATS = 3
-"""Signs on one host after which a job leaves it."""
+"""Number of possible hardware faults on one host after which a job leaves it."""
 KEPT_FOR = 7 * 86_400.0
 SIGNS_KEPT = 20
-"""For each host."""
+"""Maximum number of possible hardware faults remembered per host."""
 SHORTEST_PERIOD = 3_600.0
 PERIOD_IN_SPANS = 20.0
-"""If faults come at random, the next one is later than so many times the span of three in one case of 400."""
+"""Length of a trial, as a multiple of the time span of the last three faults.
+
+If faults arrive at random, the next one takes longer than that in one case out of 400.
+"""
 BY_CHANCE = 0.005
-"""A host stands out if so many signs would meet on one of the job's hosts less often than this by chance."""
+"""Significance level: a host is an outlier if its fault count is less likely than this on any of the job's hosts."""
 MOST_SHARE = 0.2
 
 
@@ -60,7 +63,7 @@ class Sign(Struct, frozen=True, omit_defaults=True):
 
 
 class Trial(Struct, frozen=True, omit_defaults=True):
-    """A job tries whether its faults end without a host.
+    """An experiment in which a job runs without a suspect host, to see whether its faults stop.
 
     Attributes:
         name, job: the job's name and its submission.
@@ -80,7 +83,7 @@ class Trial(Struct, frozen=True, omit_defaults=True):
 
 
 class Case(NamedTuple):
-    """All that is known when a host of a job has a new sign, or fails a check.
+    """The input of ``decide``: what is known when a host has a possible hardware fault or fails a health check.
 
     Attributes:
         node: the host.
@@ -108,7 +111,11 @@ class Case(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """``signs`` lead to a new trial. ``left`` are the hosts on trial without which the job's faults have gone on."""
+    """The quarantine decision about a host.
+
+    ``signs`` is the evidence for a new trial. ``left`` lists the hosts on trial without which the job's faults have
+    continued.
+    """
 
     kind: Literal["watch", "trial", "quarantine", "script"]
     signs: Sequence[Sign] = ()
@@ -119,7 +126,7 @@ WATCH = Verdict("watch")
 
 
 def decide(case: Case) -> Verdict:
-    """What follows from a sign or a failed check."""
+    """Decides whether to watch the host, put it on trial, quarantine it, or blame the script."""
     sign = case.sign
     if case.node in case.quarantined:
         return WATCH
@@ -146,25 +153,25 @@ def decide(case: Case) -> Verdict:
 
 
 def most_quarantined(nodes: int) -> int:
-    """How many of so many nodes may be on trial or in quarantine."""
+    """Returns how many nodes may be on trial or in quarantine in a cluster with ``nodes`` nodes."""
     return max(1, int(MOST_SHARE * nodes)) if nodes > 1 else 0
 
 
 def span_of(signs: Sequence[Sign]) -> float:
-    """The seconds in which the last of these signs came."""
+    """Returns the seconds spanned by the last ``REPEATS`` of these signs."""
     return max(0.0, signs[-1].at - signs[-REPEATS:][0].at)
 
 
 def period(span: float) -> float:
-    """For how many seconds other hosts are compared before a trial, and how long that lasts."""
+    """Returns the length of a trial in seconds, which is also the look-back window for comparing hosts before it."""
     return max(SHORTEST_PERIOD, PERIOD_IN_SPANS * span)
 
 
 def stands_out(signs: int, others: int, hosts: int) -> bool:
-    """Whether a host with so many signs differs from the job's other hosts, of which ``others`` have signs too.
+    """Whether a host with ``signs`` faults is an outlier among a job's hosts, of which ``others`` have faults too.
 
-    It does if they have none. In a large job some always have: then it depends on the chance that faults which strike
-    at random meet so often on one host. The others count once each, so that a second bad host hides no first one.
+    It is if no other host has any. In a large job some always do, so the test uses the probability that random faults
+    hit one host this often. Each other host counts once, so that a second bad host does not mask the first.
     """
     if others >= hosts - 1:
         return others == 0
@@ -173,9 +180,9 @@ def stands_out(signs: int, others: int, hosts: int) -> bool:
 
 
 def is_confirmed(trial: Trial, now: float, hosts: int, *, is_success_enough: bool) -> bool:
-    """Whether the faults have ended without the host, when the job of its trial ends, on so many hosts.
+    """Whether a trial confirms that the host was at fault, given that its job has ended on ``hosts`` hosts.
 
-    The rank must have run elsewhere without the fault, for some times as long as the faults took. A job may well
+    The rank must have run elsewhere without the fault, for several times as long as the faults took. A job may well
     succeed just before its script would have crashed again, so success is enough only for a host in quarantine.
     """
     has_lasted = now - trial.began > REPEATS * trial.span > 0
@@ -183,7 +190,10 @@ def is_confirmed(trial: Trial, now: float, hosts: int, *, is_success_enough: boo
 
 
 def _counted(case: Case, sign: Sign) -> list[Sign]:
-    """The signs against the host. Another job may have been faulty: it counts if it had far fewer on other hosts."""
+    """Returns the signs that count against the host.
+
+    Another job may itself be faulty, so its signs count only if it had far fewer on other hosts.
+    """
     here = [earlier for earlier in case.signs[case.node] if not earlier.is_excused and earlier.at > sign.at - KEPT_FOR]
     counts = Counter(earlier.job for earlier in here)
     elsewhere = Counter(other.job for node, signs in _undoubted(case) if node != case.node for other in signs)
@@ -191,7 +201,7 @@ def _counted(case: Case, sign: Sign) -> list[Sign]:
 
 
 def _goes_on(case: Case, sign: Sign, trial: Trial) -> bool:
-    """Whether this sign shows that the faults go on without the host of the trial."""
+    """Whether this sign shows that the job's faults also occur away from the host on trial."""
     if trial.began:
         # Only the rank that has moved can tell. A faulty script may well have had a bad host too.
         return sign.group in _heirs(trial.group, case.groups)
@@ -200,7 +210,10 @@ def _goes_on(case: Case, sign: Sign, trial: Trial) -> bool:
 
 
 def _heirs(group: int, groups: Collection[int]) -> set[int]:
-    """The groups that may have this one's ranks now. If the job has shrunk, the next or the last one fills the gap."""
+    """Returns the worker groups that may now hold the ranks of ``group``.
+
+    If the job has shrunk, the next or the last group fills the gap.
+    """
     if group in groups:
         return {group}
     return {min((other for other in groups if other > group), default=max(groups)), max(groups)}

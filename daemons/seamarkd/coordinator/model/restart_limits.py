@@ -1,13 +1,13 @@
-"""When another restart would not help a job. Only the faults count that it has had since it last got further.
+"""Decides when another restart would not help a job. Only faults since the job last made progress count.
 
-A *run* is the time from a start or restart to the next fault. It gets further than the runs before it if
+A *run* is the time from a start or restart to the next fault. It makes progress over the runs before it if
 
 - it saves, and has begun or ended at a state at which none of them did;
 - it makes more steps, optimizer steps or collectives than any other run since the last such save;
 - it lasts an hour, and does not end with the same counts as one of them.
 
 =========================================  ========================================================================
-faults since the job last got further      what follows
+faults since the job last made progress    what follows
 =========================================  ========================================================================
 3 exceptions, hangs or crashes, mixed      all processes are replaced, because the cause may be in their memory
 another one in the new processes           the job ends
@@ -31,25 +31,31 @@ from seamark.protocol.messages import Reached
 
 OWN_FAULTS = 3
 OUTAGES = 100
-"""The pauses between so many restarts take eight minutes."""
+"""Number of possible outages that a job survives without progress. The back-offs between them total eight minutes."""
 LONG_RUN = 3_600.0
-"""Seconds. A script may save in a way that Seamark does not see, and such a job has to survive a fault a day."""
+"""Seconds after which a run counts as progress by its length alone.
+
+A script may save in a way that Seamark does not see, and such a job has to survive a fault a day.
+"""
 REPORT_TIMEOUT = 5.0
 """Seconds that a verdict waits for an agent to say how far a run got. Agents of earlier releases never do."""
 KEPT = 1_000
-AGAIN = "twice in the same way, before any rank had made a step"
+AGAIN = "twice in the same way, before any rank had completed a step"
 MISTAKE = "by a mistake that a restart can't correct"
 WRONG_USE = re.compile(r"^seamark\.inprocess\.exceptions\.(RestartError|MissingEnvironmentError): ")
-"""Exceptions of the client library about its wrong use by the script."""
+"""Matches the exceptions that the client library raises when the script misuses it."""
 
 Kind = Literal["own", "outage", "death"]
-"""``own``: an exception, a hang, or a crash in native code. ``outage``: a lost connection, or the loss of the TCPStore.
-``death``: any other end of a process, such as a kill."""
+"""The class of a fault for the restart limits.
+
+``own`` is an exception, a hang, or a crash in native code. ``outage`` is a lost connection or TCPStore. ``death`` is
+any other process exit, such as a kill.
+"""
 Verdict = Literal["go-on", "replace", "end"]
 
 
 class Run(NamedTuple):
-    """A run of a job. Without the wrapper, each generation is one run."""
+    """Identifies the period from a start or restart to the next fault. Without the wrapper, a generation is one run."""
 
     generation: int
     iteration: int
@@ -126,11 +132,11 @@ class Progress:
     # --- progress --------------------------------------------------------------------------------------------
 
     def began(self, now: float, run: Run) -> None:
-        """A run has begun."""
+        """Records the start time of a run."""
         self._began = {**dict([*self._began.items()][-OWN_FAULTS:]), run: now}
 
     def ended(self, now: float, run: Run, reached: Reached) -> bool:
-        """A rank tells how far it got in this run. Returns whether that is further than before."""
+        """Records how far a rank got in a run that has ended. Returns whether that counts as progress."""
         if run > self._ended:
             self._ended, self.ended_at = run, now
         counts = reached.steps, reached.optimizer_steps, reached.collectives
@@ -170,7 +176,10 @@ class Progress:
         return any(higher) and run != self._first_after_save
 
     def _has_surpassed(self, run: Run, reached: Reached) -> bool:
-        """For a script whose loop counts its finished steps through restarts. The code after it has only its counts."""
+        """Whether the run made progress, for a loop whose step count survives restarts.
+
+        Code after the loop is judged by its step and optimizer counts alone.
+        """
         counts = {"steps": reached.steps, "updates": reached.optimizer_steps} if run > self._saved else {}
         has_more = False
         for kind, count in (counts | {"finished": reached.finished}).items():
@@ -181,7 +190,7 @@ class Progress:
         return has_more
 
     def is_higher(self, what: str, count: int) -> bool:
-        """Whether this count, which outlasts restarts, has never been so high. From now on it has."""
+        """Updates the maximum of a counter that survives restarts. Returns whether ``count`` is a new maximum."""
         return _is_higher(self._furthest, what, count)
 
     def _is_new(self, state: Hashable) -> bool:
@@ -193,18 +202,18 @@ class Progress:
         return True
 
     def saved(self, run: Run) -> None:
-        """This run has saved a new state, with which later runs begin."""
+        """Records that ``run`` has saved a new state, from which later runs resume."""
         self.got_further(run)
         if run > self._saved:
             self._saved, self._most, self._to_surpass = run, {}, {}
 
     def got_further(self, run: Run) -> None:
-        """Forgets the faults before this run."""
+        """Records that ``run`` has made progress, and forgets the faults of earlier runs."""
         self._further = max(self._further, run)
         self.faults = [fault for fault in self.faults if fault.run >= run]
 
     def got_further_in(self, generation: int) -> bool:
-        """Whether the processes of this generation got further than earlier ones."""
+        """Whether the job's latest progress was made in this generation."""
         return self._further.generation == generation
 
     def run_at(self, time: float, present: Run) -> Run:
@@ -213,13 +222,13 @@ class Progress:
 
     @property
     def shows_nothing(self) -> bool:
-        """Whether no run has ended with a count. Then only the time can tell whether the job gets further."""
+        """Whether the job has never reported a progress counter, so that only elapsed time can indicate progress."""
         return not (self._shows_steps or self._shows_collectives or self._furthest)
 
     # --- faults ----------------------------------------------------------------------------------------------
 
     def failed(self, fault: Fault) -> None:
-        """Counts a fault, unless the job has got further since."""
+        """Counts a fault, unless a later run has already made progress."""
         if fault.run >= self._further:
             self.faults.append(fault)
             del self.faults[1:-KEPT]
@@ -230,7 +239,7 @@ class Progress:
         self._start_errors.clear()
 
     def verdict(self, now: float, generation: int) -> Verdict:
-        """What the faults mean for the processes of this generation."""
+        """Decides from the counted faults whether to continue, replace this generation's processes, or end the job."""
         known = [fault for fault in self.faults if fault.run <= self._ended or now - fault.at >= REPORT_TIMEOUT]
         if sum(fault.kind == "outage" for fault in self.faults) > OUTAGES:
             return "end"
@@ -242,13 +251,13 @@ class Progress:
         return "end" if own[-1] > own[OWN_FAULTS - 1] else "go-on"
 
     def start_failed(self, who: str, start: Hashable, error: str, lived: float) -> str:
-        """A process has ended before any rank has made a step.
+        """Records a process exit before any rank's first step, and decides whether another start could help.
 
         Args:
             who: its member if it is replaced alone; empty if all processes are restarted.
             start: tells this start from the one before.
             error: the exception that has ended it; empty for none.
-            lived: seconds.
+            lived: the lifetime of the process in seconds.
 
         Returns:
             Why another start would not help, as the end of a sentence; empty if it may help.

@@ -1,4 +1,4 @@
-"""Which steps of a job are on the disk, which are not, and why, by what the ranks report (``_worker/notices.py``)."""
+"""Tracks which steps of a job are saved, which are not, and why, from the ranks' reports (``_worker/notices.py``)."""
 
 from __future__ import annotations
 
@@ -16,23 +16,26 @@ DIRECTORIES_KEPT = 32
 DIRECTORIES_NAMED = 4
 LONGEST_LOSS = 1_000
 INCOMPLETE_KEPT = 8
-"""Steps of which only some parts are reported. A part that has failed never comes."""
+"""Maximum number of partially reported checkpoints that are tracked. A part that has failed never arrives."""
 OUTAGES_NOTED = 5
-"""A disk that is nearly full may fail at every other save, and must not use up the room for notes."""
+"""Maximum number of save outages noted. A nearly full disk may fail every other save, crowding out other notes."""
 RECOVERED = "saves work again"
 
 
 class Disk(Struct, frozen=True):
-    """The newest complete step in a directory (-1: none), and the failure of a save, until a later one is complete."""
+    """The status of a checkpoint directory.
+
+    ``step`` is its newest complete step, or -1. ``failure`` is the latest save error, until a later save completes.
+    """
 
     step: int = -1
     failure: str = ""
     is_written: bool = False
-    """This job has written the step. One that it has only found may be damaged, and be followed by a lower one."""
+    """Whether this job wrote the step. A step that it only found may be corrupt, and be replaced by a lower one."""
 
 
 class Training(Struct, frozen=True):
-    """How far a ``track`` or ``call.live`` has come.
+    """The progress of one ``track`` or ``call.live`` run.
 
     Attributes:
         running: its finished steps by the latest report on ranks that run, which may be a second old.
@@ -48,15 +51,15 @@ class Training(Struct, frozen=True):
 
 
 Disks = dict[str, Disk]
-"""By directory, the one with the latest change last. A script's own checkpoints have the empty name."""
+"""Checkpoint status by directory, most recently changed last. A script's own checkpoints use the empty name."""
 Trainings = dict[str, Training]
-"""By directory, the present one last. A training without a directory has the empty name."""
+"""Training runs by checkpoint directory, the current run last. A run without a directory uses the empty name."""
 Incomplete = dict[tuple[str, int, str, int], set[int]]
 """By directory, step, attempt and number of parts: the parts that are written."""
 
 
 def take_training(trainings: Trainings, report: TrainingReport) -> None:
-    """Takes the report that a training, or its last save, begins."""
+    """Records that a training run, or its emergency checkpoint, has started."""
     name = report.training
     if report.saves < 0:
         trainings[name] = replace(trainings.pop(name, Training()), is_open=False)
@@ -69,7 +72,7 @@ def take_training(trainings: Trainings, report: TrainingReport) -> None:
 
 
 def take_steps(trainings: Trainings, report: JobProgress) -> None:
-    """Takes an agent's report on the steps of the present training."""
+    """Updates the current run's step counts from an agent's progress report."""
     if trainings:
         name, known = next(reversed(trainings.items()))
         ended = max(known.ended, report.reached.finished if report.reached else -1)
@@ -77,12 +80,12 @@ def take_steps(trainings: Trainings, report: JobProgress) -> None:
 
 
 def take_report(disks: Disks, trainings: Trainings, incomplete: Incomplete, report: SaveReport) -> bool:
-    """Takes a rank's report. Returns whether ``disks`` has changed."""
+    """Applies a rank's report of a saved, found or failed checkpoint. Returns whether ``disks`` has changed."""
     before = disks.get(report.directory)
     known = before or Disk()
     training = trainings.get(report.directory, Training())
     if known.is_written and not report.found and report.step <= min(known.step, training.last_save):
-        return False  # The ranks have overtaken the last save of a host.
+        return False  # The ranks have already saved past a host's emergency checkpoint.
     if report.error:
         if report.step == training.last_save >= 0:
             trainings[report.directory] = replace(training, is_open=False)
@@ -131,19 +134,19 @@ def outage_note(notes: list[str], before: str, report: SaveReport, now: str) -> 
 
 
 def newest_saved(disks: Mapping[str, Disk], checkpoint: int) -> str:
-    """A sentence on what is on the disk. ``checkpoint`` is the newest step that a script has called saved, or 0."""
+    """Describes the newest saved state. ``checkpoint`` is the newest step that the script reported as saved, or 0."""
     named = [f"step {disk.step} in {name}" for name, disk in disks.items() if name and disk.step >= 0]
     if named:
-        return f"the newest state on the disk is {listed(reversed(named), DIRECTORIES_NAMED)}"
+        return f"the newest saved state is {listed(reversed(named), DIRECTORIES_NAMED)}"
     # `checkpoint` also counts states in a host's memory, but their ranks have sent reports.
     step = max(disk.step for disk in disks.values()) if disks else checkpoint or -1
     if step >= 0:
-        return f"the newest state on the disk is step {step}"
-    return "no step is on the disk" if disks else NOTHING_KNOWN
+        return f"the newest saved state is step {step}"
+    return "no step has been saved" if disks else NOTHING_KNOWN
 
 
 def saving(disks: Disks, trainings: Trainings, since: int = 0) -> str:
-    """A sentence on the last save that is being written, of this step or a later one; empty if there is none."""
+    """Describes an emergency checkpoint in progress for step ``since`` or later; empty if there is none."""
     for name, training in trainings.items():
         if training.is_open and training.last_save >= max(since, disks.get(name, Disk()).step + 1):
             return f"{SAVES} {training.last_save} to {name}"
@@ -151,10 +154,10 @@ def saving(disks: Disks, trainings: Trainings, since: int = 0) -> str:
 
 
 def last_lines(disks: Disks, trainings: Trainings, checkpoint: int, *, has_succeeded: bool) -> str:
-    """What an ended job has on the disk, what it has lost, and how it goes on."""
+    """Returns the closing lines for an ended job: what was saved, what was lost, and how to resume."""
     saved = {name for name, disk in disks.items() if disk.step >= 0}
     if has_succeeded and not saved and (disks or trainings):
-        return "Seamark keeps no state of this job on the disk"
+        return "Seamark keeps no saved state of this job"
     # A framework may have written checkpoints that no rank reports.
     lines = [NOTHING_KNOWN if trainings and not saved else newest_saved(disks, checkpoint)]
     if has_succeeded and not unsaved(disks):
@@ -178,9 +181,9 @@ def _loss(name: str, training: Training, disk: Disk, unless: str, *, is_named: b
     if lost <= 0:
         return ""
     if not name:
-        why = "the training has no directory"
+        why = "the run has no checkpoint directory"
     elif training.is_open and training.last_save > disk.step:
-        why = f"the last save, of step {training.last_save}, was not completed"
+        why = f"the emergency checkpoint of step {training.last_save} was not completed"
     else:
         why = disk.failure
     count = f"at least {lost}" if training.running > training.ended else lost

@@ -22,7 +22,7 @@ def is_script_error(cause: Cause) -> bool:
 
 
 def comes_again(cause: Cause, log_tail: Iterable[str]) -> bool:
-    """Whether the exception that has ended a process is one that waiting does not cure.
+    """Whether a process died of a script exception that is not transient, and so will recur.
 
     The log also names the exceptions from which it was raised. Bad steps have limits of their own.
     """

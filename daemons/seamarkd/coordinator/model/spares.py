@@ -1,6 +1,6 @@
 """Which free nodes are kept warm for a job, and where its ranks go when a node drains. Pure rules.
 
-A warm node has the job's keeper and standby processes, but no slot of the job. So any job may still take it.
+A warm node has the job's fork server and standby processes, but no slot of the job. So any job may still take it.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ from seamarkd.coordinator.model.job import Job, dataset_status, slots_by_node
 from seamarkd.coordinator.model.links import Link, connected
 
 MOST_NODES = 8
-"""Warm nodes of one job."""
+"""Maximum number of warm spare nodes per job."""
 MOST_JOBS = 4
-"""Warm jobs of one node. Each has torch in the memory."""
+"""Maximum number of jobs that one node is kept warm for. Each keeps torch loaded in memory."""
 
 
 def wanted(spec: JobSpec, leaving: int = 0) -> int:
-    """How many nodes are kept warm for a job, of whose nodes so many are about to leave.
+    """Returns how many warm spares a job should have when ``leaving`` of its nodes are about to leave.
 
-    A word such as ``none`` in the job's variable turns this off, as 0 does.
+    Setting the job's environment variable to 0, or to a word such as ``none``, disables warm spares.
     """
     text = spec.env.get(WARM_NODES, "").strip()
     asked = int(text[:9]) if text.isdecimal() else 0 if text else 1
-    # A keeper that imports nothing starts at once.
+    # A fork server that imports nothing starts at once.
     return min(max(asked, leaving), MOST_NODES) if asked and spec.preload else 0
 
 
@@ -50,7 +50,7 @@ def destinations(job: Job, free: Mapping[str, int], links: Collection[Link], lea
 def choose(
     nodes: Sequence[str], count: int, used: Mapping[str, int], warm: Mapping[str, int], suspects: Mapping[str, int]
 ) -> list[str]:
-    """So many of these nodes, given their used slots, the number of their warm jobs, and their signs of faults.
+    """Picks ``count`` warm spares, preferring fewer suspected faults, then fewer warm jobs, then fewer used slots.
 
     Jobs get different nodes where they can, because two may lose a node at once. Among equal nodes the last is chosen,
     because new jobs take the first.
@@ -62,20 +62,20 @@ def choose(
 
 
 def is_replaced(job: Job, leaving: int) -> bool:
-    """Whether the job takes other nodes for so many that leave. Under ``min-healthy`` it goes on while it can."""
+    """Whether the job replaces ``leaving`` departing nodes. Under ``min-healthy`` it shrinks instead while it can."""
     return job.spec.policy != "min-healthy" or len(slots_by_node(job)) - leaving < job.spec.min_nodes
 
 
 def can_wait(job: Job, leaving: int) -> bool:
-    """Whether ranks on draining nodes gain by going on until other nodes are warm.
+    """Whether ranks on draining nodes benefit from training on until their replacement nodes are warm.
 
-    Those of a job with shards don't, because a draining node gets no more shards.
+    Ranks of a job with shards don't, because a draining node gets no more shards.
     """
     return job.state == "RUNNING" and not dataset_status(job) and is_replaced(job, leaving)
 
 
 def must_wait(job: Job, leaving: int) -> bool:
-    """Whether the ranks on so many draining nodes go on for now, because nodes for them are still being prepared."""
+    """Whether ranks on ``leaving`` draining nodes keep running because their replacements are still warming up."""
     ready = sum(state == "ready" for state in job.warm.values())
     return can_wait(job, leaving) and ready < min(leaving, len(job.warm))
 
@@ -93,15 +93,15 @@ def outlook(job: Job, node: str, destination: str, others: int) -> str:
     several = len(ranks) > 1
     who = f"job {job.spec.name}: rank{'s' * several} {listed(ranks)}"
     slots = counted(job.spec.nproc_per_node, "free slot")
-    fewer = f"the job goes on with {counted(others, 'node')}"
+    fewer = f"the job continues with {counted(others, 'node')}"
     if job.spec.policy == "min-healthy" and others >= job.spec.min_nodes:
         return f"{who} {'end' if several else 'ends'}, and {fewer} (--restart-policy min-healthy)"
     if destination:
         moves = f"{who} {'move' if several else 'moves'} to {destination}"
         if job.warm.get(destination, "ready") != "ready" and can_wait(job, len(slots_by_node(job)) - others):
-            return f"{moves} as soon as that has imported the job's modules; the job trains until then"
+            return f"{moves} once that node has imported the job's modules; the job trains until then"
         return moves
     nowhere = f"{who} {'have' if several else 'has'} nowhere to go, because no other node has {slots}"
     if others >= job.spec.min_nodes:
         return f"{nowhere}: {fewer}"
-    return f"{nowhere}: the job stands still until one has, or until seamark undrain {node}"
+    return f"{nowhere}: the job is paused until one has, or until seamark undrain {node}"

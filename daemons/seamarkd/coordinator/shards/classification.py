@@ -38,7 +38,7 @@ REPORTED, FACT, EXIT, TEXT, DEFAULT = 0.95, 0.9, 0.7, 0.6, 0.3
 """Confidence in each kind of evidence. Only the order has a meaning."""
 
 SIGNALS = CRASHES | {signal.SIGTERM, signal.SIGKILL}
-"""A shell between worker and agent reports these as exit code 128 plus the signal's number."""
+"""Signals that are also recognized as exit code 128 plus their number, which is how a wrapping shell reports them."""
 
 
 class Evidence(Struct, frozen=True, kw_only=True):
@@ -63,7 +63,7 @@ class Evidence(Struct, frozen=True, kw_only=True):
     text: str = ""
     """A traceback, or the end of the log."""
     repeats: int = 0
-    """How many processes such a signal has ended on this node before."""
+    """How many earlier processes on this node were killed by the same signal."""
     timed_out: bool = False
     """The attempt took too long, or was ended because it hung."""
 
@@ -110,7 +110,7 @@ def _by_facts(evidence: Evidence) -> Verdict | None:
     if evidence.notice:
         return Verdict("spot_preemption", f"its node is taken away ({_line(evidence.notice)}); it {end}", FACT)
     if evidence.node_lost and _signal(evidence.status) == signal.SIGTERM:
-        return Verdict("spot_preemption", f"it {end} and its whole node went", FACT)
+        return Verdict("spot_preemption", f"it {end} and its whole node went down", FACT)
     if evidence.node_lost:
         return Verdict("hardware", f"its node was lost; it {end}", FACT)
     return None
@@ -145,7 +145,10 @@ def _by_text(evidence: Evidence, patterns: Sequence[Pattern]) -> Verdict | None:
 
 
 def _suspicion(verdict: Verdict, evidence: Evidence) -> Suspicion:
-    """Bad data can crash a library, raise an unexpected exception, or need too much memory."""
+    """Decides whether the batch may have caused the failure.
+
+    Bad data can crash a library, raise an unexpected exception, or need too much memory.
+    """
     if evidence.notice or evidence.node_lost or evidence.timed_out:
         return "none"
     if verdict.kind == "oom" or _signal(evidence.status) == signal.SIGKILL:

@@ -5,7 +5,7 @@
 No shard is ever lost: the counts of all states add up to the number of shards. DONE, QUARANTINED and FAILED are final.
 A lease belongs to one worker process. Lease ids rise and are never used again, and a result counts only under the valid
 lease. A consumer that reads ahead holds several leases and works on the oldest. Pure: ``retry.py`` decides what a
-failure means, and ``shards.py`` which answers are sent.
+failure means, and ``service.py`` which answers are sent.
 
 A shard takes a byte for its state and a number for its lease. Only shards that did not succeed at once have an account,
 because a data set may have millions of shards, and a coordinator many data sets.
@@ -25,8 +25,10 @@ from seamark.protocol.messages import Dataset, DatasetStatus, LeftOut
 from seamarkd.coordinator.shards.retry import Budgets
 
 MAX_HELD = 512
-"""Leases that one consumer may hold. A worker of a DataLoader reads many shards before they are trained on, and a loop
-over small shards gets many at once."""
+"""Maximum number of leases per consumer.
+
+A DataLoader worker prefetches many shards before they are trained on, and a loop over small shards leases many at once.
+"""
 
 
 class ShardState(IntEnum):
@@ -53,7 +55,7 @@ class Holder(Struct, frozen=True):
 
 
 class Lease(Struct):
-    """A valid lease."""
+    """A consumer's currently valid right to work on a shard."""
 
     shard: int
     lease_id: int
@@ -70,7 +72,7 @@ class Account(Struct):
     samples: int = 0
     """Samples that are durably done, also within a batch; 0 if only batches are known."""
     checkpointed_under: int = 0
-    """The lease under which this progress was reported."""
+    """The id of the lease under which ``progress`` was reported."""
     failed_at: int = 0
     """``progress`` at the last failure, or less if there was progress since."""
     skip: list[int] = []
@@ -291,7 +293,7 @@ class Ledger:
     # --- end of a lease --------------------------------------------------------------------------------------
 
     def complete_shard(self, lease: Lease, digest: str) -> None:
-        """The shard is DONE."""
+        """Ends the lease and marks its shard as DONE."""
         self._end(lease)
         self._set(lease, ShardState.DONE, digest)
 
@@ -311,7 +313,7 @@ class Ledger:
         return True
 
     def requeue(self, lease: Lease, at: float, update: Callable[[Account], None] | None = None) -> None:
-        """The shard is PENDING again, and may be leased from ``at`` on."""
+        """Ends the lease and returns its shard to PENDING. It may be leased again from time ``at``."""
         account = self._account(lease)
         if update is not None:
             update(account)
@@ -321,7 +323,7 @@ class Ledger:
         heapq.heappush(self._backing_off, (at, lease.shard))
 
     def close(self, lease: Lease, state: ShardState, update: Callable[[Account], None]) -> None:
-        """The shard is QUARANTINED or FAILED."""
+        """Ends the lease and puts its shard into the final state QUARANTINED or FAILED."""
         update(self._account(lease))
         self._end(lease)
         self._set(lease, state)

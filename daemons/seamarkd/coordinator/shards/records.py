@@ -39,9 +39,9 @@ class ShardChanges(Struct):
     job: str
     datasets: dict[int, Dataset] = {}
     rows: dict[tuple[int, int], ShardRow] = {}
-    """By data set and shard."""
+    """The changed rows, keyed by data set number and shard."""
     answers: dict[str, SavedAnswer | None] = {}
-    """By consumer; None deletes its answer."""
+    """The changed last answers, keyed by consumer. None deletes a consumer's answer."""
     decisions: dict[int, ShardDecision] = {}
     dropped: list[int] = []
     """Numbers of the data sets to delete."""

@@ -70,7 +70,7 @@ def reopened(saved: SavedDataset) -> SavedDataset:
 
 
 def _retry_batches(known: Account, *, all_of_them: bool) -> Account:
-    """Takes batches back in, so that they are tried again. The shard resumes from the first of them."""
+    """Lifts the quarantine of batches so that they are retried. The shard resumes from the first of them."""
     tried = known.budgets.tried
     called_bad = {batch.batch for batch in tried if batch.quarantined and not batch.processes and not all_of_them}
     again = [span for span in known.left_out if span.batch not in called_bad]
@@ -129,7 +129,7 @@ def refusal(before: SavedDataset, changed: str) -> str:
     """Why a run can't resume an unfinished data set that has another description now."""
     return (
         f"data set {before.spec.name}: {changed}, and {count_done(before)} of {before.spec.total} shards were done "
-        f"before that by the previous run: make it as it was, or {NO_RESUME}"
+        f"before that by the previous run: undo the change, or {NO_RESUME}"
     )
 
 
@@ -146,7 +146,7 @@ def notice(earlier: PreviousRun, datasets: list[SavedDataset], argv: list[str]) 
         )
         return f"{before} has done {whole}: if nothing has changed, nothing is left to do; {NO_RESUME}"
     parts = ", ".join(f"{done} of {total} shards of data set {name}" for name, done, total in counts)
-    return f"goes on with {before}: {parts} are done; {NO_RESUME}"
+    return f"resumes {before}: {parts} are done; {NO_RESUME}"
 
 
 def first_run(copies: str) -> str:
@@ -159,13 +159,13 @@ def not_resumed(earlier: PreviousRun, resume: Resume, *, independent: bool) -> s
     """Tells the user that nothing of the previous run is resumed, and why."""
     state = earlier.state
     if not earlier.datasets and resumes_all(state, resume, independent=independent):
-        return f"the previous run of this name ({state.lower()}) had started no shards, so there are none to go on with"
+        return f"the previous run of this name ({state.lower()}) had started no shards, so there are none to resume"
     if not earlier.datasets:
-        # A training goes on from its own directory, whatever the name of its job is.
+        # A training run resumes from its checkpoint directory, regardless of the job's name.
         return f"this run replaces the previous one of its name ({state.lower()}) in seamark status and seamark why"
     return (
         f"the previous run of this name ({state.lower()}) is forgotten, with its incidents and the records of "
-        "its shards: this one begins with nothing done; another --name keeps them, and --resume goes on with them"
+        "its shards: this one begins with nothing done; another --name keeps them, and --resume continues from them"
     )
 
 
@@ -182,7 +182,7 @@ class PreviousDatasets:
     def __init__(self) -> None:
         self._saved: dict[str, SavedDataset] = {}
         self.unopened: dict[str, bool] = {}
-        """By data set that no rank has opened yet: see ``may_change``."""
+        """For each data set that no rank has opened yet, whether its description may change (see ``may_change``)."""
         self.inputs: dict[str, str] = {}
         """By data set of this run: a fingerprint of its inputs."""
         self.refusal = ""
@@ -191,7 +191,7 @@ class PreviousDatasets:
         """Tells the user that a data set starts from zero."""
 
     def prepare(self, datasets: Iterable[SavedDataset], unopened: dict[str, bool], inputs: dict[str, str]) -> None:
-        """Takes the data sets that no rank has opened yet."""
+        """Stores the previous run's data sets that no rank has opened yet."""
         self.inputs = dict(inputs)
         self._saved = {dataset.spec.name: dataset for dataset in datasets if dataset.spec.name in unopened}
         self.unopened = {name: unopened[name] for name in self._saved}
@@ -205,8 +205,8 @@ class PreviousDatasets:
                 return self.refusal
         elif opened and inputs and known and inputs != known:
             return (
-                f"data set {spec.name}: this rank finds other inputs than the first one of this run: have they "
-                "changed since, or do the copies on its host have other times?"
+                f"data set {spec.name}: this rank finds other inputs than the rank that opened it first: have they "
+                "changed since, or do the copies on its host have different modification times?"
             )
         return ""
 

@@ -30,11 +30,11 @@ from seamark.runtime_config import RuntimeConfig
 from seamarkd.coordinator.shards.classification import Verdict
 
 MAX_FAILED_BATCHES = 1_000
-"""Batches of one shard that may fail. If there are more, the cause is not bad data."""
+"""Maximum number of failed batches per shard. If there are more, the cause is not bad data."""
 MIN_PROCESSES = 2
 """Processes in which a batch has to fail before it counts as bad without a report of the worker."""
 MAX_DOUBLINGS = 6
-"""2 to this power is above every allowed ``max_delay``."""
+"""Cap on the exponent of the back-off. 2 to this power exceeds every allowed ``max_delay``."""
 
 Charged = Literal["oom", "transient", "timeout", "unknown"]
 
@@ -68,7 +68,7 @@ class FailedBatch(Struct, frozen=True):
     processes: tuple[str, ...] = ()
     """Processes that failed in another way while they ran the batch."""
     nodes: tuple[str, ...] = ()
-    """The nodes of these processes."""
+    """The nodes on which ``processes`` ran."""
 
     def matches(self, failure: Failure) -> bool:
         """Whether a failure is about this batch. With another batch size, the same number means other samples."""
@@ -105,7 +105,7 @@ class Retry(Struct, frozen=True):
 
 
 class Quarantine(Struct, frozen=True):
-    """Go on at once without this batch. Without a number, quarantine the whole shard."""
+    """The action that skips a batch and continues immediately, or quarantines the whole shard if ``batch`` is None."""
 
     batch: int | None
     reason: str
@@ -114,7 +114,7 @@ class Quarantine(Struct, frozen=True):
 
 
 class GiveUp(Struct, frozen=True):
-    """The shard is FAILED."""
+    """The action that marks the shard as FAILED."""
 
     reason: str
 

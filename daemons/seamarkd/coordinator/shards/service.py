@@ -68,7 +68,7 @@ class JobShards:
         rng: draws the jitter of back-offs.
         nodes: returns the nodes that have workers of the job.
         patterns: match the text of failures.
-        unix_offset: returns Unix time minus the time that the methods get.
+        unix_offset: returns the offset that converts the ``now`` arguments to Unix time.
     """
 
     def __init__(
@@ -370,7 +370,7 @@ class JobShards:
         return self._dismiss(self._waiting_for(ledger), "done", "")
 
     def drain(self, node: str) -> list[Answer]:
-        """The host shuts down: consumers that wait there get no more shards."""
+        """Tells the consumers waiting on a draining node that they get no more shards."""
         return self._dismiss(
             [waiting for waiting in self._waiting.values() if waiting.holder.node == node], "drain", HOST_DRAINS
         )
@@ -385,15 +385,15 @@ class JobShards:
     # --- failed, lost and restored workers -------------------------------------------------------------------
 
     def failure_reported(self, report: ReportFailure) -> None:
-        """A worker reports its own failure; see ``ShardFailures.report``."""
+        """Stores a worker's report of its own failure; see ``ShardFailures.report``."""
         self._failures.report(report)
 
     def failed(self, now: float, incarnation: str, evidence: Evidence) -> list[Answer]:
-        """A worker has failed but its process lives. Its leases end, and it may ask for new ones."""
+        """Ends the leases of a worker that has failed but whose process is alive. It may ask for new leases."""
         return self._end_leases(now, {incarnation}, evidence)
 
     def lost(self, now: float, incarnations: Iterable[str], evidence: Evidence | None) -> list[Answer]:
-        """Worker processes have ended. Other workers get their shards, and their late requests are refused.
+        """Ends the leases of exited workers. Other workers get their shards, and their late requests are refused.
 
         Without ``evidence`` the workers were stopped, and nothing has failed.
         """

@@ -8,21 +8,24 @@ from seamarkd.common.counts import counted
 from seamarkd.coordinator.shards.ledger import MAX_HELD, Holder, Ledger, ShardState
 
 MAX_SHARDS = 20_000_000
-"""Shards of a data set. The coordinator needs nine bytes of memory for each."""
+"""Maximum number of shards per data set. The coordinator needs nine bytes of memory for each."""
 MAX_DATASETS = 1_000
-"""Data sets of a job."""
+"""Maximum number of data sets per job."""
 SHARDS_NAMED = 10
-"""Shards that a sentence names."""
+"""Maximum number of shards listed in a message."""
 
 
 def refusal(spec: Dataset, name: str, known: Dataset | None, datasets: int) -> str:
-    """Why a job with so many data sets, where this one may be ``known``, can't open it; empty if it can."""
+    """Returns why a data set can't be opened; empty if it can.
+
+    ``known`` is its existing description, if any, and ``datasets`` is the number of data sets that the job has.
+    """
     if spec.name != name:
         return f"the request names data set {name} and describes {spec.name}"
     if known is not None and known != spec:
         return f"data set {name} is {_describe(known)} in this job already, and this rank asks for {_describe(spec)}"
     if known is None and datasets >= MAX_DATASETS:
-        return f"this job has {MAX_DATASETS} data sets, and more are not kept: use fewer, with more epochs"
+        return f"this job has {MAX_DATASETS} data sets, which is the maximum: use fewer, with more epochs"
     if spec.total > MAX_SHARDS:
         return f"{spec.total} shards are more than {MAX_SHARDS}: choose a larger shard_size"
     return ""

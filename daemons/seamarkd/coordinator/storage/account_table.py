@@ -15,13 +15,13 @@ from seamarkd.coordinator.storage.reader import DatabaseReader
 
 YEAR = 366 * 86_400
 MOST_RECORDS = 50_000
-"""The oldest are deleted first. All together need about 20 MB."""
+"""Maximum number of account records, about 20 MB in total. The oldest are deleted first."""
 TIDY_INTERVAL = 3_600.0
-"""Seconds between two looks for old records, which have to count all."""
+"""Seconds between two cleanups of old records. Each cleanup has to count all records."""
 DELETED_AT_ONCE = 100
-"""Old records that a change deletes. A clock that is wrong for a minute must not delete the accounts of a year."""
+"""Maximum number of expired records deleted per cleanup, so that a briefly wrong clock can't erase a year's data."""
 RECORDS = 500
-"""Records in one answer. The next one has the others."""
+"""Maximum number of records per page of a report."""
 
 
 def delete_oldest(unix: float) -> list[Change]:
@@ -36,7 +36,7 @@ def delete_oldest(unix: float) -> list[Change]:
 
 
 def page(request: ReportRequest, database: DatabaseReader, unix: float) -> Report:
-    """The next part of the accounts at this Unix time.
+    """Returns the next page of accounts for a report. ``unix`` is the current Unix time.
 
     Records of a newer release are left out, and those that a wrong clock has dated later than tomorrow.
     """

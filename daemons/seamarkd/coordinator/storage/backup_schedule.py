@@ -31,7 +31,7 @@ BACKUP_AFTER_END = 10.0
 SLOW = 30.0
 """Seconds after which a copy that is still being written counts as failed. It may still succeed."""
 CLOSE_TIMEOUT = 3.0
-"""Seconds that the end of the coordinator waits for the last copy."""
+"""Seconds that the coordinator waits for the final copy at shutdown."""
 KILL_TIMEOUT = 0.5
 """Seconds to wait for the end of a killed process."""
 
@@ -65,7 +65,7 @@ class HeadCopier:
             self._task = asyncio.get_running_loop().create_task(self._copy(backup))
 
     async def close(self, backup: Path) -> None:
-        """Makes the last copy. One that takes too long is given up."""
+        """Makes the final copy at shutdown, and abandons it after ``CLOSE_TIMEOUT`` seconds."""
         deadline = time.monotonic() + CLOSE_TIMEOUT
         if self._task is not None:
             await asyncio.wait([self._task], timeout=CLOSE_TIMEOUT)
@@ -119,11 +119,11 @@ class HeadCopier:
         since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(self._last))
         before, self.trouble = self.trouble, f"no copy of the database in {self._directory} since {since}: {why}"
         if not before:
-            log.error("%s; the jobs go on, and copies are tried again", self.trouble)
+            log.error("%s; the jobs continue, and the copy will be retried", self.trouble)
 
 
 class BackedUp(Protocol):
-    """What the schedule needs of ``sqlite.Database``."""
+    """The part of ``sqlite.Database`` that ``BackupSchedule`` uses."""
 
     path: Path
 
@@ -140,7 +140,7 @@ class Backups:
 
     @property
     def trouble(self) -> str:
-        """What is wrong, for the user; empty if nothing is."""
+        """A description of the current problem with backups, for the user; empty if there is none."""
         return ""
 
     def start_if_due(self) -> None:
@@ -184,7 +184,7 @@ class BackupSchedule(Backups):
             self._task = asyncio.get_running_loop().create_task(self._back_up(self._database.back_up))
 
     async def close(self) -> None:
-        """Waits for a running backup. With copies, makes the last one."""
+        """Waits for a running backup. If copies are configured, makes a final backup and copies it."""
         if self._task is not None:
             await self._task
         if self._copier is not None:

@@ -29,7 +29,7 @@ def backup_paths(path: Path) -> list[Path]:
 
 
 def foreign_files(path: Path) -> list[Path]:
-    """Files that have the name of a backup but are none."""
+    """Returns the files that are named like a backup but are not Seamark databases."""
     return [file for file in islice(_names(path), KEPT) if os.path.lexists(file) and not is_seamarks(file)]
 
 

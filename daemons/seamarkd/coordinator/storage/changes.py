@@ -68,8 +68,11 @@ WHERE shards.state < 2 AND excluded.lease_id >= shards.lease_id
     OR (shards.state, shards.lease_id, shards.member, shards.node, shards.digest, shards.account)
     = (excluded.state, excluded.lease_id, excluded.member, excluded.node, excluded.digest, excluded.account)
 """
-"""The end of an INSERT. It changes no final state, and lets no older lease replace a newer one. The same row may be
-written twice, because a coordinator repeats a commit without an answer."""
+"""The ``ON CONFLICT`` clause for inserting shards.
+
+It never changes a final state or lets an older lease replace a newer one. An identical row is accepted, because the
+coordinator retries a commit that got no answer.
+"""
 
 _pack = msgspec.msgpack.Encoder().encode
 

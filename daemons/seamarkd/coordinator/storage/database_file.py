@@ -22,13 +22,13 @@ LOGS = {
     "-wal": (*UNWRITTEN, b"\x37\x7f\x06\x82", b"\x37\x7f\x06\x83"),
     "-journal": (*UNWRITTEN, b"\xd9\xd5\x05\xf9"),
 }
-"""By suffix of SQLite's log files: how they can begin."""
+"""The valid first bytes of SQLite's log files, by file suffix."""
 RESET = b"empty"
 """A user writes this word into the file to get a new, empty database."""
 
 
 class FileKind(Enum):
-    """What a file is."""
+    """The kind of file found at the database's path."""
 
     MISSING = auto()
     EMPTY = auto()

@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 
 
 def without_old_environment(record: JobRecord) -> JobRecord:
-    """The record without its environment if the job has ended. Only other jobs may be started again."""
+    """Returns the record without its environment if the job has ended. Other jobs need theirs to restart."""
     return replace(record, spec=without_environment(record.spec)) if record.state in ENDED else record
 
 
@@ -88,7 +88,7 @@ class Environments:
         """A backup has the environment of an ended job."""
 
     def written(self, name: str, record: JobRecord | None) -> None:
-        """The database has this record of a job now; None if the job was deleted."""
+        """Notes that a job's record was written to the database, or deleted if ``record`` is None."""
         if record is not None and record.spec.env:
             self._submissions[name] = record.submission
         elif self._submissions.pop(name, None) is not None:

@@ -26,7 +26,7 @@ STORAGE_TIMEOUT = 2.0
 
 COPY = re.compile(rf"seamark-({NAME.pattern})\.(?:newest|previous)\.db", re.ASCII)
 NOTE = re.compile(r"(\S+) (\d{1,12})")
-"""The host that has restored a copy, and when, in seconds since 1970."""
+"""Matches a restore marker file: the host that restored a copy, and the Unix time at which it did."""
 
 
 def leave_note(copy: Path) -> str:
@@ -47,7 +47,7 @@ def leave_note(copy: Path) -> str:
 
 
 async def refuse_if_restored(database: Path, directory: str) -> None:
-    """Ends the start of a coordinator whose database another host has restored since it was last alive.
+    """Refuses to start if another host has restored this database since this coordinator was last alive.
 
     Args:
         database: the path of the database.
@@ -71,7 +71,7 @@ async def refuse_if_restored(database: Path, directory: str) -> None:
     when = time.strftime("%Y-%m-%d %H:%M", time.localtime(int(restored[2])))
     advice = (
         f"this host was the head, but {restored[1]} has restored its database at {when}. If {restored[1]} is the head "
-        "now, write this host into HOSTFILE below it and run scripts/cluster-up.sh. If that was only a trial, remove "
+        "now, write this host into HOSTFILE below it and run scripts/cluster-up.sh. If that was only a test, remove "
         f"{note} and run seamark up"
     )
     raise SettingsError([advice])
@@ -87,6 +87,6 @@ async def _read(path: Path) -> str:
             reader.kill()
         # The kernel may not end a process that waits for a network share.
         await asyncio.wait([asyncio.ensure_future(reader.wait())], timeout=KILL_TIMEOUT)
-        log.warning("%s has not answered for %g s: starts without it", path.parent, STORAGE_TIMEOUT)
+        log.warning("%s has not answered for %g s: skipping the check for a newer head", path.parent, STORAGE_TIMEOUT)
         return ""
     return text.decode(errors="replace").strip()

@@ -23,9 +23,9 @@ from seamarkd.coordinator.storage.environment_cleanup import environments_in, ha
 NAME = re.compile(r"[\w.%~-]{1,100}", re.ASCII)
 
 PREVIOUS = "previous.db"
-"""How the name of the older copy ends."""
+"""File name suffix of the older of the two copies."""
 NAME_FILE = ".copies"
-"""Suffix of the file beside the database that keeps the name."""
+"""Suffix of the file next to the database that stores the unique name of this coordinator's copies."""
 
 
 class HeadCopies(NamedTuple):
@@ -47,7 +47,7 @@ def copies_in(directory: Path, name: str) -> HeadCopies:
 
 
 def own_name(path: Path) -> str:
-    """The name of this coordinator's copies, which no other one has. It is chosen at the first call.
+    """Returns the unique name of this coordinator's copies, generating it on the first call.
 
     Args:
         path: the file that keeps the name.
@@ -63,7 +63,7 @@ def own_name(path: Path) -> str:
 
 
 def forget_name(path: Path) -> None:
-    """Lets the coordinator choose another name. The copies under the old one stay.
+    """Deletes the stored name of the copies, so that a new one is generated. Existing copies are kept.
 
     Raises:
         OSError: the file can't be removed, or is another program's.
@@ -73,7 +73,7 @@ def forget_name(path: Path) -> None:
 
 
 def known_name(path: Path) -> str:
-    """The name in this file; empty if there is none.
+    """Returns the name of the coordinator's copies as stored in ``path``; empty if there is none.
 
     Raises:
         OSError: the file can't be read, or is another program's.

@@ -38,7 +38,7 @@ RESTORED = ".restored"
 
 
 class Restored(Struct, frozen=True):
-    """What a copy has: how many jobs, and which of them had not ended.
+    """A summary of a restored database: the number of jobs, and which of them had not ended.
 
     ``old_shards``: why newer records of shards (``--books``) could not be used, a line for each job.
     """
@@ -85,10 +85,10 @@ def restore(copy: Path, state: Path) -> Restored:
 
 
 def prepare_copy(copy: Path, fresh: Path) -> tuple[Restored, int]:
-    """Writes the copy into a new file, in which the jobs are marked that the nodes have to confirm.
+    """Copies a database to ``fresh``, and marks the jobs there that the nodes have to confirm.
 
     Returns:
-        What it has, and the epoch of its coordinator.
+        A summary of the copy's jobs, and the epoch of its coordinator.
 
     Raises:
         DatabaseFileError: the copy can't be used.
@@ -118,7 +118,7 @@ def _check_kind(copy: Path) -> None:
         raise DatabaseFileError(f"{copy}: there is no such file")
     if found is not FileKind.SEAMARK:
         raise DatabaseFileError(
-            f"{copy} is no copy of a coordinator's database: name one from the directory coordinator.copies"
+            f"{copy} is not a copy of a coordinator's database: name one from the directory coordinator.copies"
         )
 
 
@@ -133,7 +133,7 @@ def _refuse_other_jobs(path: Path) -> None:
         if kind in (FileKind.MISSING, FileKind.EMPTY, FileKind.RESET):
             continue
         if kind is not FileKind.SEAMARK:
-            raise DatabaseFileError(f"{here} is in the way, and is no database of Seamark: {where}")
+            raise DatabaseFileError(f"{here} is in the way, and is not a Seamark database: {where}")
         try:
             with open_read_only(here, copy=here != path) as reader:
                 jobs = reader.jobs()
@@ -144,13 +144,13 @@ def _refuse_other_jobs(path: Path) -> None:
         if jobs:
             names = ", ".join(job.spec.name for job in jobs[:3])
             raise DatabaseFileError(
-                f"{here} has jobs already ({names}{', ...' * (len(jobs) > 3)}). To go on with them, run "
+                f"{here} has jobs already ({names}{', ...' * (len(jobs) > 3)}). To keep them, run "
                 f"seamark up. To use the copy instead, {where}"
             )
 
 
 def _prepare(fresh: Path, copy: Path) -> tuple[Restored, int]:
-    """Checks the database and marks its living jobs. Returns what it has, and the epoch of its coordinator."""
+    """Validates a database copy and marks its jobs as unconfirmed. Returns a summary and its coordinator's epoch."""
     damaged = f"{copy} is damaged: use the other copy beside it"
     try:
         with closing(sqlite3.connect(fresh, isolation_level=None)) as connection:

@@ -29,9 +29,9 @@ MIN_PAUSE = 0.2
 RETRY = 2.0
 """Seconds after a failed copy until the next one."""
 CLOSE_TIMEOUT = 5.0
-"""Seconds that the end of this daemon waits for copies."""
+"""Seconds that this daemon waits for pending copies at shutdown."""
 PAUSE_FACTOR = 20
-"""The pause is so many times as long as the last copy took. So copies use at most five percent of a processor."""
+"""The pause after a copy, as a multiple of its duration. This limits copying to five percent of a CPU."""
 
 
 class JobCopier:
@@ -44,14 +44,14 @@ class JobCopier:
         self._changed: set[str] = set()
         """Jobs whose data have changed since their last copy."""
         self._wake: dict[str, asyncio.Event] = {}
-        """By job: is set when there is something to copy."""
+        """Per-job events that are set when there is something to copy."""
         self._at_once: dict[str, asyncio.Event] = {}
-        """By job: is set to end the pause after a copy."""
+        """Per-job events that are set to cut short the pause after a copy."""
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._closing = False
 
     def changed(self, job: str, *, ended: bool) -> None:
-        """The job's data in the database have changed. An ended job is copied without a pause."""
+        """Schedules a copy after a job's data has changed. An ended job is copied without a pause."""
         self._changed.add(job)
         if job not in self._tasks:
             self._wake[job], self._at_once[job] = asyncio.Event(), asyncio.Event()

@@ -27,7 +27,7 @@ from seamarkd.coordinator.storage.schema import SCHEMA_VERSION, migrate
 from seamarkd.errors import DatabaseFileError
 
 RUNS_KEPT = 1_000
-"""Previous runs that a run lists."""
+"""Maximum number of previous runs listed in a job's record."""
 JOB_TABLES = ("incidents", "decisions", "datasets")
 """The tables of a copy that have a column ``job``."""
 

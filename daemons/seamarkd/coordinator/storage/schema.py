@@ -36,7 +36,7 @@ LATER_TABLES = {
 """Tables that are created with their first record. They don't count as a new version of the file, so release 0.1.0
 opens it, and ignores them."""
 CLEAN_END = 0
-"""In the table ``starts``: the coordinator ended after its last change, so that no job has started since."""
+"""Marker in the table ``starts``: the coordinator shut down after its last change, so no job has started since."""
 _STEPS = (_VERSION_1, _VERSION_2)
 SCHEMA_VERSION = len(_STEPS)
 TABLES = [text.strip().encode() for text in "".join(_STEPS).split(";") if text.strip().startswith("CREATE TABLE")]

@@ -37,7 +37,7 @@ from seamarkd.runtime.daemon_epoch import last_epoch, next_epoch
 log = logging.getLogger(__name__)
 
 FREE_BYTES = 4 << 20
-"""With less free space on the disk, no new job is accepted, because running jobs still have to write."""
+"""Minimum free disk space for accepting new jobs. The rest is reserved for the writes of running jobs."""
 BALLAST_BYTES = 1 << 20
 """Size of a file beside the database. It is deleted when the disk is full, so that running jobs can end."""
 NETWORKED = frozenset({"nfs", "nfs4", "lustre", "cifs", "smb3", "smbfs", "9p", "glusterfs", "ceph", "beegfs", "gpfs"})
@@ -91,7 +91,7 @@ class Database(Store):
             raise DatabaseFileError(f"{self.path}: {error.strerror}: look at the directory's permissions") from error
         if found is FileKind.SEAMARK:
             for file in foreign_files:
-                log.warning("%s is no copy of the database: it stays as it is, and copies get other names", file)
+                log.warning("%s is not a copy of the database: it stays as it is, and copies get other names", file)
         elif found is FileKind.FOREIGN_DATABASE:
             raise DatabaseFileError(f"{self.path} is another program's database: {ELSEWHERE}")
         elif found is FileKind.RESET:
@@ -218,7 +218,7 @@ class Database(Store):
             super().save_nodes(records)
 
     def save_accounts(self, records: Mapping[str, bytes | None], unix: float, *, tidy: bool = True) -> None:
-        """Writes these accounts. They alone are no reason for another backup."""
+        """Writes account records, without counting them as changes that require another backup."""
         before = self._connection.total_changes
         super().save_accounts(records, unix, tidy=tidy)
         self._backed_up += self._connection.total_changes - before
@@ -307,7 +307,7 @@ class Database(Store):
 
     @property
     def first_since_restore(self) -> bool:
-        """Whether this is the first start with that copy."""
+        """Whether this is the coordinator's first start since the database was restored."""
         return epoch_of_restore(self.path) == self.epoch - 1
 
     @property

@@ -20,7 +20,7 @@ from seamarkd.coordinator.storage.reader import DatabaseReader
 
 
 class Store(DatabaseReader, ABC):
-    """Jobs, incidents, shards, nodes and accounts.
+    """The interface of the coordinator's database, which stores jobs, incidents, shards, nodes and accounts.
 
     The shell calls all methods but ``trouble`` on one thread. Those that write raise ``DatabaseFileError`` if the
     database can't be used.
@@ -39,7 +39,7 @@ class Store(DatabaseReader, ABC):
     @property
     @abstractmethod
     def first_since_restore(self) -> bool:
-        """Whether this is the first coordinator that has the jobs of that copy."""
+        """Whether this is the first coordinator since the database was restored from a copy."""
 
     def commit(self, batch: Iterable[Persist | DeleteJob], records: Iterable[ShardChanges] = ()) -> None:
         """Writes these changes in one transaction. They are durable when this returns.
@@ -76,7 +76,7 @@ class Store(DatabaseReader, ABC):
 
     @abstractmethod
     def adopt(self, copy: Path, record: JobRecord, ahead: float) -> None:
-        """Replaces the data of a job by those of such a file, in one transaction.
+        """Replaces a job's data with the contents of a file written by ``extract``, in one transaction.
 
         Args:
             copy: a complete copy on a local disk.

@@ -174,7 +174,7 @@ def test_stopping_leaves_nothing_behind(tmp_path: Path, signum: int, code: int) 
 
 def test_stopping_while_the_keeper_still_imports_leaves_nothing_behind(tmp_path: Path) -> None:
     with standalone(tmp_path, "--verbose", script=script(tmp_path, "print('never')")) as run:
-        wait_for("the keeper", lambda: "starts the keepers" in run.text())
+        wait_for("the keeper", lambda: "starts the fork servers" in run.text())
         run.process.send_signal(signal.SIGINT)
         assert run.finish() == 130, run.text()
         assert "starts the workers" not in run.text(), "it waited for the import"
@@ -196,6 +196,6 @@ def test_a_script_that_raises_before_the_first_step_is_tried_twice(tmp_path: Pat
     text = f"open({str(starts)!r}, 'a').write('x')\nraise ValueError('no data')\n"
     with standalone(tmp_path, "--preload", "none", script=script(tmp_path, text)) as run:
         assert run.finish() == 1
-        assert "twice in the same way, before any rank had made a step" in run.text()
+        assert "twice in the same way, before any rank had completed a step" in run.text()
         assert "ValueError: no data" in run.text()
     assert starts.read_text() == "xx"

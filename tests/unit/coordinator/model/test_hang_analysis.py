@@ -70,7 +70,7 @@ def test_the_explanation_names_the_missed_collective_and_the_line_of_code() -> N
 def test_the_explanation_names_the_rank_that_has_made_the_odd_call() -> None:
     usual = {number: Whereabouts(number, ["t.py:9 in step"], "all_reduce", {"a": Joined(5)}) for number in (0, 2)}
     assert explain_hang(usual | {1: rank(1, "barrier", a=5)}) == [
-        "rank 1 has made another call than the others: it is at train.py:1 in step, in barrier",
+        "rank 1 has made a different call than the others: it is at train.py:1 in step, in barrier",
         "ranks 0, 2 are at t.py:9 in step, in all_reduce",
     ]
     assert blocking_ranks([usual[0], rank(1, "barrier", a=5)]) == {}, "of two ranks, either may be the odd one"

@@ -39,7 +39,7 @@ def half(step: int, part: int, attempt: str = "a", error: str = "") -> SaveRepor
     [
         ([], 0, "unless the script has saved one by itself"),
         ([], 7, "is step 7"),
-        ([SaveReport("", -1, found=True)], 7, "no step is on the disk"),
+        ([SaveReport("", -1, found=True)], 7, "no step has been saved"),
         ([SaveReport("", 9)], 7, "is step 9"),
         ([SaveReport("/d", 1, found=True), half(2, 0), half(2, 0)], 2, "step 1 in /d"),
         ([half(2, 0), half(2, 1), half(4, 0), half(4, 1, "b")], 4, "step 2 in /d"),

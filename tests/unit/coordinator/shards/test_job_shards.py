@@ -265,7 +265,7 @@ def test_too_many_shards_and_data_sets_are_refused() -> None:
         made.spec = Dataset(f"set{number}", 1, 1)
         assert made.open().kind == "opened"
     made.spec = Dataset("one more", 1, 1)
-    assert made.open().reason.startswith("this job has 1000 data sets, and more are not kept")
+    assert made.open().reason.startswith("this job has 1000 data sets, which is the maximum")
 
 
 def test_a_data_set_that_was_never_opened_gives_no_lease() -> None:

@@ -144,7 +144,7 @@ def test_a_data_set_may_change_only_if_no_partial_progress_is_lost(
 
 def test_the_notice_says_what_a_run_resumes() -> None:
     assert notice(earlier("FAILED"), [SAVED], []) == (
-        "goes on with the previous run of this name (failed): 2 of 6 shards of data set set are done; --no-resume "
+        "resumes the previous run of this name (failed): 2 of 6 shards of data set set are done; --no-resume "
         "begins with nothing done"
     )
     whole = replace(SAVED, done=[(shard, 10 + shard) for shard in range(6)], rows=[])
@@ -158,7 +158,7 @@ def test_the_notice_says_why_nothing_is_resumed() -> None:
     assert "is forgotten, with its incidents" in not_resumed(earlier("SUCCEEDED"), "", independent=True)
     empty = PreviousRun("FAILED", [], {}, [])
     assert not_resumed(empty, "", independent=True).endswith(
-        "(failed) had started no shards, so there are none to go on with"
+        "(failed) had started no shards, so there are none to resume"
     )
     assert "nothing" not in not_resumed(empty, "", independent=False), "a training goes on from its directory"
 
@@ -202,7 +202,7 @@ def test_a_changed_half_done_data_set_is_refused_and_its_ledger_is_kept() -> Non
     answer = run.ask(OpenShards, spec=replace(SPEC, shard_size=3))
     assert (answer.kind, answer.reason) == ("refused", run.shards.previous.refusal)
     assert answer.reason.startswith("data set set: shard_size was 2 and is 3, and 2 of 6 shards were done before that")
-    assert answer.reason.endswith("make it as it was, or --no-resume begins with nothing done")
+    assert answer.reason.endswith("undo the change, or --no-resume begins with nothing done")
     assert run.shards.take_changes() is None
 
 

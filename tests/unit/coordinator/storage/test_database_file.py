@@ -75,7 +75,7 @@ def test_foreign_files_that_appear_later_under_the_names_of_backups_are_not_chan
             database.back_up()
         database.trouble()
         database._delete_ballast()
-    assert "m.db.backup-1 is no copy of the database" in caplog.text
+    assert "m.db.backup-1 is not a copy of the database" in caplog.text
     assert [path.name for path in backups.backup_paths(tmp_path / "m.db")] == ["m.db.backup-2", "m.db.backup-3"]
     (tmp_path / "m.db").write_text("damaged")
     with Database(tmp_path / "m.db"):

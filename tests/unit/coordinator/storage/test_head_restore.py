@@ -128,7 +128,7 @@ def test_a_file_that_can_not_be_used_is_refused(tmp_path: Path, state: Path) -> 
     for file, words in {
         tmp_path / "missing": "there is no such file",
         tmp_path: "is a directory",
-        text: "is no copy of a coordinator's database",
+        text: "is not a copy of a coordinator's database",
         half: "is damaged: use the other copy beside it",
         newer: "was written by a newer release",
         one_job: "has the records of one job",

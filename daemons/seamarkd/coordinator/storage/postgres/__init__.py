@@ -2,5 +2,5 @@
 
 ``database`` is the ``Store``, and ``changes`` turns its changes into statements. ``connection`` sends them, and checks
 the leader's lease in each transaction. ``schema`` has the tables. ``reader`` serves commands, which have no lease, and
-``from_sqlite`` imports the file of a suite with one head.
+``from_sqlite`` imports the file of a cluster with one head.
 """

@@ -24,7 +24,7 @@ from seamarkd.runtime import postgres
 from seamarkd.runtime.postgres import Connection, reason
 
 SILENCE = 3
-"""Seconds after which a connection whose other end does not answer has ended."""
+"""Seconds without a response from the peer after which a connection counts as lost."""
 TIME_LIMITS = (1_000, 600_000)
 """Milliseconds that the server gives each statement of a commit. Another head that wants to lead has to wait for them,
 so only a commit that can't be done in the first limit gets the second one."""
@@ -32,14 +32,17 @@ LEADS = f"""
 SELECT seamark_require(
     (SELECT true FROM leaders WHERE role = 'coordinator' AND epoch = %s FOR KEY SHARE), '{OTHER_LEADER}', '')
 """
-"""Until the transaction ends, no other head can lead. This one can renew its lease, which changes no key of the row."""
+"""SQL that checks that this coordinator is the leader, and blocks a takeover until the transaction ends.
+
+The leader can still renew its lease, because that changes no key of the row.
+"""
 NEWEST = f"""
 SELECT seamark_require(
     (SELECT true FROM seamark WHERE name = 'connection' AND value = %s FOR SHARE), '{OLD_CONNECTION}', '')
 """
 REPLACE_CONNECTION = "UPDATE seamark SET value = value + 1 WHERE name = 'connection' RETURNING value"
 LOST = ("08", "57P")
-"""How the error codes of a lost connection begin."""
+"""SQLSTATE prefixes that indicate a lost connection."""
 
 T = TypeVar("T")
 
@@ -72,7 +75,7 @@ class PostgresConnection:
         self._url = url
         self._epoch = epoch
         self._number = 0
-        """Rises with each connection, in the database too."""
+        """The sequence number of the current connection, which is also stored in the database."""
         self._connection: Connection | None = None
         self._attempt(lambda connection: None)
 
@@ -135,7 +138,7 @@ class PostgresConnection:
 
     def _explained(self, error: psycopg.Error, *, lost: bool) -> DatabaseFileError:
         if error.sqlstate == OTHER_LEADER:
-            return LostLeadershipError(f"{self.place}: another head leads, so epoch {self._epoch} changes nothing more")
+            return LostLeadershipError(f"{self.place}: another head leads, so epoch {self._epoch} may no longer write")
         if error.sqlstate == NEWER_SHARD:
             return DatabaseFileError(f"{self.place}: {error.diag.message_primary}")
         too_slow = isinstance(error, errors.QueryCanceled)
@@ -189,7 +192,7 @@ def place_of(url: str) -> str:
     hosts, ports = str(known.get("host") or "localhost").split(","), str(known.get("port") or "5432").split(",")
     if not known or any("@" in host for host in hosts) or not all(port.isdecimal() for port in ports if port):
         raise DatabaseFileError(
-            "coordinator.database is no address of a PostgreSQL database: write postgresql://USER:PASSWORD@HOST:PORT/"
+            "coordinator.database is not the URL of a PostgreSQL database: write postgresql://USER:PASSWORD@HOST:PORT/"
             "DATABASE, with %XX for special characters in the password"
         )
     places = [f"{host}:{ports[min(at, len(ports) - 1)] or 5432}" for at, host in enumerate(hosts)]

@@ -30,7 +30,7 @@ from seamarkd.coordinator.storage.store import Store
 log = logging.getLogger(__name__)
 
 JOBS_AT_ONCE = 20
-"""Records of jobs that are read together. Each may have a large environment."""
+"""Number of jobs listed per query. Each job's record may contain a large environment."""
 ROWS_AT_ONCE = 20_000
 """Rows of shards that are in memory at a time, while a job is copied or adopted."""
 STAGED = "seamark_staged_shards"
@@ -67,7 +67,7 @@ class PostgresDatabase(PostgresReader, Store):
 
     @property
     def first_since_restore(self) -> bool:
-        """Whether this is the first coordinator since that import."""
+        """Whether this is the first coordinator since the jobs were imported from an SQLite file."""
         return self._restored == (self.epoch,)
 
     def each_job(self) -> Iterator[JobRecord]:
@@ -126,11 +126,11 @@ class PostgresDatabase(PostgresReader, Store):
         return private(self._files) / name
 
     def trouble(self) -> str:
-        """Nothing is known before a commit fails."""
+        """Returns an empty string, because PostgreSQL problems only show when a commit fails."""
         return ""
 
     def schedule_backups(self, disk: Executor, copies: str) -> Backups:
-        """Schedules none, because backups of PostgreSQL are made with its own tools."""
+        """Returns a no-op backup schedule, because PostgreSQL is backed up with its own tools."""
         if copies:
             log.warning("coordinator.copies has no effect with coordinator.database: back up the PostgreSQL server")
         return Backups()

@@ -27,7 +27,7 @@ ROLES = ("coordinator", "lighthouse")
 UNCHANGED = ("incidents", "datasets", "shards", "replies", "decisions")
 """Tables that have the same rows in both databases."""
 SETTINGS = "SET LOCAL idle_in_transaction_session_timeout = 0; SET LOCAL standard_conforming_strings = on"
-"""Without the second one, psycopg's COPY would store the escaped form of bytes."""
+"""Settings for the import. Without ``standard_conforming_strings``, psycopg's COPY would store bytes escaped."""
 
 
 def import_database(path: Path, url: str) -> Restored:
@@ -70,7 +70,7 @@ def _refuse_used(connection: Connection, place: str) -> None:
     names = [name for (name,) in run(connection, "SELECT name FROM jobs ORDER BY name LIMIT 3")]
     if names:
         raise DatabaseFileError(
-            f"{place} has jobs already ({', '.join(names)}). To go on with them, run seamark up. To use the file "
+            f"{place} has jobs already ({', '.join(names)}). To keep them, run seamark up. To use the file "
             "instead, name an empty database in coordinator.database"
         )
 

@@ -16,7 +16,7 @@ from seamarkd.runtime.postgres import Connection, reason
 
 
 class PostgresReader(DatabaseReader):
-    """Answers the two questions that the reader would put to SQLite's catalogue."""
+    """A ``DatabaseReader`` for PostgreSQL. It overrides the two methods that query SQLite's catalogue."""
 
     def version(self) -> int:
         """The version of the SQLite tables that have the same columns."""

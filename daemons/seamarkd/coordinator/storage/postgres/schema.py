@@ -1,6 +1,6 @@
 """The tables of the coordinator's PostgreSQL database. They have the columns of those in SQLite (``schema.py``).
 
-They are in the first schema of the search path, so that several suites can share a server. The table ``seamark`` has
+They are in the first schema of the search path, so that several clusters can share a server. The table ``seamark`` has
 numbers about the database itself. ``runtime/leadership.py`` has the table ``leaders``.
 """
 
@@ -42,7 +42,7 @@ BEGIN
     IF condition IS NOT TRUE THEN RAISE EXCEPTION USING ERRCODE = code, MESSAGE = problem; END IF;
 END $$;
 """
-"""The function lets one statement cancel all changes that were sent with it."""
+"""SQL that creates the schema. ``seamark_require`` lets one statement abort all changes that were sent with it."""
 OURS = ("seamark", "jobs", "incidents", "datasets", "shards", "replies", "decisions", "nodes", "time_accounts")
 _FOUND = "SELECT tablename::text FROM pg_tables WHERE schemaname = current_schema() AND tablename = ANY(%s)"
 
